@@ -1,1 +1,1 @@
-"""The command `meshq`: arguments in, exit code out."""
+"""The `meshq` command-line interface."""

@@ -32,7 +32,10 @@ CERTIFICATE_TIMEOUT_SECONDS = 2.0
 
 
 class ServerAdmin:
-    """The servers that the environment names. Exits with 64 if a setting is wrong. Methods raise OSError."""
+    """Administrator connections to the RabbitMQ and Redis servers configured in the environment.
+
+    The constructor exits with code 64 if a setting is invalid. Methods raise OSError if a server is unreachable.
+    """
 
     def __init__(self) -> None:
         try:
@@ -59,6 +62,7 @@ class ServerAdmin:
             exit_with_error(EXIT_INVALID_SETTINGS, str(error))
 
     def check_broker(self, size: MeshSize) -> Iterator[Finding]:
+        """Check RabbitMQ's certificates and configuration, and probe the operations that meshq needs."""
         url = self._broker_url
         yield from _check_certificates(url.hosts if url.tls else ())
         try:
@@ -89,6 +93,7 @@ class ServerAdmin:
         )
 
     def check_redis(self, size: MeshSize) -> Iterator[Finding]:
+        """Check Redis's certificates and configuration, and probe the operations that meshq needs."""
         yield from _check_certificates(self._redis_url.hosts if self._redis_url.tls else ())
         probe_findings = _run_probe(probe_redis(self._redis_url, self._redis_tls, self._mesh))
         try:
@@ -100,7 +105,7 @@ class ServerAdmin:
 
 
 def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
-    """SIGTERM acts like Ctrl-C meanwhile, so that the probe still cleans up."""
+    """Run a probe, treating SIGTERM like Ctrl-C so that the probe still deletes its temporary resources."""
     previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         return asyncio.run(probe)
@@ -109,7 +114,7 @@ def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
 
 
 def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
-    """Checks the certificates of the hosts that answer. Other findings report the hosts that do not."""
+    """Check the TLS certificates of the reachable hosts. Other checks report the unreachable ones."""
     ssl_context = create_client_context(*tls_files(os.environ))
     certificates = []
     for host, port in hosts:
@@ -130,7 +135,16 @@ def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
 
 
 class AccessChanges:
-    """The changes that give the servers the users and rights of `access`. Raises OSError, and so does `apply`."""
+    """The changes to RabbitMQ and Redis users and permissions that an access policy requires.
+
+    Args:
+        servers: The servers to compare the policy with.
+        access: The desired access policy.
+        passwords: Derives the password of each user.
+
+    Raises:
+        OSError: A server could not be queried.
+    """
 
     def __init__(self, servers: ServerAdmin, access: AccessPolicy, passwords: PasswordDeriver) -> None:
         self._broker, self._redis = servers.broker, servers.redis
@@ -139,6 +153,7 @@ class AccessChanges:
         self._redis_changes = asyncio.run(self._redis.diff_users(self._users, redis_user(access, "")))
 
     def to_rows(self) -> list[dict[str, str]]:
+        """Return one output row per change, with the keys `change`, `server`, `kind` and `name`."""
         broker_rows = [
             (
                 difference.change,
@@ -155,7 +170,17 @@ class AccessChanges:
         ]
 
     def apply(self, prune: bool) -> bool:
-        """Returns whether all changes survive a restart."""
+        """Apply the changes to the servers.
+
+        Args:
+            prune: Whether to also remove users and permissions that are not in the policy.
+
+        Returns:
+            False if Redis could not persist its users, so that they are lost when it restarts.
+
+        Raises:
+            OSError: A server could not be updated.
+        """
         if upserts := [difference for difference in self._broker_changes if difference.change != "remove"]:
             self._broker.apply(upserts)
         is_persistent = True

@@ -1,5 +1,7 @@
-"""How the command line reaches a mesh: the interface, its errors, and the client of a control API. cli/direct_client.py
-reaches a mesh without one."""
+"""`MeshClient`, the CLI's interface to a mesh, with its errors and its control API implementation.
+
+`meshq.cli.direct_client` implements the same interface without a control API.
+"""
 
 import json
 import os
@@ -15,9 +17,9 @@ if TYPE_CHECKING:
     import http.client
 
 REQUEST_TIMEOUT_SECONDS = 10.0
-"""Timeout of a request about the mesh."""
+"""Default timeout for a control API request."""
 PUBLISH_TIMEOUT_SECONDS = 45.0
-"""Timeout of publishing an event: a broker that is electing a leader gets half a minute to confirm."""
+"""Timeout for publishing an event. It allows 30 s for a publisher confirm during a broker leader election."""
 
 
 STREAM_READ_TIMEOUT_SECONDS = 45.0
@@ -25,11 +27,17 @@ STREAM_READ_TIMEOUT_SECONDS = 45.0
 
 
 class MeshUnreachableError(Exception):
-    """The mesh cannot be reached; the message says what to do."""
+    """The mesh is unreachable. The message suggests a fix."""
 
 
 class ApiError(Exception):
-    """The mesh was reached but could not answer; the message says why. `body` is the JSON of the answer."""
+    """The control API returned an error response.
+
+    Args:
+        message: The reason for the error.
+        status: The HTTP status of the response.
+        body: The parsed JSON body of the response.
+    """
 
     def __init__(self, message: str, status: int = 0, body: Any = None) -> None:
         super().__init__(message)
@@ -41,27 +49,35 @@ class MeshClient(Protocol):
     """A connection to a mesh. Every method may raise MeshUnreachableError and ApiError."""
 
     def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        """Ask the control API."""
+        """Send a request to the control API, and return its successful response. `timeout` is in seconds."""
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
-        """`request.target` is the path at the app."""
+        """Call the service at `address`. `request.target` is the app's own path; `timeout` is in seconds."""
 
     def publish(self, request: HttpRequest) -> HttpResponse:
-        """One event or a batch; `request.target` is /v1/publish/<event>."""
+        """Publish one event or a batch. `request.target` is `/v1/publish/<event>`."""
 
     def sleep(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 
 
 def check_response(response: HttpResponse, api_name: str) -> HttpResponse:
-    """Returns `response` if it is a success, else raises MeshUnreachableError or ApiError. `api_name` names the control API in the
-    message."""
+    """Return `response` if it is successful.
+
+    Args:
+        response: A response of the control API.
+        api_name: How error messages refer to the control API.
+
+    Raises:
+        MeshUnreachableError: The status is 503, or the body is not JSON.
+        ApiError: The response has any other error status.
+    """
     if response.status == 204:
         return response
     try:
         body = json.loads(response.body)
     except ValueError:
-        raise MeshUnreachableError(f"{api_name} answers, but is not a control API of meshq") from None
+        raise MeshUnreachableError(f"{api_name} responded, but is not a meshq control API") from None
     if 200 <= response.status < 300:
         return response
     message = str(body.get("detail", response.status)) if isinstance(body, dict) else str(response.status)
@@ -71,8 +87,13 @@ def check_response(response: HttpResponse, api_name: str) -> HttpResponse:
 
 
 class ControlApiClient:
-    """Reaches a mesh through the control API at `url`. `api_name` names this API in messages. `token` is the operators'
-    token, or ""."""
+    """A `MeshClient` that connects to a control API over HTTP.
+
+    Args:
+        url: The base URL of the control API.
+        api_name: How error messages refer to this API.
+        token: The operator token (MESHQ_API_TOKEN). Empty to send none.
+    """
 
     def __init__(self, url: str, api_name: str, token: str = "") -> None:
         self.url = urlsplit(url)
@@ -80,13 +101,13 @@ class ControlApiClient:
         self.token = token
 
     def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        # Neither a web page nor a fetched URL can send this header, so it shows that the request is intended.
+        # CSRF and SSRF protection: neither a web page nor a fetched URL can set this header.
         response = self._send(request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")]), timeout)
         try:
             return check_response(response, self._api_name)
         except ApiError as error:
             if error.status == 403 and not self.token and os.environ.get("MESHQ_API_TOKEN"):
-                message = f"{error}; MESHQ_API_TOKEN is sent only to the URL that --control or MESHQ_CONTROL_URL gives"
+                message = f"{error}; MESHQ_API_TOKEN is sent only to a URL given in --control or MESHQ_CONTROL_URL"
                 raise ApiError(message, error.status, error.body) from error
             raise
 
@@ -101,17 +122,21 @@ class ControlApiClient:
         time.sleep(seconds)
 
     def close(self) -> None:
-        """Nothing to close: each request has its own connection."""
+        """Do nothing: each request has its own connection."""
 
     def with_token(self, headers: Headers) -> Headers:
-        """Adds the operators' token, unless `headers` has a token already."""
+        """Return `headers` with the operator token added, unless they already contain a token."""
         if not self.token or get_header(headers, b"meshq-token") is not None:
             return headers
         return [*headers, (b"Meshq-Token", self.token.encode())]
 
     def stream_events(self, path: str) -> Iterator[tuple[str, Any]]:
-        """Yields the kind and the JSON of each server-sent event until the stream ends. Raises MeshUnreachableError,
-        ApiError."""
+        """Yield the type and the parsed JSON data of each server-sent event, until the stream ends.
+
+        Raises:
+            MeshUnreachableError: The connection failed or timed out.
+            ApiError: The control API returned an error response.
+        """
         request = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], None)
         with self._open_response(request, STREAM_READ_TIMEOUT_SECONDS) as response:
             if response.status != 200:
@@ -131,7 +156,7 @@ class ControlApiClient:
 
     @contextmanager
     def _open_response(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
-        """Yields the response with its body unread. `timeout` applies to each socket operation."""
+        """Send the request and yield the response with its body unread. `timeout` applies to each socket operation."""
         import http.client
 
         url = self.url
@@ -147,5 +172,5 @@ class ControlApiClient:
                 connection.endheaders(request.body)
                 yield connection.getresponse()
         except (OSError, http.client.HTTPException, ValueError) as error:
-            message = "it does not answer" if isinstance(error, TimeoutError) else str(error)
+            message = "timed out" if isinstance(error, TimeoutError) else str(error)
             raise MeshUnreachableError(f"{self._api_name} cannot be reached ({message}): is it running?") from error

@@ -1,11 +1,14 @@
-"""Finds the mesh that a command talks to. An error ends the command with its exit code.
+"""Finds the mesh that a command connects to, and converts connection errors to exit codes.
 
-The mesh is the first of these that is given or found: --control or MESHQ_CONTROL_URL; MESHQ_BROKER_URL and
-MESHQ_REGISTRY_URL; the dev mesh that runs in this folder or in one above it; a control API on its usual port on this
-machine.
+The first of these that is available is used:
 
-The operators' token (MESHQ_API_TOKEN) goes only to a control API whose URL was given. A port that was guessed, or a
-file found in a folder above, may belong to somebody else.
+1. `--control` or MESHQ_CONTROL_URL.
+2. A direct connection through MESHQ_BROKER_URL and MESHQ_REGISTRY_URL.
+3. The dev mesh running in the current directory or one of its parents.
+4. A control API on its default port on this machine.
+
+The operator token (MESHQ_API_TOKEN) is sent only to a control API whose URL was given explicitly. The default port, or
+a state file in a parent directory, may belong to another user.
 """
 
 import json
@@ -33,7 +36,14 @@ from meshq.core.http import HttpRequest, HttpResponse
 
 
 def create_client(control: str | None) -> client.MeshClient:
-    """Raises reach.MeshUnreachableError if there is no mesh. Exits with 64 if a setting is invalid."""
+    """Return a client for the first available mesh. Exit with code 64 if a setting is invalid.
+
+    Args:
+        control: The value of `--control`: a URL, or the directory of a dev mesh. None if it was not given.
+
+    Raises:
+        MeshUnreachableError: No mesh was found.
+    """
     environment = os.environ
     control = control or environment.get("MESHQ_CONTROL_URL") or None
     if control is not None:
@@ -55,22 +65,25 @@ def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
         return client.ControlApiClient(dev_mesh.run_info.control, f"the dev mesh of {dev_mesh.run_info.file}")
     if folder is None and _is_control_api(DEFAULT_URL):
         return client.ControlApiClient(DEFAULT_URL, f"the control API at {DEFAULT_URL}")
-    location = f"in {folder} or above" if folder is not None else "in this folder or above"
+    location = "this directory" if folder is None else folder
     raise client.MeshUnreachableError(
-        f"no dev mesh runs {location} (start one with `meshq dev`), and neither --control, MESHQ_CONTROL_URL nor MESHQ_BROKER_URL "
-        f"with MESHQ_REGISTRY_URL names another mesh{'; ' + dev_mesh.hint if dev_mesh.hint else ''}"
+        f"no dev mesh is running in {location} or its parents: start one with `meshq dev`, or select another mesh with "
+        "--control, MESHQ_CONTROL_URL, or MESHQ_BROKER_URL and MESHQ_REGISTRY_URL"
+        f"{'; ' + dev_mesh.hint if dev_mesh.hint else ''}"
     )
 
 
 def _check_state_file_trusted(url: str, file: Path) -> None:
-    """Raises reach.MeshUnreachableError unless `file` is this user's and `url` is on loopback. A parent folder may be another
-    user's, and its file may name any address."""
+    """Raise `MeshUnreachableError` unless the current user owns `file` and `url` is a loopback address.
+
+    A parent directory may belong to another user, whose state file could point to any address.
+    """
     with suppress(OSError, ValueError):
         parts = urlsplit(url)
         if parts.scheme == "http" and is_loopback(parts.netloc) and file.stat().st_uid == os.geteuid():
             return
     raise client.MeshUnreachableError(
-        f"{file} belongs to another user, or names a control API on another machine: if you trust it, give "
+        f"{file} belongs to another user, or names a control API on another machine: if you trust it, pass "
         "the URL with --control or MESHQ_CONTROL_URL"
     )
 
@@ -86,8 +99,8 @@ def _connect_directly(environment: Mapping[str, str]) -> client.MeshClient:
     if "embedded" in (broker.rstrip(":"), registry.rstrip(":")):
         exit_with_error(
             EXIT_INVALID_SETTINGS,
-            "MESHQ_BROKER_URL or MESHQ_REGISTRY_URL is embedded:, which exists only inside one process: unset it, and meshq finds "
-            "the running dev mesh",
+            "MESHQ_BROKER_URL or MESHQ_REGISTRY_URL is `embedded:`, which other processes cannot connect to: unset it "
+            "to use the running dev mesh",
         )
     from meshq.cli.direct_client import DirectClient
 
@@ -99,6 +112,7 @@ def _connect_directly(environment: Mapping[str, str]) -> client.MeshClient:
 def open_client(
     control: str | None, client_factory: Callable[[str | None], client.MeshClient] = create_client
 ) -> Iterator[client.MeshClient]:
+    """Yield a client and close it afterwards. Exit with code 69 if the mesh is unreachable, 1 on an API error."""
     try:
         with closing(client_factory(control)) as mesh_client:
             yield mesh_client
@@ -109,7 +123,10 @@ def open_client(
 
 
 def build_request(method: str, path: str, body: Any = None, **query: Any) -> HttpRequest:
-    """`body` is sent as JSON. Parts of `query` that are None or False are left out, and a list repeats its name."""
+    """Build a control API request with a JSON body.
+
+    Query parameters that are None or False are omitted, and a list repeats its name once per item.
+    """
     present_params = {name: value for name, value in query.items() if value is not None and value is not False}
     params = {name: "true" if value is True else value for name, value in present_params.items()}
     target = f"{path}?{urlencode(params, doseq=True)}" if params else path
@@ -123,7 +140,12 @@ def build_request(method: str, path: str, body: Any = None, **query: Any) -> Htt
 def request_json(
     mesh_client: client.MeshClient, api_request: HttpRequest, timeout: float = client.REQUEST_TIMEOUT_SECONDS
 ) -> Any:
-    """Returns the JSON of the answer, None for an empty one. Raises reach.MeshUnreachableError, reach.ApiError."""
+    """Send a request, and return the parsed JSON response, or None if the body is empty.
+
+    Raises:
+        MeshUnreachableError: The mesh is unreachable.
+        ApiError: The control API returned an error response.
+    """
     return parse_json_body(mesh_client.request(api_request, timeout))
 
 
@@ -136,33 +158,39 @@ def quote_segment(text: str) -> str:
 
 
 SCALE_TIMEOUT_SECONDS = 20.0
-"""Timeout of a request about scaling. After the first request, the control API counts twice, five seconds apart."""
+"""Timeout for a scaling request. On the first request, the control API takes two samples five seconds apart."""
 
-ServiceAndMajor = Annotated[str, typer.Argument(metavar="SERVICE[@MAJOR]", help="orders, orders@2")]
+ServiceAndMajor = Annotated[
+    str, typer.Argument(metavar="SERVICE[@MAJOR]", help="Service with an optional major version: orders or orders@2.")
+]
 SignalsUrl = Annotated[
     str | None,
     typer.Option(
         "--signals",
         metavar="URL",
-        help="The URL of `meshq signals`, whose decisions are shown. Default: MESHQ_SIGNALS_URL.",
+        help="URL of the autoscaling service (`meshq signals`) to query. Default: MESHQ_SIGNALS_URL.",
     ),
 ]
 
 
 def fetch_scaling_decisions(mesh_client: client.MeshClient, service: str, major: str) -> list[dict[str, Any]]:
-    """The scaling decisions for a service, or for one `major` version of it if that is not ""."""
+    """Fetch the scaling decisions of a service: for one major version, or for all if `major` is empty.
+
+    Raises:
+        ApiError: The service has no such major version.
+    """
     rows: list[dict[str, Any]] = request_json(
         mesh_client, build_request("GET", f"/v1/scale/{quote_segment(service)}"), SCALE_TIMEOUT_SECONDS
     )
     matching = [row for row in rows if major in ("", row["topic"].rpartition(".v")[2])]
     if not matching:
         topics = ", ".join(row["topic"] for row in rows)
-        raise client.ApiError(f"{service} has no major {major[:40]!r}: it has {topics}", 404, {})
+        raise client.ApiError(f"{service} has no major version {major[:40]!r}: it has {topics}", 404, {})
     return matching
 
 
 def open_signals_client(signals: str | None, control: str | None) -> AbstractContextManager[client.MeshClient]:
-    """Connects to `meshq signals` if its URL is given, otherwise to the mesh."""
+    """Open a client for `meshq signals` if its URL is configured, otherwise for the mesh."""
     if signals:
         reject_ignored("with --signals", {"--control": control})
     url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))
@@ -170,9 +198,9 @@ def open_signals_client(signals: str | None, control: str | None) -> AbstractCon
 
 
 def _create_signals_client(url: str | None) -> client.MeshClient:
-    """Exits with 64 if `url` is not a URL."""
+    """Return a client for `meshq signals`. Exit with code 64 if `url` is not an HTTP or HTTPS URL."""
     if url is None or urlsplit(url).scheme not in ("http", "https"):
         exit_with_error(
-            EXIT_INVALID_SETTINGS, "--signals or MESHQ_SIGNALS_URL: give a URL such as http://localhost:3592"
+            EXIT_INVALID_SETTINGS, "--signals or MESHQ_SIGNALS_URL: expected a URL such as http://localhost:3592"
         )
     return client.ControlApiClient(url, f"meshq signals at {url}")

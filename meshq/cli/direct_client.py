@@ -1,4 +1,4 @@
-"""Reaches a mesh through its broker and registry, without a control API. It runs the control API's own code."""
+"""Connects to a mesh's broker and registry directly, by running the control API's code in the CLI process."""
 
 import asyncio
 import logging
@@ -25,10 +25,19 @@ T = TypeVar("T")
 
 
 class DirectClient:
-    """Implements cli.reach.Reach. Raises InvalidSettingsError."""
+    """A `MeshClient` that needs no running control API.
+
+    Args:
+        broker: The broker URL.
+        registry: The registry URL.
+        environment: The other MESHQ_* settings, such as the mesh name.
+
+    Raises:
+        InvalidSettingsError: A setting is invalid.
+    """
 
     def __init__(self, broker: str, registry: str, environment: Mapping[str, str]) -> None:
-        logging.disable()  # the answer says what went wrong
+        logging.disable()  # errors are reported in the responses instead
         self._runner = asyncio.Runner()
         self._lock = threading.Lock()
         """`meshq top` sends requests from several threads, and one of them may still be running at `close`."""
@@ -49,7 +58,7 @@ class DirectClient:
 
     @cached_property
     def _api(self) -> "ControlApplication":
-        """Imported on first use, because FastAPI is slow to load and `call` and `publish` do not need it."""
+        """The control API. Imported lazily, because FastAPI loads slowly and `call` and `publish` do not need it."""
         from meshq.control.api.application import ControlApplication
 
         return ControlApplication(self._mesh, ApiAccessRules(DOMAIN))
@@ -61,7 +70,9 @@ class DirectClient:
                     raise MeshUnreachableError("this connection to the mesh is closed")
                 return check_response(self._runner.run(asyncio.wait_for(self._api.respond(request), timeout)), "")
         except TimeoutError as error:
-            raise MeshUnreachableError(f"broker and registry did not answer within {timeout:g} s: try again") from error
+            raise MeshUnreachableError(
+                f"the broker or the registry did not respond within {timeout:g} s: try again"
+            ) from error
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
         try:

@@ -13,6 +13,7 @@ EXIT_UNREACHABLE = 69
 
 
 def exit_with_error(code: int, *messages: str) -> NoReturn:
+    """Print each message to stderr with the prefix `meshq:`, and exit with `code`."""
     for message in messages:
         typer.echo(f"meshq: {message}", err=True)
     raise typer.Exit(code)
@@ -20,7 +21,7 @@ def exit_with_error(code: int, *messages: str) -> NoReturn:
 
 @contextmanager
 def exit_on_invalid_settings(file: str = "") -> Iterator[None]:
-    """Turns InvalidSettingsError into exit code 64, with one line for each fault. Each line names `file`, if one is given."""
+    """Convert `InvalidSettingsError` to exit code 64, printing one line per error, prefixed by `file` if given."""
     from meshq.settings import InvalidSettingsError
 
     try:

@@ -53,8 +53,9 @@ EXAMPLES = {
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
     "sidecar": ("sidecar",),
 }
-"""Command -> example arguments of `meshq`. The help lists the commands in this order. A group without an entry shows
-the first example of each of its commands."""
+"""Example arguments for each command. The help lists the commands in this order. A group without an entry shows the
+first example of each of its commands.
+"""
 
 
 class OrderedCommandGroup(TyperGroup):
@@ -65,7 +66,7 @@ class OrderedCommandGroup(TyperGroup):
 
 
 def add_examples(app: typer.Typer, group: str = "") -> None:
-    """Appends the examples to the help of every command, including those in groups."""
+    """Append the examples to the help of every command, including the commands in groups."""
     for command in app.registered_commands:
         assert command.callback is not None
         name = command.name or command.callback.__name__.replace("_", "-")
@@ -77,8 +78,9 @@ def add_examples(app: typer.Typer, group: str = "") -> None:
 
 
 def format_examples(command: str) -> str:
+    """Return the "Examples" section of the help for a command or group."""
     examples = EXAMPLES.get(command) or [
         command_examples[0] for name, command_examples in EXAMPLES.items() if name.startswith(f"{command} ")
     ]
     lines = "\n".join(f"  meshq {example}" for example in examples)
-    return f"\b\nExamples:\n{lines}"  # \b: click leaves these lines as they are
+    return f"\b\nExamples:\n{lines}"  # \b stops click from rewrapping these lines

@@ -18,7 +18,7 @@ from meshq.kube.checks import ClusterFacts, DryRunResult
 from meshq.kube.sidecar_config import INJECT_KEY, INJECTED_ANNOTATION, SERVICE_KEY
 
 REQUEST_TIMEOUT_SECONDS = 5
-"""Timeout of one request."""
+"""Timeout for one kubectl request."""
 MAX_CONCURRENT_REQUESTS = 4
 DEFAULT_NAMESPACE = "meshq"
 """The default namespace of `meshq install`."""
@@ -49,20 +49,24 @@ DRY_RUN_POD = {
         ],
     },
 }
-"""A pod that every namespace admits. It is created only in a dry run."""
+"""A pod that passes every Pod Security level. It is created only in a dry run."""
 
 
 class KubectlError(OSError):
-    """kubectl failed; the message is its own."""
+    """A kubectl command failed. The message is kubectl's error output."""
 
 
 def has_cluster() -> bool:
-    """Whether kubectl is installed and has a current context."""
+    """Return whether kubectl is installed and has a current context."""
     return shutil.which("kubectl") is not None and bool(_run_kubectl("config", "current-context").stdout.strip())
 
 
 def run_pre_install_checks() -> Iterable[Finding]:
-    """Checks whether meshq can be installed. Raises KubectlError."""
+    """Check whether meshq can be installed in the cluster.
+
+    Raises:
+        KubectlError: A query failed.
+    """
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
         version = executor.submit(_get, "/version")
         dns = executor.submit(_list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns")
@@ -74,7 +78,11 @@ def run_pre_install_checks() -> Iterable[Finding]:
 
 
 def run_post_install_checks() -> Iterable[Finding]:
-    """Checks whether the installed meshq works. Raises KubectlError."""
+    """Check whether the meshq installation in the cluster works.
+
+    Raises:
+        KubectlError: A query failed.
+    """
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
         submit: Callable[..., Future[Any]] = executor.submit
         version, webhook = submit(_get, "/version"), submit(_get, WEBHOOK_PATH, missing_ok=True)
@@ -113,7 +121,7 @@ def _can_create(resource: str) -> bool:
 
 
 def _dry_run_injection() -> DryRunResult:
-    """Whether the webhook gives a pod a sidecar."""
+    """Create a pod in a dry run, to test whether the webhook injects a sidecar."""
     try:
         pod = _create("/api/v1/namespaces/default/pods?dryRun=All", DRY_RUN_POD)
     except KubectlError as error:
@@ -122,7 +130,7 @@ def _dry_run_injection() -> DryRunResult:
 
 
 def _get_ca_bundle_expiry(webhook: Mapping[str, Any] | None) -> datetime | None:
-    """When the webhook's `caBundle` expires; None if there is none."""
+    """Return the expiry time of the webhook's `caBundle`, or None if there is none."""
     bundle = webhook["webhooks"][0]["clientConfig"].get("caBundle") if webhook else None
     if not bundle:
         return None
@@ -138,7 +146,7 @@ def _list_items(path: str, selector: str) -> list[Mapping[str, Any]]:
 
 
 def _get(path: str, *, missing_ok: bool = False) -> Any:
-    """With `missing`, returns None for an object that does not exist."""
+    """GET an API path and return the parsed JSON. With `missing_ok`, return None for a missing object."""
     process = _run_kubectl("get", "--raw", path)
     if missing_ok and "(NotFound)" in process.stderr:
         return None
@@ -153,7 +161,7 @@ def _parse_output(process: "subprocess.CompletedProcess[str]") -> Any:
     if process.returncode:
         error_lines = process.stderr.strip().removeprefix("Error from server ").splitlines()
         raise KubectlError(
-            error_lines[-1] if error_lines else f"kubectl ended with {process.returncode} and no message"
+            error_lines[-1] if error_lines else f"kubectl exited with code {process.returncode} and no message"
         )
     return json.loads(process.stdout)
 

@@ -1,4 +1,4 @@
-"""The load that `meshq bench` sends, and what it measures."""
+"""The load generator of `meshq bench`."""
 
 import asyncio
 from array import array
@@ -23,7 +23,15 @@ PERCENTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 
 
 class LoadGenerator:
-    """`rate` is in calls per second; with None, each connection sends its next call as soon as it has an answer."""
+    """Sends one request repeatedly over concurrent connections, and measures throughput and latency.
+
+    Args:
+        api_client: Provides the URL and token of the sidecar or control API.
+        request: The request to send.
+        connections: The number of concurrent calls.
+        seconds: The duration of the test.
+        rate: Total calls per second. If None, each connection sends its next call as soon as it has a response.
+    """
 
     def __init__(
         self, api_client: ControlApiClient, request: HttpRequest, connections: int, seconds: float, rate: float | None
@@ -40,10 +48,14 @@ class LoadGenerator:
         self._latencies = array("d")
         """The latency in seconds of each call with a status below 400."""
         self._codes: Counter[str] = Counter()
-        """Calls by outcome: a status, an error code of the mesh, or a failure to reach it."""
+        """Call counts by outcome: an HTTP status, a mesh error code, or a connection failure."""
 
     async def run(self, on_progress: Callable[[float, str], None]) -> dict[str, Any]:
-        """Returns the JSON of `meshq bench`. Ctrl-C ends the load early."""
+        """Run the test, and return the JSON report of `meshq bench`. Ctrl-C ends the test early.
+
+        Args:
+            on_progress: Called periodically with the elapsed seconds and the formatted current rate.
+        """
         loop = asyncio.get_running_loop()
         client = Client(*self._address, max_response=MAX_RESPONSE_BYTES, max_connections=self._connections)
         started_at, call_numbers = loop.time(), count()
@@ -58,7 +70,7 @@ class LoadGenerator:
                     elapsed = loop.time() - started_at
                     on_progress(min(elapsed, self._duration_seconds), f"{len(self._latencies) / elapsed:,.0f}/s")
         except asyncio.CancelledError:
-            typer.echo("ended early", err=True)
+            typer.echo("interrupted; showing partial results", err=True)
         total_seconds = loop.time() - started_at
         await client.close()
         return self._build_report(total_seconds)

@@ -1,4 +1,4 @@
-"""The command `meshq` and its subcommands. Each imports its modules only when it runs, so that `meshq --help` is fast."""
+"""The `meshq` command tree. Commands import their dependencies lazily, so that `meshq --help` is fast."""
 
 from typing import Annotated
 
@@ -27,9 +27,10 @@ from meshq.cli.commands import (
 
 app = typer.Typer(
     cls=help_examples.OrderedCommandGroup,
-    help="A message-queue service mesh: see its services, call them, and run several apps on this machine.",
+    help="meshq is a service mesh that carries HTTP requests over message queues. "
+    "Use this command to run a mesh locally, install it in Kubernetes, and inspect and operate it.",
     epilog=f"{help_examples.format_examples('')}\n\n"
-    "Exit codes: 0 success, 1 failure, 2 wrong usage, 64 wrong settings, 69 the mesh cannot be reached.",
+    "Exit codes: 0 success, 1 failure, 2 usage error, 64 invalid settings, 69 mesh unreachable.",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -82,4 +83,4 @@ def meshq(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """The options of `meshq` itself."""
+    """Declare the global options."""

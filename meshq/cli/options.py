@@ -1,4 +1,4 @@
-"""Values from the command line: checked texts, the headers of -H, the body of -d, and files."""
+"""Shared command-line options, and parsers for headers (-H), bodies (-d) and input files."""
 
 import ipaddress
 import json
@@ -22,20 +22,20 @@ Data = Annotated[
         "-d",
         "--data",
         metavar="DATA",
-        help="The body: text, @FILE, or @- for standard input. If it is JSON, Content-Type is application/json, unless -H "
-        "says otherwise.",
+        help="Request body: text, @FILE, or @- for stdin. If it is valid JSON, Content-Type defaults to "
+        "application/json.",
     ),
 ]
 HeaderOptions = Annotated[
     list[str] | None,
     typer.Option(
-        "-H", "--header", metavar="HEADER", help="'Name: value', such as 'Meshq-Key: order-17'; may be repeated."
+        "-H", "--header", metavar="HEADER", help="Request header, such as 'Meshq-Key: order-17'. Can be repeated."
     ),
 ]
 
 
 def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str | None]:
-    """A callback for an option or argument. A ValueError of `parse` is shown with the option's name."""
+    """Return a typer callback that validates a value with `parse`, reporting a ValueError as a usage error."""
 
     def check(text: str | None) -> str | None:
         try:
@@ -49,25 +49,30 @@ def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str
 
 
 def reject_ignored(reason: str, options: Mapping[str, object]) -> None:
-    """Exits with a usage error if one of `options` (name -> value) was given. `reason` says when it has no effect."""
+    """Exit with a usage error if an option was given that would have no effect.
+
+    Args:
+        reason: Completes the message "has no effect ...", such as "without --wait".
+        options: Values by option name. None or False means that the option was not given.
+    """
     for name, value in options.items():
         if value is not None and value is not False:
             raise typer.BadParameter(f"has no effect {reason}", param_hint=name)
 
 
 def check_positive_duration(text: str) -> None:
-    """Raises ValueError unless `text` is a duration above 0."""
+    """Raise ValueError unless `text` is a duration greater than 0."""
     if not parse_duration_ms(text):
-        raise ValueError("give a time above 0")
+        raise ValueError("the duration must be greater than 0")
 
 
 def duration_option(
-    *names: str, help: str, metavar: str = "D", check: Callable[[str], object] = parse_duration_ms
+    *names: str, help: str, metavar: str = "DURATION", check: Callable[[str], object] = parse_duration_ms
 ) -> Any:
     return typer.Option(*names, metavar=metavar, help=help, callback=make_validator(check))
 
 
-def port_option(help: str = "The port to listen on; 0 for a free one.") -> Any:
+def port_option(help: str = "Port to listen on. 0 picks a free port.") -> Any:
     return typer.Option(min=0, max=65535, help=help)
 
 
@@ -80,13 +85,16 @@ def _check_address(text: str) -> None:
         if text != "localhost":
             ipaddress.ip_address(text)
     except ValueError:
-        raise ValueError(f"{text!r} is not an address such as 127.0.0.1, 0.0.0.0 or ::") from None
+        raise ValueError(f"{text!r} is not an IP address such as 127.0.0.1, 0.0.0.0 or ::") from None
 
 
 def parse_headers_and_body(
     raw_headers: list[str] | None, data: str | None, content_type: bytes
 ) -> tuple[Headers, bytes | None]:
-    """From -H and -d. Unless -H says otherwise, a body is application/json if it is JSON, else of `content_type`."""
+    """Parse the -H and -d options into headers and a body.
+
+    Unless -H sets a Content-Type, it is `application/json` if the body is valid JSON, and `content_type` otherwise.
+    """
     headers = [_parse_header(text) for text in raw_headers or ()]
     if data is None:
         return headers, None
@@ -107,7 +115,7 @@ def _parse_header(text: str) -> tuple[bytes, bytes]:
 
 
 def read_file(file: str, param_hint: str) -> bytes:
-    """`-` is standard input. `param_hint` names the option or argument."""
+    """Read a file, or stdin for `-`. If that fails, raise a usage error for the parameter `param_hint`."""
     try:
         return sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     except OSError as error:
@@ -115,7 +123,7 @@ def read_file(file: str, param_hint: str) -> bytes:
 
 
 def read_document(file: str, param_hint: str, example: str) -> "YamlDocument":
-    """Reads a JSON or YAML map with `read_file`, keeping the line numbers for validation errors."""
+    """Read a JSON or YAML mapping with `read_file`, keeping the line numbers for validation errors."""
     from meshq.formats.yaml_file import YamlDocument
     from meshq.settings import InvalidSettingsError
 

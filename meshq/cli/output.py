@@ -1,7 +1,7 @@
-"""Output to a terminal or a pipe: tables in the style of kubectl, JSON or YAML, once or again at each change. Also the
-commands that only show a list: `meshq services`, `meshq instances` and `meshq queues`.
+"""Writes command output as kubectl-style tables, JSON or YAML, either once or on every change (`--watch`).
 
-Functions import rich when they draw, so that `meshq --help` is fast."""
+rich is imported lazily, so that `meshq --help` is fast.
+"""
 
 import io
 import json
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 POLL_INTERVAL_SECONDS = 1.0
 """The polling interval for the broker's statistics."""
 REFRESH_INTERVAL_SECONDS = 2.0
-"""Seconds after which an unchanged registry is shown again, because its loads and times change without a revision."""
+"""Maximum time between refreshes of a registry view. Load values and ages change without a new registry revision."""
 MIN_POLL_INTERVAL_SECONDS = 0.1
-"""The shortest interval between two requests for the registry's state, however fast it changes."""
+"""Minimum time between two registry requests, however fast the registry changes."""
 COLUMN_GAP = "  "
 
 TableBuilder = Callable[[Any], Table]
@@ -35,6 +35,8 @@ ProgressCallback = Callable[[float, str], None]
 
 
 class Format(StrEnum):
+    """The output formats of `-o`."""
+
     TABLE = "table"
     JSON = "json"
     YAML = "yaml"
@@ -44,20 +46,20 @@ def format_option(help: str) -> Any:
     return typer.Option("-o", "--output", help=help)
 
 
-FormatOption = Annotated[Format, format_option("The format.")]
-Watch = Annotated[bool, typer.Option("--watch", "-w", help="Show the table again at each change, until Ctrl-C.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would happen, and change nothing.")]
+FormatOption = Annotated[Format, format_option("Output format.")]
+Watch = Annotated[bool, typer.Option("--watch", "-w", help="Keep updating the output until interrupted.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would happen, without changing anything.")]
 ControlUrl = Annotated[
     str | None,
     typer.Option(
         metavar="URL",
-        help="The URL of the control API, or the folder of a running dev mesh. Default: MESHQ_CONTROL_URL.",
+        help="URL of the control API, or directory of a running dev mesh. Default: MESHQ_CONTROL_URL.",
     ),
 ]
 
 
 def services(output: FormatOption = Format.TABLE, watch: Watch = False, control: ControlUrl = None) -> None:
-    """Show which services and versions are there."""
+    """List services and their versions."""
     show_view(control, "/v1/services", {}, tables.services_table, output, watch)
 
 
@@ -67,7 +69,7 @@ def instances(
     watch: Watch = False,
     control: ControlUrl = None,
 ) -> None:
-    """Show every instance and its state."""
+    """List instances and their states."""
     show_view(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
 
 
@@ -78,7 +80,7 @@ def queues(
     watch: Watch = False,
     control: ControlUrl = None,
 ) -> None:
-    """Show the waiting messages of each topic and queue."""
+    """List queues with their backlog and message rates."""
     show_view(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)
 
 
@@ -91,14 +93,27 @@ def show_view(
     watch: bool,
     select: Callable[[Any], Any] = lambda body: body,
 ) -> None:
-    """`select` chooses the part of the body to show."""
+    """Fetch a control API resource and print it, once or continuously.
+
+    Args:
+        control: The value of `--control`.
+        path: The path of the resource.
+        query: The query parameters, as for `build_request`.
+        as_table: Converts the selected JSON to a table.
+        output: The output format.
+        watch: Whether to keep printing updates until Ctrl-C.
+        select: Extracts the part of the JSON response to print.
+    """
     with open_client(control) as mesh_client:
         show(map(select, _watch_view(mesh_client, path, query)), as_table, output, watch)
 
 
 def _watch_view(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
-    """A view of the control API, again and again. For a view of the registry, each request but the first waits for a
-    change, at most for AGAIN_AFTER."""
+    """Fetch a control API resource repeatedly, and yield each JSON response.
+
+    For registry resources, every request after the first is a blocking query, which waits up to
+    `REFRESH_INTERVAL_SECONDS` for a change.
+    """
     blocking_params: dict[str, str] = {}
     last_warning = None
     while True:
@@ -115,14 +130,17 @@ def _watch_view(mesh_client: client.MeshClient, path: str, query: dict[str, Any]
 
 
 def poll(mesh_client: client.MeshClient, fetch: Callable[[], Any], interval: float) -> Iterator[Any]:
+    """Yield the result of `fetch` every `interval` seconds, indefinitely."""
     while True:
         yield fetch()
         mesh_client.sleep(interval)
 
 
 def show(bodies: Iterator[Any], as_table: TableBuilder, output: Format, watch: bool) -> None:
-    """Shows the first body, or with `watch` each one until Ctrl-C. On a terminal the table is redrawn in place;
-    elsewhere it is appended."""
+    """Print the first of `bodies` or, with `watch`, all of them until Ctrl-C.
+
+    On a terminal, a table is redrawn in place. Otherwise each update is appended.
+    """
     if not watch:
         write_output(next(bodies), as_table, output)
         return
@@ -144,6 +162,7 @@ def show(bodies: Iterator[Any], as_table: TableBuilder, output: Format, watch: b
 
 
 def write_output(body: Any, as_table: TableBuilder, output: Format) -> None:
+    """Print `body` in the given format. For an empty table, print its `empty_message` to stderr instead."""
     if output is not Format.TABLE:
         write_document(body, output)
     elif (table := as_table(body)).rows:
@@ -153,7 +172,7 @@ def write_output(body: Any, as_table: TableBuilder, output: Format) -> None:
 
 
 def write_summary(body: Any, summary: str, output: Format) -> None:
-    """Like `write`, but prints `summary` instead of a table."""
+    """Like `write_output`, but print `summary` in place of a table."""
     if output is Format.TABLE:
         typer.echo(summary)
     else:
@@ -161,11 +180,12 @@ def write_summary(body: Any, summary: str, output: Format) -> None:
 
 
 def write_document(body: Any, output: Format) -> None:
+    """Print `body` as YAML or as indented JSON."""
     sys.stdout.write(as_yaml(body) if output is Format.YAML else f"{json.dumps(body, indent=2, ensure_ascii=False)}\n")
 
 
 def write_stream_document(body: Any, output: Format) -> None:
-    """Writes one document of a stream. JSON takes one line."""
+    """Print one document of a stream: a line of JSON, or a YAML document with a separator."""
     sys.stdout.write(f"---\n{as_yaml(body)}" if output is Format.YAML else f"{json.dumps(body, ensure_ascii=False)}\n")
     sys.stdout.flush()
 
@@ -182,8 +202,11 @@ def as_yaml(body: Any) -> str:
 
 @contextmanager
 def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
-    """Shows a progress bar on standard error, if that is a terminal. Yields a function that takes how much of `total`
-    is done, and a short note."""
+    """Show a progress bar on stderr, if that is a terminal.
+
+    Yields:
+        A callback that takes the completed amount (out of `total`) and a short note to display.
+    """
     if not sys.stderr.isatty():
         yield lambda completed, note: None
         return
@@ -192,17 +215,17 @@ def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
 
     text_columns = (
         bars.TextColumn("{task.description}"),
-        bars.TextColumn("{task.percentage:>3.0f} % {task.fields[words]}"),
+        bars.TextColumn("{task.percentage:>3.0f} % {task.fields[note]}"),
     )
     with bars.Progress(
         text_columns[0], bars.BarColumn(), text_columns[1], console=Console(stderr=True), transient=True
     ) as bar:
-        task = bar.add_task(description, total=total, words="")
-        yield lambda completed, note: bar.update(task, completed=completed, words=note)
+        task = bar.add_task(description, total=total, note="")
+        yield lambda completed, note: bar.update(task, completed=completed, note=note)
 
 
 def print_row(cells: Sequence[Cell]) -> None:
-    """Prints one row of a streaming table."""
+    """Print one row of a streaming table."""
     from rich.text import Text
 
     _create_console().print(Text(COLUMN_GAP).join(Text(cell.text, cell.style) for cell in cells if cell.text))
@@ -233,7 +256,7 @@ def _pad_cell(text: str, widths: list[int], column: int, table: Table) -> str:
 
 
 def _create_console() -> "Console":
-    """Never wraps rows, so that a pipe gets whole lines. A terminal wraps them itself."""
+    """Create a console that never wraps rows, so that a pipe receives whole lines."""
     from rich.console import Console
 
     return Console(soft_wrap=True, highlight=False)

@@ -1,4 +1,4 @@
-"""The control API's answers as tables, without I/O."""
+"""Converts control API responses to tables, and formats their values. Does no I/O."""
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -18,25 +18,29 @@ STATE_STYLES = {
 
 
 class Cell(NamedTuple):
+    """A table cell: its text and an optional rich style."""
+
     text: str
     style: str = ""
 
 
 class Table(NamedTuple):
+    """A table that is ready to be rendered."""
+
     headings: tuple[str, ...]
     rows: Sequence[tuple[Cell, ...]]
     empty_message: str
     """Shown instead of a table without rows."""
     right_aligned: frozenset[int] = frozenset()
-    """The columns that are aligned to the right."""
+    """The indexes of the right-aligned columns."""
 
 
 Columns = Mapping[str, str | Callable[[Any], object]]
-"""Heading -> a key of the row, or a function of the row. A `>` before the heading aligns the column to the right."""
+"""Maps each heading to a row key, or to a function of the row. A heading that starts with `>` is right-aligned."""
 
 
 def build_table(body: Iterable[Any], empty_message: str, columns: Columns) -> Table:
-    """The column NOTE is left out if no row has a note."""
+    """Build a table with one row per item of `body`. A final NOTE column is omitted if it is empty in every row."""
     rows = [tuple(_build_cell(row, column) for column in columns.values()) for row in body]
     count = len(columns) - ("NOTE" in columns and not any(row[-1].text for row in rows))
     headings = tuple(columns)[:count]
@@ -90,7 +94,7 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
             _format_policy_option(*part) for part in row.items() if part[0] not in _POLICY_COLUMN_KEYS
         ),
     }
-    return build_table(body, "no route policies: calls without a version go to the current major version", columns)
+    return build_table(body, "no route policies: unversioned calls go to the current major version", columns)
 
 
 def retire_blockers_table(body: dict[str, Any]) -> Table:
@@ -99,7 +103,7 @@ def retire_blockers_table(body: dict[str, Any]) -> Table:
         "DETAIL": lambda row: sanitize_line(row["detail"]),
         "OVERRIDE": lambda row: "--force" if row["forcible"] else "",
     }
-    return build_table(body["reasons"], "nothing uses it", columns)
+    return build_table(body["reasons"], "the version is not in use", columns)
 
 
 def subscriptions_table(body: list[dict[str, Any]]) -> Table:
@@ -114,11 +118,11 @@ def subscriptions_table(body: list[dict[str, Any]]) -> Table:
         ">CONSUMERS": lambda row: Cell(format_value(row["consumers"]), "" if row["consumers"] else "red"),
         "NOTE": _subscription_note_cell,
     }
-    return build_table(body, "no subscriptions: no service gets events", columns)
+    return build_table(body, "no subscriptions", columns)
 
 
 def _format_event_shares(row: dict[str, Any]) -> str:
-    """`v1 90%, v2 10%`, without percentages if every version gets all events."""
+    """Format each version's share of the events, as `v1 90%, v2 10%`. Omit the percentages if all are 100%."""
     is_split = any(version["share"] < 1 for version in row["versions"])
     shares = (
         f"v{version['major']} {version['share']:.0%}" if is_split else f"v{version['major']}"
@@ -129,8 +133,8 @@ def _format_event_shares(row: dict[str, Any]) -> str:
 
 def _subscription_note_cell(row: dict[str, Any]) -> Cell:
     if row["state"] == "abandoned":
-        return Cell(f"no service consumes it: meshq subscriptions remove {row['service']} {row['name']}", "red")
-    return Cell("" if row["state"] == "active" else "waits until an instance is ready", "yellow")
+        return Cell(f"no consumers; remove it with: meshq subscriptions remove {row['service']} {row['name']}", "red")
+    return Cell("" if row["state"] == "active" else "waiting for a ready instance", "yellow")
 
 
 def queues_table(body: list[dict[str, Any]]) -> Table:
@@ -152,11 +156,11 @@ def queues_table(body: list[dict[str, Any]]) -> Table:
 
 
 def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) -> str:
-    """The note of a queue. `consumed_topics`: the topics that have consumers."""
+    """Return the NOTE cell text of a queue. `consumed_topics` are the topics that have consumers."""
     if failures := queue.get("failures"):
-        return f"wait for another attempt: the last one failed with {sanitize_line(', '.join(failures))}"
+        return f"messages await a retry; the last attempt failed with {sanitize_line(', '.join(failures))}"
     is_orphaned = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in consumed_topics
-    return "no service consumes it: see meshq subscriptions" if is_orphaned else ""
+    return "no consumers: see meshq subscriptions" if is_orphaned else ""
 
 
 def accepted_call_table(body: dict[str, Any]) -> Table:
@@ -168,7 +172,7 @@ def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table
         "ID": "id",
         "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
         "TOPIC": "topic",
-        "DETAIL": lambda row: "nobody subscribes to it" if row.get("subscribers") == 0 else row.get("detail", ""),
+        "DETAIL": lambda row: "no subscribers" if row.get("subscribers") == 0 else row.get("detail", ""),
     }
     return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
@@ -177,14 +181,14 @@ _POLICY_COLUMN_KEYS = ("service", "weights")
 
 
 def _format_policy_option(name: str, value: Any) -> str:
-    """One key of a policy, short enough for a cell."""
+    """Format one key of a route policy and its value, briefly enough for a table cell."""
     if isinstance(value, dict):
         return f"{name} {'/'.join(format_value(part) for part in value)}"
     return f"{name} {'/'.join(map(format_value, value)) if isinstance(value, list) else value}"
 
 
 def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) -> str:
-    """`for 4m10s`, `until it is resumed`"""
+    """Format the remaining time of a pause, such as `for 4m10s` or `until it is resumed`."""
     if pause["until"] is None:
         return "until it is resumed" if pause["by"] == "operator" else "until it resumes"
     remaining = (datetime.fromisoformat(pause["until"]) - (now or datetime.now(UTC))).total_seconds()
@@ -192,7 +196,7 @@ def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) ->
 
 
 def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
-    """Why the instance takes no messages, or the fault in its metadata."""
+    """Return why the instance receives no messages, or else the error in its metadata."""
     if pause := instance.get("pause"):
         return _format_pause(pause, now)
     if error := instance.get("error"):
@@ -202,13 +206,13 @@ def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
 
 
 def _format_pause(pause: dict[str, Any], now: datetime) -> str:
-    paused_by = "by an operator" if pause["by"] == "operator" else "by itself"
+    paused_by = "by an operator" if pause["by"] == "operator" else "by its app"
     reason = f": {sanitize_line(pause['reason'])}" if pause["reason"] else ""
     return f"paused {paused_by} {format_pause_duration(pause, now)}{reason}"
 
 
 def sanitize_line(text: str) -> str:
-    """Replaces control characters, which a terminal would obey."""
+    """Replace control characters, which a terminal would interpret, with `?`."""
     return "".join(character if character.isprintable() else "?" for character in text)
 
 
@@ -216,12 +220,12 @@ _CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u
 
 
 def sanitize_text(text: str) -> str:
-    """Like `sanitize_line`, but keeps newlines and tabs."""
+    """Like `sanitize_line`, but keep newlines and tabs."""
     return _CONTROL_CHARS.sub("?", text)
 
 
 def format_local_time(timestamp: str | None) -> str:
-    """Local time, with the date unless it is today."""
+    """Format an ISO 8601 timestamp as local time, including the date unless it is today."""
     if timestamp is None:
         return UNKNOWN
     local_time = datetime.fromisoformat(timestamp).astimezone()
@@ -234,7 +238,7 @@ def format_latency(seconds: float) -> str:
 
 
 def _has_unconsumed_backlog(queue: dict[str, Any]) -> bool:
-    """Whether the queue has messages but no consumer. That is normal for dead letters and delays."""
+    """Return whether the queue has messages but no consumer. Dead-letter and delay queues are exempt."""
     return queue["consumers"] == 0 and bool(queue["ready"]) and queue["kind"] not in ("dead", "lost", "delay")
 
 
@@ -261,7 +265,7 @@ def _format_age(timestamp: str, now: datetime) -> str:
 
 
 def format_duration(seconds: float | None) -> str:
-    """At most two units: 1.3s, 42s, 5m10s, 3h05m."""
+    """Format a duration with at most two units: 1.3s, 42s, 5m10s, 3h05m."""
     if seconds is None:
         return UNKNOWN
     if seconds < 10:

@@ -1,1 +1,1 @@
-"""One module for each command or group of commands."""
+"""The CLI commands, with one module per command or group of related commands."""

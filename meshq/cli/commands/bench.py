@@ -1,4 +1,4 @@
-"""`meshq bench`: send load through the mesh, and measure rate and latency."""
+"""`meshq bench`: sends load through the mesh, and measures throughput and latency."""
 
 import os
 from typing import Annotated, Any
@@ -23,29 +23,32 @@ def bench(
     data: Data = None,
     headers: HeaderOptions = None,
     connections: Annotated[
-        int, typer.Option("-c", "--connections", metavar="N", min=1, max=500, help="Calls at the same time.")
+        int, typer.Option("-c", "--connections", metavar="N", min=1, max=500, help="Number of concurrent calls.")
     ] = 8,
     duration: Annotated[
-        str, duration_option("--for", help="How long: 30s, 5m.", check=check_positive_duration)
+        str, duration_option("--for", help="Duration of the test, such as 30s or 5m.", check=check_positive_duration)
     ] = "10s",
     rate: Annotated[
         float | None,
-        typer.Option(metavar="N", min=0.01, help="Calls a second. Default: each follows the answer to another one."),
+        typer.Option(metavar="N", min=0.01, help="Calls per second. Default: as fast as responses arrive."),
     ] = None,
     sidecar: Annotated[
         str | None,
         typer.Option(
             metavar="URL",
-            help="Send through this sidecar, as an app does: http://localhost:3600. Default: MESHQ_URL, else the control API.",
+            help="Send calls through this sidecar, as an app does, such as http://localhost:3600. "
+            "Default: MESHQ_URL, or else the control API.",
         ),
     ] = None,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Call a service again and again, and show how fast it is.
+    """Load-test a service.
 
-    You see the rate, the latency and the failures. The service's app gets every call. With --rate the latency counts from the
-    moment at which a call was due. Exits with 1 if no call succeeded.
+    Calls the service repeatedly, and reports throughput, latency percentiles and failures. Every call reaches the
+    service's app. With --rate, latency is measured from the time at which a call was scheduled.
+
+    Exits with 1 if no call succeeded.
     """
     if sidecar:
         reject_ignored("with --sidecar", {"--control": control})
@@ -62,20 +65,20 @@ def bench(
             generator = LoadGenerator(client, request._replace(target=target), connections, seconds, rate)
             results = asyncio.run(generator.run(on_progress))
         if all(code.startswith(NO_RESPONSE) for code in results["codes"]):
-            raise MeshUnreachableError(f"{client.url.geturl()} answers no call: {', '.join(results['codes'])}")
+            raise MeshUnreachableError(f"all calls to {client.url.geturl()} failed: {', '.join(results['codes'])}")
     write_output(results, _results_table, output)
     if results["failed"] == results["calls"]:
         exit_with_error(EXIT_FAILURE, "no call succeeded")
 
 
 def _create_http_client(url: str | None) -> MeshClient:
-    """Exits with 64 unless the mesh is reached over plain HTTP, the only way that takes concurrent calls."""
+    """Return a client that uses plain HTTP, or exit with code 64. The load generator supports no other transport."""
     client = create_client(url)
     if not isinstance(client, ControlApiClient) or client.url.scheme != "http":
         client.close()
         exit_with_error(
             EXIT_INVALID_SETTINGS,
-            "bench needs the URL of a sidecar or a control API, over http: give --sidecar or --control",
+            "bench needs the http:// URL of a sidecar or a control API: pass --sidecar or --control",
         )
     return client
 

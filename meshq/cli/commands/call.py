@@ -1,4 +1,4 @@
-"""`meshq call` and `meshq publish`: one call, one event or a batch, as an app would send them through its sidecar."""
+"""`meshq call` and `meshq publish`: send a call or publish events, as an app would through its sidecar."""
 
 import json
 import sys
@@ -22,29 +22,27 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 Address = Annotated[
     str,
     typer.Argument(
-        metavar="ADDRESS", help="orders, orders@2, orders@^2.1, orders@latest", callback=make_validator(parse_address)
+        metavar="ADDRESS",
+        help="Service name with an optional version: orders, orders@2, orders@^2.1 or orders@latest.",
+        callback=make_validator(parse_address),
     ),
 ]
-AppPath = Annotated[str, typer.Argument(metavar="PATH", help="The path at the app, with the query.")]
+AppPath = Annotated[str, typer.Argument(metavar="PATH", help="Request path, including any query string.")]
 Method = Annotated[
     str | None,
-    typer.Option("-X", "--request", metavar="METHOD", help="The HTTP method. Default: GET, or POST with -d."),
+    typer.Option("-X", "--request", metavar="METHOD", help="HTTP method. Default: GET, or POST with -d."),
 ]
 TimeoutOption = Annotated[
     str | None,
-    duration_option(help="How long to wait for the answer: 500ms, 2s, 1m. Default: 30s.", metavar="DURATION"),
+    duration_option(help="How long to wait for the response, such as 500ms or 2s. Default: 30s.", metavar="DURATION"),
 ]
 AsyncOption = Annotated[
     bool,
-    typer.Option(
-        "--async", help="Send the call durably, do not wait for the answer, and print the call's id and topic."
-    ),
+    typer.Option("--async", help="Make a durable call and print its ID and topic, without waiting for the response."),
 ]
-AcceptedFormat = Annotated[
-    Format | None, format_option("The format of what --async prints. Default: JSON as the sidecar sent it.")
-]
+AcceptedFormat = Annotated[Format | None, format_option("Output format for --async. Default: the raw JSON response.")]
 IncludeHeadersOption = Annotated[
-    bool, typer.Option("-i", "-v", "--include", help="Also print status and headers, on standard error.")
+    bool, typer.Option("-i", "-v", "--include", help="Also print the response status and headers to stderr.")
 ]
 
 
@@ -60,15 +58,15 @@ def call(
     include: IncludeHeadersOption = False,
     control: ControlUrl = None,
 ) -> None:
-    """Call a service and print its answer.
+    """Call a service and print the response.
 
-    Exits with 0 for a status below 400, else with 1.
+    Exits with 1 if the status is 400 or above.
     """
     request = build_call_request(path, method, data, headers)
     if durable:
         request.headers.append((b"Prefer", b"respond-async"))
     elif output is not None:
-        raise typer.BadParameter("needs --async: without it the app's answer is printed unchanged", param_hint="-o")
+        raise typer.BadParameter("requires --async; otherwise the app's response is printed unchanged", param_hint="-o")
     seconds = DEFAULT_TIMEOUT_SECONDS
     if timeout is not None:
         seconds = parse_duration_ms(timeout) / 1000
@@ -79,12 +77,13 @@ def call(
 
 
 def build_call_request(path: str, method: str | None, data: str | None, raw_headers: list[str] | None) -> HttpRequest:
+    """Build a request from the PATH argument and the -X, -d and -H options."""
     target = path if path.startswith("/") else f"/{path}"
     if not target.isascii() or any(character <= " " for character in target):
         raise typer.BadParameter(f"{path!r} has characters that must be percent-encoded", param_hint="PATH")
     verb = (method or ("GET" if data is None else "POST")).encode("ascii", "replace")
-    if not are_valid_header_names([verb]):  # a method is a token too
-        raise typer.BadParameter(f"{method!r} is not a method", param_hint="-X")
+    if not are_valid_header_names([verb]):  # a method has the same syntax as a header name: an RFC 9110 token
+        raise typer.BadParameter(f"{method!r} is not a valid HTTP method", param_hint="-X")
     headers, body = parse_headers_and_body(raw_headers, data, b"application/x-www-form-urlencoded")
     return HttpRequest(verb, target.encode(), headers, body)
 
@@ -105,28 +104,29 @@ def _print_response(response: HttpResponse, include: bool, output: Format | None
         sys.stdout.write("\n")
     sys.stdout.flush()
     if response.status >= 400:
-        exit_with_error(EXIT_FAILURE, f"the app answered {response.status}")
+        exit_with_error(EXIT_FAILURE, f"the app returned status {response.status}")
 
 
 def publish(
     event: Annotated[
         str,
         typer.Argument(
-            metavar="EVENT", help="payments.settled, payments.settled@2", callback=make_validator(parse_event)
+            metavar="EVENT",
+            help="Event name with an optional major version: payments.settled or payments.settled@2.",
+            callback=make_validator(parse_event),
         ),
     ],
     data: Data = None,
     headers: HeaderOptions = None,
-    output: Annotated[
-        Format | None, format_option("The format of the answer. Default: JSON as the sidecar sent it.")
-    ] = None,
+    output: Annotated[Format | None, format_option("Output format. Default: the raw JSON response.")] = None,
     control: ControlUrl = None,
 ) -> None:
-    """Publish an event and print its id and topic.
+    """Publish an event and print its ID and topic.
 
-    Exits with 0 once the event is stored durably, with or without subscribers. For a batch (-H 'Content-Type:
-    application/cloudevents-batch+json') the outcome of each event is printed, and the exit code is 1 if some were
-    refused.
+    Succeeds once the event is stored durably, even if it has no subscribers.
+
+    For a batch (-H 'Content-Type: application/cloudevents-batch+json'), prints the outcome of each event, and exits
+    with 1 if any were rejected.
     """
     request_headers, body = parse_headers_and_body(headers, data, b"text/plain")
     with open_client(control) as client:
@@ -153,15 +153,15 @@ def _print_publish_response(response: HttpResponse, output: Format | None) -> No
         write_output(document, tables.published_events_table, output)
     rejected_count = sum(outcome["status"] == "refused" for outcome in outcomes or ())
     if rejected_count:
-        exit_with_error(EXIT_FAILURE, f"{rejected_count} of {len(outcomes or ())} events were refused")
+        exit_with_error(EXIT_FAILURE, f"{rejected_count} of {len(outcomes or ())} events were rejected")
     if get_header(response.headers, b"meshq-subscribers") == b"0":
-        typer.echo("meshq: nobody subscribes to it", err=True)
+        typer.echo("meshq: the event has no subscribers", err=True)
 
 
 def _exit_with_problem(response: HttpResponse) -> NoReturn:
-    """Exits with 1, printing the detail of meshq's error response."""
+    """Print the `detail` of a meshq error response, and exit with code 1."""
     try:
         detail = str(json.loads(response.body)["detail"])
     except (ValueError, KeyError, TypeError):
-        detail = f"the mesh answered {response.status}"
+        detail = f"the mesh returned status {response.status}"
     exit_with_error(EXIT_FAILURE, f"{detail} ({get_error_code(response) or response.status})")

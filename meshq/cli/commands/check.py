@@ -1,4 +1,4 @@
-"""`meshq check`: diagnose the mesh and its servers."""
+"""`meshq check`: runs diagnostic checks on the mesh, Kubernetes, RabbitMQ and Redis."""
 
 import os
 from collections.abc import Callable, Iterable
@@ -23,7 +23,7 @@ SERVER_URL_VARIABLES = ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL")
 
 
 def check(
-    pre: Annotated[bool, typer.Option("--pre", help="Check only what a mesh needs, before there is one.")] = False,
+    pre: Annotated[bool, typer.Option("--pre", help="Run only the pre-installation checks.")] = False,
     services: Annotated[
         int | None, typer.Option(metavar="N", min=1, help="With --pre: the planned number of services. Default: 10.")
     ] = None,
@@ -33,12 +33,15 @@ def check(
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Check the health of the mesh and its servers.
+    """Check the mesh and its infrastructure.
 
-    It says what to do about each fault. Kubernetes is checked if kubectl has a cluster, unless `meshq dev` runs this
-    folder's mesh. RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL name them: each
-    operation that meshq needs is tried on temporary queues and keys, which is safe on a running mesh. Exits with 1 if
-    anything is wrong (×); a warning (‼) does not count.
+    Prints the result of each check, with a suggested fix for each problem.
+
+    Kubernetes is checked if kubectl has a current context, unless `meshq dev` is running this directory's mesh.
+    RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL are set. Each operation that meshq needs
+    is tested on temporary queues and keys, which is safe on a running mesh.
+
+    Exits with 1 if a check fails (×). Warnings (‼) do not affect the exit code.
     """
     from meshq.control.checks import MeshSize
 
@@ -59,7 +62,7 @@ def check(
             if not findings_by_group:
                 exit_with_error(EXIT_UNREACHABLE, str(unreachable))
             hint = f"{unreachable}. In a cluster: kubectl -n meshq port-forward service/meshq-control 3590"
-            findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "it cannot be looked at", hint)]
+            findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "cannot connect to the mesh", hint)]
         except client.ApiError as error:
             exit_with_error(EXIT_FAILURE, str(error))
     if all(os.environ.get(name) for name in SERVER_URL_VARIABLES) or not findings_by_group:
@@ -69,12 +72,12 @@ def check(
         findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(size))
         findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(size))
     elif pre:
-        hint = f"name them in {' and '.join(SERVER_URL_VARIABLES)}"
-        findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "they were not looked at", hint)]
+        hint = f"set {' and '.join(SERVER_URL_VARIABLES)}"
+        findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
     has_errors = any(
         finding.status is CheckStatus.BAD for findings in findings_by_group.values() for finding in findings
     )
-    if output is Format.TABLE:  # as `linkerd check` prints it
+    if output is Format.TABLE:  # the format of `linkerd check`
         for group, findings in findings_by_group.items():
             print_findings(group, findings)
         typer.echo(f"Status check results are {(CheckStatus.BAD if has_errors else CheckStatus.GOOD).value}")
@@ -108,16 +111,17 @@ def _check_mesh(control: str | None) -> "tuple[list[Finding], MeshSize]":
 
 
 def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Finding]:
-    """An unreachable server becomes one more finding, so that the findings so far are not lost."""
+    """Run checks. If a server is unreachable, add a finding instead of raising, to keep the earlier findings."""
     findings: list[Finding] = []
     try:
         findings.extend(run_checks())
     except OSError as error:
-        findings.append(Finding(CheckStatus.BAD, "it cannot be looked at", str(error)))
+        findings.append(Finding(CheckStatus.BAD, "cannot complete the checks", str(error)))
     return findings
 
 
 def print_findings(group: str, findings: Iterable[Finding]) -> None:
+    """Print a group of findings under a heading, with the hints of those that did not pass."""
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
         typer.echo(f"{finding.status.value} {sanitize_text(finding.message)}")

@@ -1,5 +1,4 @@
-"""`meshq retire` removes a major version from the mesh, or says why it is still in use. `meshq gc` deletes the queues
-of services that are gone."""
+"""`meshq retire` decommissions a major version, and `meshq gc` deletes orphaned queues."""
 
 import sys
 from typing import Annotated, Any
@@ -16,43 +15,44 @@ from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
 RETIRE_TIMEOUT_SECONDS = 60.0
-"""Longer than other timeouts, because the control API spends a few seconds checking that the queues are gone."""
+"""Longer than the default, because the control API spends a few seconds verifying that the queues were deleted."""
 
 
 def _check_major(text: str) -> None:
     address = parse_address(text)
     if address.selector is None or address.selector.major is None:
-        raise ValueError(f"a major version is retired as a whole: {address.service}@1")
+        raise ValueError(f"specify a major version to retire, such as {address.service}@1")
 
 
 def retire(
     address: Annotated[
         str,
         typer.Argument(
-            metavar="ADDRESS", help="A service and its major version: orders@1", callback=make_validator(_check_major)
+            metavar="ADDRESS",
+            help="Service and major version, such as orders@1.",
+            callback=make_validator(_check_major),
         ),
     ],
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only show whether the version can be retired, and why not.")
+        bool, typer.Option("--dry-run", help="Only report whether the version can be retired, and what blocks it.")
     ] = False,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Retire the version although it had callers, the route policy names it, or it has empty subscriptions that "
-            "nobody uses. Instances, messages and dead letters always prevent it.",
+            help="Retire the version even if it has recent callers, is named in the route policy, or has empty, unused "
+            "subscriptions. Instances, queued messages and dead letters always block retirement.",
         ),
     ] = False,
-    idle_for: Annotated[
-        str, duration_option("--idle-for", help="How long ago the last call must be, at most 1d.")
-    ] = "1h",
+    idle_for: Annotated[str, duration_option("--idle-for", help="Minimum time since the last call, up to 1d.")] = "1h",
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Take a major version out of the mesh for good.
+    """Decommission a major version of a service.
 
-    Its empty queues and its entry in the registry are deleted. While instances, callers, messages, dead letters, subscriptions
-    or the route policy use the version, the command changes nothing, names each of them, and exits with 1.
+    Permanently deletes the version's empty queues and its registry entry. If the version is still in use by instances,
+    callers, messages, dead letters, subscriptions or the route policy, the command lists these blockers, changes
+    nothing, and exits with 1.
     """
     path = f"/v1/retire/{quote_segment(address)}"
     with open_client(control) as mesh_client:
@@ -72,10 +72,8 @@ def retire(
     _print_retire_result(result, output)
     blockers = [reason for reason in result["reasons"] if not (dry_run and force and reason["forcible"])]
     if blockers and not result["retired"]:
-        count = "one thing is" if len(blockers) == 1 else f"{len(blockers)} things are"
-        exit_with_error(
-            EXIT_FAILURE, f"{result['topic']} {'would not be' if dry_run else 'is not'} retired: {count} in the way"
-        )
+        verb = "would not be" if dry_run else "was not"
+        exit_with_error(EXIT_FAILURE, f"{result['topic']} {verb} retired: {pluralize(len(blockers), 'blocker')} found")
 
 
 _PROBLEM_FIELDS = ("type", "title", "status", "detail")
@@ -85,7 +83,7 @@ def _print_retire_result(result: dict[str, Any], output: Format) -> None:
     if output is not Format.TABLE or result["reasons"]:
         write_output(result, tables.retire_blockers_table, output)
     if output is Format.TABLE and (result["retired"] or not result["reasons"]):
-        verb = "is" if result["retired"] else "can be"
+        verb = "was" if result["retired"] else "can be"
         queues = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
         typer.echo(f"{result['topic']} {verb} retired; {queues}")
     if result["warning"]:
@@ -93,9 +91,9 @@ def _print_retire_result(result: dict[str, Any], output: Format) -> None:
 
 
 GC_BATCH_SIZE = 50
-"""Queues per request."""
+"""Number of queues to delete per request."""
 GC_TIMEOUT_SECONDS = 120.0
-"""Timeout of one request. The control API spends a few seconds checking that the deleted queues are gone."""
+"""Timeout for one request. The control API spends a few seconds verifying that the queues were deleted."""
 
 
 def gc(
@@ -103,23 +101,25 @@ def gc(
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Delete subscriptions too. A service that only sleeps misses all events from then on."
+            "--force",
+            help="Also delete subscriptions. A service that is merely scaled to zero will then miss all later events.",
         ),
     ] = False,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Delete the queues of services that are gone.
+    """Delete orphaned queues.
 
-    Those are services and versions that the registry does not know any more. Queues with messages or a consumer stay, and so do
-    subscriptions, unless you say --force. For a version that the registry still knows, use `meshq retire`.
+    Deletes the queues of services and versions that are no longer in the registry. Queues that have messages or
+    consumers are kept. Subscriptions are kept unless you pass --force. For a version that is still in the registry, use
+    `meshq retire`.
     """
     with open_client(control) as mesh_client:
         rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
         deletable = [row["queue"] for row in rows if row["outcome"] == "deleted"]
         if deletable and not dry_run:
             if sys.stdin.isatty():
-                # Standard output carries only the outcome.
+                # Print the preview to stderr, so that stdout contains only the final result.
                 typer.echo(f"{render_table(_gc_table(rows, dry_run=True))}\n", err=True)
                 typer.confirm(f"delete {pluralize(len(deletable), 'queue')}?", abort=True, err=True)
             outcomes: dict[str, Any] = {}
@@ -143,7 +143,7 @@ def _gc_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
         "OUTCOME": lambda row: _outcome_cell(row, dry_run),
         "NOTE": "detail",
     }
-    return build_table(body, "no queue is left over: the registry knows the services of all", columns)
+    return build_table(body, "no orphaned queues", columns)
 
 
 def _outcome_cell(row: dict[str, Any], dry_run: bool) -> Cell:

@@ -22,7 +22,7 @@ def contracts(
             metavar=_SERVICE_METAVAR, help="A meshq.Service or a FastAPI application, such as shop.orders:app."
         ),
     ],
-    output: Annotated[Literal["json", "yaml"], format_option("The format.")] = "json",
+    output: Annotated[Literal["json", "yaml"], format_option("Output format.")] = "json",
 ) -> None:
     """Print the OpenAPI document of a service.
 
@@ -51,7 +51,7 @@ def _import_app(name: str) -> Any:
         except (Exception, SystemExit) as error:  # runs the application's code
             raise _usage_error(f"cannot import {name}: {type(error).__name__}: {error}") from error
     if not callable(getattr(app, "openapi", None)):
-        raise _usage_error(f"{name} has no openapi() method: name a meshq.Service or a FastAPI application")
+        raise _usage_error(f"{name} has no openapi() method: specify a meshq.Service or a FastAPI application")
     return app
 
 

@@ -1,4 +1,4 @@
-"""`meshq control`: the control API as a server, and the tokens with which containers register there."""
+"""`meshq control`: runs the control API, and prints the tokens with which containers register with it."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,7 @@ app = typer.Typer(invoke_without_command=True)
 def _validate_hosts(names: list[str] | None) -> list[str]:
     for name in names or []:
         if not name or bare_host(name) != name.lower():
-            raise typer.BadParameter(f"{name!r} is not a name such as control.shop.svc, without a port")
+            raise typer.BadParameter(f"{name!r} is not a host name without a port, such as control.shop.svc")
     return names or []
 
 
@@ -27,25 +27,26 @@ def control(
     context: typer.Context,
     port: Annotated[int, port_option()] = PORT,
     listen: Annotated[
-        str, listen_option("The address to listen on. Choose 0.0.0.0 for containers on other machines.")
+        str, listen_option("Address to listen on. Use 0.0.0.0 to accept connections from other machines.")
     ] = "127.0.0.1",
     allow_host: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="A host name by which others reach this machine; may be repeated.",
+            help="Host name that clients may use to reach this server. Can be repeated.",
             callback=_validate_hosts,
         ),
     ] = None,
 ) -> None:
-    """Run the control API and its dashboard.
+    """Run the control API and the dashboard.
 
-    The command line asks it, and containers without a sidecar register there.
+    The CLI queries this API, and containers without a sidecar register with it. The server stops on SIGTERM.
 
-    MESHQ_BROKER_URL, MESHQ_REGISTRY_URL, MESHQ_MANAGEMENT_URL and MESHQ_MESH name the mesh. MESHQ_CONTROL_SECRET makes
-    the tokens of containers that register; give two secrets, separated by a comma, while you replace one. If the API
-    listens on more than loopback, calls and changes need MESHQ_API_TOKEN, sent in Meshq-Token. To look, MESHQ_API_READ_TOKEN is
-    enough, and without that one anybody may. SIGTERM ends the API.
+    MESHQ_BROKER_URL, MESHQ_REGISTRY_URL, MESHQ_MANAGEMENT_URL and MESHQ_MESH select the mesh. Registration tokens are
+    derived from MESHQ_CONTROL_SECRET. To rotate that secret, set it to two comma-separated values.
+
+    If the API listens on a non-loopback address, calls and changes require MESHQ_API_TOKEN in the Meshq-Token header.
+    MESHQ_API_READ_TOKEN grants read-only access; if it is not set, reading requires no token.
     """
     if context.invoked_subcommand is not None:
         server_options = {"--port": port != PORT, "--listen": listen != "127.0.0.1", "--allow-host": bool(allow_host)}
@@ -62,20 +63,21 @@ def control(
 @app.command()
 def token(
     service: Annotated[
-        str, typer.Argument(metavar="SERVICE", help="orders", callback=make_validator(validate_service_name))
+        str, typer.Argument(metavar="SERVICE", help="Service name.", callback=make_validator(validate_service_name))
     ],
     folder: Annotated[
         Path | None,
         typer.Option(
             "--control",
-            metavar="FOLDER",
-            help="The folder of a running dev mesh. Default: this folder or the nearest one above.",
+            metavar="DIR",
+            help="Directory of a running dev mesh. Default: the current directory or its nearest parent with one.",
         ),
     ] = None,
 ) -> None:
-    """Print the token with which instances of SERVICE register at the control API.
+    """Print the registration token of a service.
 
-    It is computed from MESHQ_CONTROL_SECRET and MESHQ_MESH, or from the secret of the running dev mesh.
+    Instances of SERVICE use this token to register with the control API. It is derived from MESHQ_CONTROL_SECRET and
+    MESHQ_MESH, or from the secret of the running dev mesh.
     """
     raw_secrets = os.environ.get("MESHQ_CONTROL_SECRET")
     if raw_secrets and folder is None:
@@ -95,7 +97,7 @@ def _load_dev_mesh_tokens(folder: Path) -> RegistrationTokens:
     if dev_mesh.run_info is None or dev_mesh.folder is None:
         exit_with_error(
             EXIT_UNREACHABLE,
-            f"no dev mesh runs in {folder} or above, and MESHQ_CONTROL_SECRET is not set: "
+            f"no dev mesh is running in {folder} or its parents, and MESHQ_CONTROL_SECRET is not set: "
             "set it to the control API's secret",
         )
     secret = state.read_secret(dev_mesh.folder)

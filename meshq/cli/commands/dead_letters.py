@@ -1,7 +1,7 @@
-"""`meshq dead`: list, show, replay, return and drop dead letters.
+"""`meshq dead`: lists, shows, replays, returns and drops dead letters.
 
-The functions that format dead letters do no I/O. They remove control characters from foreign text, because a terminal
-would obey them.
+The formatting functions do no I/O. They replace control characters in untrusted text, because a terminal would
+interpret them.
 """
 
 import json
@@ -25,13 +25,13 @@ from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
 LIST_TIMEOUT_SECONDS, ACTION_TIMEOUT_SECONDS, PROGRESS_INTERVAL_SECONDS = 45.0, 180.0, 1.0
-"""Seconds. The control API's own timeouts are shorter."""
+"""The two timeouts are longer than the control API's own, so that its error response arrives first."""
 
-app = typer.Typer(help="Messages that could not be handled, with the reason.", no_args_is_help=True)
+app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_help=True)
 
 
 def _normalize_topic(text: str | None) -> str | None:
-    """Also accepts `orders@2`, the form that other commands use."""
+    """Validate a topic argument, converting `orders@2` (the form that other commands use) to `orders.v2`."""
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
     if text is None or text == LOST_TOPIC:
@@ -40,9 +40,7 @@ def _normalize_topic(text: str | None) -> str | None:
     try:
         parse_topic(topic)
     except InvalidNameError as error:
-        raise typer.BadParameter(
-            f"{error} or orders@2; `{LOST_TOPIC}` stands for messages that found no queue"
-        ) from error
+        raise typer.BadParameter(f"{error} or orders@2; use `{LOST_TOPIC}` for unroutable messages") from error
     return topic
 
 
@@ -56,7 +54,7 @@ Topic = Annotated[
     str,
     typer.Argument(
         metavar="TOPIC",
-        help="orders.v2 or orders@2; `lost` for messages that found no queue after their delay.",
+        help="Service and major version, as orders.v2 or orders@2. Use `lost` for unroutable delayed messages.",
         callback=_normalize_topic,
     ),
 ]
@@ -64,28 +62,31 @@ Ids = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="ID",
-        help="Ids as `list` shows them, or their beginnings. Default: all dead letters that match the options.",
+        help="Dead letter IDs or ID prefixes, as shown by `list`. Default: all that match the options.",
     ),
 ]
-Reason = Annotated[str | None, typer.Option(metavar="R", help="Only dead letters with this reason.")]
+Reason = Annotated[str | None, typer.Option(metavar="REASON", help="Only dead letters with this reason.")]
 Since = Annotated[
     str | None,
     typer.Option(
-        metavar="T",
-        help="Only messages that died since then: 30m, 2h (ago), 2026-11-01T10:00:00Z.",
+        metavar="TIME",
+        help="Only messages dead-lettered within a duration (30m, 2h) or since a time (2026-11-01T10:00:00Z).",
         callback=make_validator(_check_since),
     ),
 ]
-Limit = Annotated[int | None, typer.Option(metavar="N", min=1, help="The most dead letters to take, the oldest first.")]
+Limit = Annotated[int | None, typer.Option(metavar="N", min=1, help="Maximum number of dead letters, oldest first.")]
 AllOption = Annotated[
-    bool, typer.Option("--all", help="Take all dead letters of the topic, without asking for confirmation.")
+    bool, typer.Option("--all", help="Select all dead letters of the topic, without a confirmation prompt.")
 ]
 
 
 @app.command("list")
 def list_dead_letters(
     topic: Annotated[
-        str | None, typer.Argument(metavar="TOPIC", help="Default: all topics.", callback=_normalize_topic)
+        str | None,
+        typer.Argument(
+            metavar="TOPIC", help="Only this topic, such as orders.v2. Default: all topics.", callback=_normalize_topic
+        ),
     ] = None,
     reason: Reason = None,
     since: Since = None,
@@ -93,10 +94,10 @@ def list_dead_letters(
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """List dead letters, the oldest first.
+    """List dead letters, oldest first.
 
-    Reasons: rejected, attempts, deadline, no-such-version, key-reused, denied, unsendable, undecodable, delivery-limit,
-    queue-gone.
+    Possible reasons: rejected, attempts, deadline, no-such-version, key-reused, denied, unsendable, undecodable,
+    delivery-limit, queue-gone.
     """
     rows, remaining = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
     write_output(rows, dead_letters_table, output)
@@ -110,13 +111,14 @@ def show(
     reason: Reason = None,
     since: Since = None,
     limit: Limit = 10,
-    full_body: Annotated[bool, typer.Option("--all", help="Show the whole body, however long it is.")] = False,
+    full_body: Annotated[bool, typer.Option("--all", help="Show the whole body instead of truncating it.")] = False,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Show dead letters in full: headers, the app's answer, the body.
+    """Show the details of dead letters.
 
-    For one ID the JSON is one object, otherwise a list.
+    Shows the headers, the body and the app's last response. With -o json or -o yaml, the output is an object for a
+    single ID, and a list otherwise.
     """
     rows, remaining = _fetch_dead_letters(
         control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=full_body
@@ -143,7 +145,7 @@ def replay(
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="Send the messages to this version instead of their own: orders@3. An event becomes a POST to /.",
+            help="Send the messages to a different version, such as orders@3. An event becomes a POST to /.",
             callback=make_validator(parse_address),
         ),
     ] = None,
@@ -152,17 +154,19 @@ def replay(
         bool,
         typer.Option(
             "--force",
-            help="Also replay messages that were replayed 10 times already, or that name another topic's queue.",
+            help="Also replay messages that were already replayed 10 times, or that came from another topic's queue.",
         ),
     ] = False,
     select_all: AllOption = False,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Replay dead letters: publish each again, and delete it once the broker has confirmed the new message.
+    """Republish dead letters for processing.
 
-    The messages keep their ids and begin again with attempt 1; a deadline that has passed is removed. Exits with 1 if a
-    letter could not be replayed.
+    Each dead letter is deleted once the broker has confirmed the republished message. Messages keep their IDs and
+    restart at attempt 1. An expired deadline is removed.
+
+    Exits with 1 if a dead letter could not be replayed.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
     _run_action("replay", topic, options, dry_run, select_all, output, control)
@@ -176,18 +180,20 @@ def return_dead_letters(
     since: Since = None,
     limit: Limit = None,
     queue: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Use this external queue instead of the one they came from.")
+        str | None, typer.Option(metavar="NAME", help="External queue to use instead of the original one.")
     ] = None,
     dry_run: DryRun = False,
     select_all: AllOption = False,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Return native AMQP messages to the external queue that they came from.
+    """Return native AMQP messages to their original queue.
 
     The body and the properties are unchanged, except that user_id is removed. Each dead letter is deleted once the
-    broker has confirmed its message. Pause the sidecars first if another consumer should get the messages. Exits with 1
-    if a letter could not be returned.
+    broker has confirmed the returned message. If another consumer should receive the messages, pause the sidecars
+    first.
+
+    Exits with 1 if a dead letter could not be returned.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "queue": queue}
     _run_action("return", topic, options, dry_run, select_all, output, control)
@@ -205,13 +211,13 @@ def drop(
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Delete dead letters for good."""
+    """Delete dead letters permanently."""
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
     _run_action("drop", topic, options, dry_run, select_all, output, control)
 
 
 def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[str, Any]], int]:
-    """The dead letters, and how many more there are."""
+    """Return the matching dead letters, and the number of further ones that were not returned."""
     with connect.open_client(control) as client:
         response = client.request(connect.build_request("GET", "/v1/dead", **query), LIST_TIMEOUT_SECONDS)
     return json.loads(response.body), int(get_header(response.headers, b"meshq-remaining") or 0)
@@ -219,7 +225,7 @@ def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[st
 
 def _print_remaining(remaining: int) -> None:
     if remaining:
-        typer.echo(f"and {remaining:,} more: --limit shows more of them, --reason and --since narrow down", err=True)
+        typer.echo(f"and {remaining:,} more: raise --limit, or filter with --reason and --since", err=True)
 
 
 def _format_not_found(topic: str, ids: list[str], remaining: int) -> str:
@@ -238,7 +244,10 @@ def _run_action(
     output: Format,
     control: str | None,
 ) -> None:
-    """`said` is the request's body, with None for an option that was not given."""
+    """Replay, return or drop dead letters, and print the result.
+
+    `options` holds the fields of the request body, with None for an option that was not given.
+    """
     has_filter = bool(options["ids"] or options["reason"] or options["since"])
     body = {name: value for name, value in options.items() if value is not None} | {
         "all": not has_filter,
@@ -260,7 +269,7 @@ def _run_action(
 
 
 def _count_dead_letters(client: MeshClient, topic: str) -> int | None:
-    """The number of dead letters; None if the broker does not report it."""
+    """Return the number of dead letters of a topic, or None if the broker does not report it."""
     rows = connect.request_json(client, connect.build_request("GET", "/v1/queues"))
     queues = [row for row in rows if (row["kind"] == "dead" and row["topic"] == topic) or row["kind"] == topic]
     counts = [row["ready"] + (row["inFlight"] or 0) for row in queues if row["ready"] is not None]
@@ -268,7 +277,7 @@ def _count_dead_letters(client: MeshClient, topic: str) -> int | None:
 
 
 def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, action: str) -> HttpResponse:
-    """Sends a replay or a drop. On a terminal, a progress bar follows the number of dead letters left."""
+    """Send the request. On a terminal, show a progress bar based on the number of remaining dead letters."""
     if not (sys.stderr.isatty() and isinstance(client, ControlApiClient)):
         return client.request(request, ACTION_TIMEOUT_SECONDS)
     from concurrent.futures import ThreadPoolExecutor, wait
@@ -277,14 +286,14 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
     with ThreadPoolExecutor(1) as pool, progress_bar(f"{action} {topic}", total) as on_progress:
         future = pool.submit(client.request, request, ACTION_TIMEOUT_SECONDS)
         while not wait([future], PROGRESS_INTERVAL_SECONDS).done:
-            with suppress(MeshUnreachableError, ApiError):  # the change itself goes on
+            with suppress(MeshUnreachableError, ApiError):  # a failed progress poll does not affect the action itself
                 if (remaining := _count_dead_letters(client, topic)) is not None:
                     on_progress(total - remaining, f"{remaining:,} left")
         return future.result()
 
 
 def _print_action_result(result: dict[str, Any], action: str) -> None:
-    """Print every letter of a dry run, otherwise the letters that were kept; then the sum."""
+    """Print a summary, after a table of the skipped or annotated dead letters (all of them in a dry run)."""
     rows = [row for row in result["deadLetters"] if result["dryRun"] or row["outcome"] == "skipped" or row["detail"]]
     if rows:
         write_output(rows, outcomes_table, Format.TABLE)
@@ -302,9 +311,9 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     if result["missing"]:
         errors.append(_format_not_found(topic, result["missing"], result["remaining"]))
     if result["skipped"] and not result["dryRun"]:
-        errors.append(f"{result['skipped']:,} skipped: `detail` says why")
+        errors.append(f"{result['skipped']:,} skipped: see `detail` for the reason")
     if result["error"]:
-        errors.append(f"not all were looked at: {result['error']}")
+        errors.append(f"some dead letters were not processed: {result['error']}")
     return errors
 
 
@@ -342,7 +351,7 @@ def outcomes_table(body: list[dict[str, Any]]) -> Table:
 
 
 def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str:
-    """One dead letter as lines: its properties, the header fields, the body."""
+    """Format one dead letter as text: its properties, its headers and its body."""
     now = now or datetime.now(UTC)
     properties = [(name, value) for name, value in _list_properties(body, now) if value]
     width = max(len(name) for name, _ in properties)
@@ -352,7 +361,7 @@ def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str
     if body["body"]:
         lines += ["", sanitize_text(body["body"]).rstrip("\n")]
     if body["bodyTruncated"]:
-        lines += ["", f"(the beginning of {_format_size(body['size'])}; --all shows all)"]
+        lines += ["", f"(truncated; use --all to show all {_format_size(body['size'])})"]
     return "\n".join(lines)
 
 

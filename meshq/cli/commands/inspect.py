@@ -1,4 +1,4 @@
-"""`meshq tap` shows messages as they pass, and `meshq trace` the path of one message through the mesh."""
+"""`meshq tap` streams live messages, and `meshq trace` shows the path of one message through the mesh."""
 
 import secrets
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ from meshq.core.diagnostics.findings import abbreviate_list
 
 TAP_POLL_INTERVAL_SECONDS = 1.0
 TAP_TIMEOUT_SECONDS = 20.0
-"""Timeout of one request, for which the control API asks the sidecars."""
+"""Timeout for one poll, during which the control API queries the sidecars."""
 
 
 def _check_tap_target(target: str) -> None:
@@ -38,32 +38,35 @@ def tap(
         str | None,
         typer.Argument(
             metavar="ADDRESS|EVENT",
-            help="Only messages that this service handles, or of this event: orders, orders@2, payments.settled.",
+            help="Only messages for this service or event, such as orders, orders@2 or payments.settled.",
             callback=make_validator(_check_tap_target),
             show_default=False,
         ),
     ] = None,
     status: Annotated[
         str | None,
-        typer.Option(metavar="S", help="Only those with this answer: 404, 5xx, or an error such as timeout."),
+        typer.Option(metavar="CODE", help="Only messages with this status (404, 5xx) or error (such as timeout)."),
     ] = None,
-    slow: Annotated[str | None, duration_option(help="Only those that took at least so long: 500ms.")] = None,
+    slow: Annotated[
+        str | None, duration_option(help="Only messages that took at least this long, such as 500ms.")
+    ] = None,
     failed: Annotated[
-        bool, typer.Option("--failed", help="Only those answered with 400 or more, or not at all.")
+        bool, typer.Option("--failed", help="Only messages with status 400 or above, or without a response.")
     ] = False,
     payload: Annotated[
-        bool, typer.Option("--payload", help="Also header fields and bodies, without the credentials in them.")
+        bool, typer.Option("--payload", help="Also show headers and bodies, with credentials redacted.")
     ] = False,
-    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="End after so many messages.")] = None,
+    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Exit after this many messages.")] = None,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Show messages as they pass, until Ctrl-C.
+    """Stream live messages until interrupted.
 
-    A message is shown when it is finished, with its start time, so a slow one comes after later ones. The instance that
-    handles a message shows it; its sender adds those that the mesh refused or that had no answer in time. Each instance
-    reports at most 50 messages a second, so that the mesh does not slow down; the command says how many were left out.
-    This needs the operators' token, where one is set.
+    A message is printed with its start time when it completes, so slow messages appear out of order. Messages are
+    reported by the instance that handles them. The sender reports messages that the mesh rejected or that timed out.
+
+    To limit overhead, each instance reports at most 50 messages per second, and the number of omitted messages is
+    printed. If the mesh has an operator token (MESHQ_API_TOKEN), this command requires it.
     """
     tap_id = secrets.token_hex(8)
     tap_request = build_request(
@@ -77,7 +80,7 @@ def tap(
                 _print_messages(messages := result["messages"][:limit], output)
                 limit = None if limit is None else limit - len(messages)
                 if result["omitted"]:
-                    typer.echo(f"meshq: {result['omitted']:,} more were left out", err=True)
+                    typer.echo(f"meshq: {result['omitted']:,} more messages were omitted", err=True)
                 if notes != (notes := " ".join(_format_tap_notes(result))):
                     typer.echo(f"meshq: {sanitize_line(notes)}", err=True)
                 if limit != 0:
@@ -87,11 +90,11 @@ def tap(
 
 
 def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
-    yield f"{result['instances']:,} instances tell of their messages."
+    yield f"Tapping {result['instances']:,} instances."
     if result["notQueried"]:
-        yield f"{result['notQueried']:,} more are not asked: name a service to see all of its instances."
+        yield f"{result['notQueried']:,} more are not tapped: specify a service to tap all of its instances."
     if result["unresponsive"]:
-        yield f"No answer from {abbreviate_list(result['unresponsive'])}."
+        yield f"No response from {abbreviate_list(result['unresponsive'])}."
 
 
 def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
@@ -105,16 +108,17 @@ def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
 
 
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
+    """Return the cells of one line of `meshq tap`."""
     code, decision = str(message["code"] or message["then"]), message["then"]
     label = message["event"] or message["request"] or UNKNOWN
     notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
     notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
-    notes += [{"again": "tried again later", "dead": "dead letter"}[decision]] if decision in ("again", "dead") else []
+    notes += [{"again": "will be retried", "dead": "dead letter"}[decision]] if decision in ("again", "dead") else []
     return [
         Cell(format_local_time(message["at"])),
         Cell(sanitize_line(code).rjust(3), "green" if code < "4" else "red"),
         Cell(format_latency(message["seconds"]).rjust(7)),
-        Cell(f"{sanitize_line(message['from'])} → {sanitize_line(message['to'] or 'nobody')}"),
+        Cell(f"{sanitize_line(message['from'])} → {sanitize_line(message['to'] or '(none)')}"),
         Cell(sanitize_line(label), "bold"),
         Cell(", ".join(notes)),
         Cell(sanitize_line(f"{message['by'].rpartition('/')[2]} {message['id']}"), "dim"),
@@ -122,7 +126,7 @@ def format_message_row(message: dict[str, Any]) -> list[Cell]:
 
 
 def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
-    """In the style of curl: `>` marks the request, `<` the answer."""
+    """Yield the lines of a message's headers and bodies. As in curl, `>` marks the request and `<` the response."""
     if payload is None:
         return
     if payload["query"]:
@@ -134,11 +138,11 @@ def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
         if part["body"] is not None:
             yield from (f"  {mark}   {text}" for text in sanitize_text(part["body"]).splitlines())
         elif part["size"]:
-            yield f"  {mark}   ({part['size']:,} bytes that are not shown: too large, compressed or no text)"
+            yield f"  {mark}   ({part['size']:,} bytes not shown: too large, compressed or binary)"
 
 
 TRACE_TIMEOUT_SECONDS = 60.0
-"""Timeout of the request, for which the control API asks every sidecar and searches the dead letters."""
+"""Timeout for the request, during which the control API queries every sidecar and searches the dead letters."""
 _STATE_STYLES = {"dead": "red", "failed": "red", "waiting": "yellow", "retrying": "yellow", "done": "green"}
 
 
@@ -147,17 +151,17 @@ def trace(
         str,
         typer.Argument(
             metavar="ID",
-            help="The message's id: Meshq-Message-Id of an answer, `id` of a receipt, or as `meshq dead list` shows it.",
+            help="Message ID, from a Meshq-Message-Id header, the `id` of a 202 response, or `meshq dead list`.",
         ),
     ],
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Show the way of one message, and where it is.
+    """Show the path and current state of one message.
 
-    You see who sent it, where it waited and for how long, each attempt with the app's answer, and what to do. Every
-    sidecar remembers its last few thousand messages, and keeps failed ones longer. No tracing needs to be set up for
-    this.
+    Shows the sender, the time spent in each queue, each delivery attempt with the app's response, and a suggested
+    action. Every sidecar keeps a record of its last few thousand messages, and keeps failed ones longer. Distributed
+    tracing is not required.
     """
     with open_client(control) as client:
         result = request_json(
@@ -172,7 +176,7 @@ def trace(
     typer.echo()
     typer.secho(f"{result['state']}: {sanitize_line(result['summary'])}", fg=_STATE_STYLES.get(result["state"]))
     if result["unresponsive"]:
-        typer.echo(f"meshq: no answer from {', '.join(result['unresponsive'])}: steps may be missing", err=True)
+        typer.echo(f"meshq: no response from {', '.join(result['unresponsive'])}: steps may be missing", err=True)
 
 
 def steps_table(body: dict[str, Any]) -> Table:
@@ -182,4 +186,4 @@ def steps_table(body: dict[str, Any]) -> Table:
         "SOURCE": lambda step: step["by"] or step.get("topic"),
         "EVENT": lambda step: sanitize_line(step["text"]),
     }
-    return build_table(body["steps"], "no sidecar remembers it", columns)
+    return build_table(body["steps"], "no sidecar has a record of this message", columns)

@@ -1,5 +1,8 @@
-"""Commands for Kubernetes. `meshq install` and `meshq uninstall` print the manifests of meshq itself. `meshq webhook` gives
-new pods a sidecar; `meshq inject` and `meshq uninject` add and remove it in a manifest."""
+"""The Kubernetes commands.
+
+`meshq install` and `meshq uninstall` print the manifests of meshq itself. `meshq webhook` injects sidecars into new
+pods. `meshq inject` and `meshq uninject` add and remove sidecars in a manifest.
+"""
 
 import json
 import re
@@ -17,44 +20,48 @@ if TYPE_CHECKING:
     from meshq.kube.inject import InjectionResult
     from meshq.kube.pod import SidecarDefaults
 
-Namespace = Annotated[str, typer.Option("-n", "--namespace", metavar="NAME", help="Where meshq itself runs.")]
+Namespace = Annotated[
+    str, typer.Option("-n", "--namespace", metavar="NAME", help="Namespace of meshq's own components.")
+]
 ValuesFiles = Annotated[
     list[str] | None,
-    typer.Option("-f", "--values", metavar="FILE", help="Values in YAML; - for standard input. May be repeated."),
+    typer.Option(
+        "-f", "--values", metavar="FILE", help="YAML file with chart values, or - for stdin. Can be repeated."
+    ),
 ]
 SetValues = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="NAME=VALUE", help="One value, such as webhook.replicas=3. May be repeated."),
+    typer.Option("--set", metavar="NAME=VALUE", help="Set a chart value, such as webhook.replicas=3. Can be repeated."),
 ]
-File = Annotated[str, typer.Argument(metavar="FILE", help="Manifests in YAML or JSON; - for standard input.")]
+File = Annotated[str, typer.Argument(metavar="FILE", help="YAML or JSON manifests, or - for stdin.")]
 Image = Annotated[
-    str | None, typer.Option(metavar="IMAGE", help="The sidecar's image, as the nodes of the cluster can pull it.")
+    str | None, typer.Option(metavar="IMAGE", help="Sidecar image. The cluster's nodes must be able to pull it.")
 ]
 Classic = Annotated[
-    bool, typer.Option("--classic", help="For Kubernetes before 1.29: the sidecar is a container like others.")
+    bool, typer.Option("--classic", help="Use a regular container instead of a native sidecar (Kubernetes < 1.29).")
 ]
 
 
 def install(namespace: Namespace = "meshq", files: ValuesFiles = None, settings: SetValues = None) -> None:
-    """Print the manifests that run meshq in Kubernetes.
+    """Print the Kubernetes manifests that install meshq.
 
-    They run the control API, the server of scaling signals, the webhook that puts sidecars into pods, and a gateway if
-    the values say so. Values are those of the Helm chart in deploy/helm, which renders the same manifests.
+    The manifests deploy the control API, the autoscaling service, the sidecar injection webhook and, if enabled in the
+    values, a gateway. The values are those of the Helm chart in deploy/helm, which renders the same manifests.
     """
     manifests_yaml = _render_manifests(namespace, files, settings)
     typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n---\n{manifests_yaml}", nl=False)
 
 
 def uninstall(namespace: Namespace = "meshq", files: ValuesFiles = None, settings: SetValues = None) -> None:
-    """Print what `meshq install` created, for deletion.
+    """Print the Kubernetes resources to delete to remove meshq.
 
-    Give the same values as to `meshq install`, and pipe the output to `kubectl delete --ignore-not-found -f -`.
-    Standard error lists what stays.
+    Pass the same values as to `meshq install`, and pipe the output to `kubectl delete --ignore-not-found -f -`.
+    Resources that must be removed manually are listed on stderr.
     """
     from ruamel.yaml import YAML
 
     resources = list(YAML(typ="safe").load_all(_render_manifests(namespace, files, settings, names_only=True)))
-    # The webhook's configuration goes first: without its server it would block new pods.
+    # Delete the webhook configuration first: without its server, it would block the creation of pods.
     for resource in sorted(resources, key=lambda resource: resource["kind"] != "MutatingWebhookConfiguration"):
         metadata = {name: resource["metadata"][name] for name in ("name", "namespace") if name in resource["metadata"]}
         lines = "".join(f"  {name}: {value}\n" for name, value in metadata.items())
@@ -64,11 +71,14 @@ def uninstall(namespace: Namespace = "meshq", files: ValuesFiles = None, setting
 
 
 UNINSTALL_NOTES = (
-    "these stay, for you to take away:",
-    "- the namespace {namespace}, and in it volumes of RabbitMQ and Redis, and Services of Gateways: kubectl delete namespace {namespace}",
-    "- sidecars in pods that run: take the label meshq.io/inject off their namespaces, and restart their Deployments",
-    "- the Secrets and the NetworkPolicies that `meshq policy render` made for services",
-    "- users, queues and messages in RabbitMQ, and the keys of the mesh in Redis",
+    "remove the following manually:",
+    (
+        "- the namespace {namespace}, with the RabbitMQ and Redis volumes and the Gateway Services in it: "
+        "kubectl delete namespace {namespace}"
+    ),
+    "- sidecars in running pods: remove the label meshq.io/inject from their namespaces, and restart their Deployments",
+    "- the Secrets and NetworkPolicies that `meshq policy render` generated for services",
+    "- users, queues and messages in RabbitMQ, and the mesh's keys in Redis",
 )
 
 
@@ -83,7 +93,7 @@ def _render_manifests(
 
 
 def _parse_set_option(setting: str) -> dict[str, Any]:
-    """Parses NAME=VALUE as Helm's --set does."""
+    """Parse NAME=VALUE into nested values, as Helm's --set does."""
     path, equals, text = setting.partition("=")
     if not path or not equals:
         raise typer.BadParameter(f"{setting!r} is not of the form NAME=VALUE", param_hint="--set")
@@ -96,21 +106,22 @@ def _parse_set_option(setting: str) -> dict[str, Any]:
 
 def webhook(
     port: Annotated[int, port_option()] = 9443,
-    listen: Annotated[str, listen_option("The address to listen on.")] = "0.0.0.0",
+    listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
     sidecar_image: Image = None,
     classic: Classic = False,
     tls_cert: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="A certificate in PEM. Default: meshq makes and renews its own.")
+        Path | None, typer.Option(metavar="FILE", help="PEM certificate. Default: meshq generates and renews its own.")
     ] = None,
-    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="The key of --tls-cert.")] = None,
+    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Private key for --tls-cert.")] = None,
 ) -> None:
-    """Run the webhook that gives new pods their sidecar.
+    """Run the sidecar injection webhook.
 
-    `meshq install` sets it up. The Kubernetes API server asks it when a pod is made, if the namespace or the pod has the label
-    meshq.io/inject=enabled. The pod gets what `meshq inject` would write into its manifest. SIGTERM ends the webhook.
+    `meshq install` deploys this mutating admission webhook. The Kubernetes API server calls it when a pod is created,
+    if the pod or its namespace has the label meshq.io/inject=enabled. It makes the same changes as `meshq inject`. The
+    server stops on SIGTERM.
     """
     if (tls_cert is None) != (tls_key is None):
-        raise typer.BadParameter("give both --tls-cert and --tls-key, or neither", param_hint="--tls-cert")
+        raise typer.BadParameter("pass both --tls-cert and --tls-key, or neither", param_hint="--tls-cert")
     try:
         from meshq.kube import webhook
 
@@ -124,10 +135,12 @@ def webhook(
 
 
 def inject(file: File, image: Image = None, classic: Classic = False) -> None:
-    """Put a sidecar into every pod of a manifest.
+    """Add the sidecar to every pod spec in a manifest.
 
-    `meshq inject app.yaml | kubectl apply -f -`. Comments, order and quotes stay as they are. Standard error says what
-    was done, and why a pod was left out. Exits with 1 if a pod cannot have a sidecar.
+    Prints the modified manifest, preserving comments, key order and quoting. A report of the injected and skipped
+    workloads is printed to stderr.
+
+    Exits with 1 if a sidecar cannot be injected into a pod.
     """
     from meshq.kube.inject import inject as inject_sidecars
 
@@ -135,7 +148,7 @@ def inject(file: File, image: Image = None, classic: Classic = False) -> None:
 
 
 def uninject(file: File) -> None:
-    """Remove from a manifest what `meshq inject` added."""
+    """Remove an injected sidecar from a manifest."""
     from meshq.kube.inject import uninject as remove_sidecars
 
     _transform_file(file, remove_sidecars)
@@ -154,11 +167,11 @@ def _transform_file(file: str, transform: "Callable[[str], InjectionResult]") ->
     try:
         result = transform(read_file(file, "FILE").decode())
     except (InvalidYamlError, UnicodeDecodeError) as error:
-        raise typer.BadParameter(f"{file} is not YAML: {error}", param_hint="FILE") from error
+        raise typer.BadParameter(f"{file} is not valid YAML: {error}", param_hint="FILE") from error
     sys.stdout.buffer.write(result.text.encode())
     for report in result.reports:
         typer.echo(f"{report.name} {report.message}", err=True)
     if not result.reports:
-        typer.echo("meshq: the file has nothing that makes pods", err=True)
+        typer.echo("meshq: the file contains no pods or pod templates", err=True)
     if any(report.failed for report in result.reports):
         raise typer.Exit(EXIT_FAILURE)

@@ -1,4 +1,4 @@
-"""`meshq pause`, `meshq resume` and `meshq drain`: an operator's commands to an instance."""
+"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands that control one instance."""
 
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,23 +16,22 @@ if TYPE_CHECKING:
     from meshq.interfaces import Clock
 
 MIN_POLL_TIMEOUT_SECONDS = 1.0
-"""The shortest timeout, in seconds, for the last request of --wait. Without its answer the instance's state is
-unknown."""
+"""Minimum timeout for a poll of `drain --wait`, so that even the last poll can return the instance's state."""
 
 
 def _check_id(text: str) -> None:
     if not text or not text.isprintable():
-        raise ValueError("give the id of an instance, as `meshq instances` shows it")
+        raise ValueError("expected an instance ID, as shown by `meshq instances`")
 
 
 InstanceId = Annotated[
     str,
     typer.Argument(
-        metavar="INSTANCE", help="The instance's id, as `meshq instances` shows it.", callback=make_validator(_check_id)
+        metavar="INSTANCE", help="Instance ID, as shown by `meshq instances`.", callback=make_validator(_check_id)
     ),
 ]
 ServiceOption = Annotated[
-    str | None, typer.Option(metavar="SERVICE", help="The instance's service, if several services have that id.")
+    str | None, typer.Option(metavar="SERVICE", help="The instance's service, if the ID is not unique.")
 ]
 
 
@@ -41,18 +40,18 @@ def pause(
     duration: Annotated[
         str | None,
         duration_option(
-            "--for", help="How long: 5m, 1h. Default: until `meshq resume`.", check=check_positive_duration
+            "--for", help="How long to pause, such as 5m. Default: until `meshq resume`.", check=check_positive_duration
         ),
     ] = None,
-    reason: Annotated[str | None, typer.Option(metavar="R", help="The reason, which other operators see.")] = None,
+    reason: Annotated[str | None, typer.Option(metavar="TEXT", help="Reason to show to other operators.")] = None,
     service: ServiceOption = None,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Stop giving messages to an instance for a while.
+    """Pause message delivery to an instance.
 
-    The instance stays registered and finishes the messages that it has. Its app cannot end the pause: --for or `meshq
-    resume` does.
+    The instance stays registered and finishes its in-flight messages. The pause ends after the --for duration or with
+    `meshq resume`; the app itself cannot end it.
     """
     body = {name: value for name, value in (("reason", reason), ("for", duration)) if value is not None}
     with open_client(control) as mesh_client:
@@ -63,7 +62,10 @@ def pause(
 def resume(
     instance: InstanceId, service: ServiceOption = None, output: FormatOption = Format.TABLE, control: ControlUrl = None
 ) -> None:
-    """End an operator's pause. The instance's own pause stays."""
+    """Resume message delivery to a paused instance.
+
+    Ends a pause that was set with `meshq pause`. A pause that the app requested itself remains in effect.
+    """
     with open_client(control) as mesh_client:
         status = _send_command(mesh_client, instance, "resume", service, {})
     write_summary(status, _format_resumed(status), output)
@@ -76,18 +78,18 @@ def drain(
         bool,
         typer.Option(
             "--wait",
-            help="Wait until the instance has nothing in flight or is gone. Exits with 1 if that takes longer than --timeout.",
+            help="Wait until the instance has no messages in flight or has exited. Exits with 1 after --timeout.",
         ),
     ] = False,
     timeout: Annotated[
-        str | None, duration_option(help="The longest that --wait waits. Default: 60s.", check=check_positive_duration)
+        str | None, duration_option(help="Time limit for --wait. Default: 60s.", check=check_positive_duration)
     ] = None,
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
-    """Have an instance finish what it has and take nothing new.
+    """Drain an instance before it is stopped.
 
-    The instance takes nothing more until its process is restarted.
+    The instance finishes its in-flight messages, and receives no new ones until its process is restarted.
     """
     if not wait:
         reject_ignored("without --wait", {"--timeout": timeout})
@@ -95,13 +97,13 @@ def drain(
         status = _send_command(mesh_client, instance, "drain", service, {})
         if wait:
             _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
-    write_summary(status, f"{_format_instance_name(status)} is {'drained' if wait else 'told to drain'}", output)
+    write_summary(status, f"{_format_instance_name(status)} {'is drained' if wait else 'will drain'}", output)
 
 
 def _send_command(
     mesh_client: client.MeshClient, instance: str, command: str, service: str | None, body: dict[str, str]
 ) -> Any:
-    """Returns the instance's state after the command."""
+    """Send an operator command, and return the instance's resulting status."""
     return request_json(
         mesh_client, build_request("POST", f"/v1/instances/{quote_segment(instance)}/{command}", body, service=service)
     )
@@ -114,7 +116,7 @@ def _format_instance_name(status: dict[str, Any]) -> str:
 def _format_paused(status: dict[str, Any]) -> str:
     active_pause = status.get("pause")
     if active_pause is None:
-        return f"{_format_instance_name(status)} is {status['state']}, and was told to pause all the same"
+        return f"{_format_instance_name(status)} is {status['state']}; the pause request was sent anyway"
     return f"{_format_instance_name(status)} is paused {tables.format_pause_duration(active_pause)}"
 
 
@@ -122,14 +124,16 @@ def _format_resumed(status: dict[str, Any]) -> str:
     active_pause = status.get("pause")
     if active_pause is None:
         return f"{_format_instance_name(status)} is no longer paused by an operator; its state is {status['state']}"
-    return f"{_format_instance_name(status)} still pauses by itself, {tables.format_pause_duration(active_pause)}"
+    return f"{_format_instance_name(status)} is still paused by its app, {tables.format_pause_duration(active_pause)}"
 
 
 def _wait_for_drain(
     mesh_client: client.MeshClient, initial_status: dict[str, Any], timeout: float, clock: "Clock"
 ) -> None:
-    """Wait until the instance has renewed its registration, drains, and has nothing in flight. Exits with 1 if that
-    takes too long."""
+    """Wait until a new heartbeat shows that the instance is draining and has no messages in flight.
+
+    Also returns if the instance is down or no longer registered. Exits with code 1 after `timeout` seconds.
+    """
     deadline = clock.monotonic() + timeout
     remaining = timeout
     path = f"/v1/instances/{quote_segment(initial_status['id'])}"
@@ -153,5 +157,6 @@ def _wait_for_drain(
         remaining = deadline - clock.monotonic()
     exit_with_error(
         EXIT_FAILURE,
-        f"{_format_instance_name(initial_status)} is not drained after {timeout:g} s: {status['state']}, {status['inFlight']} in flight",
+        f"{_format_instance_name(initial_status)} is not drained after {timeout:g} s: "
+        f"{status['state']}, {status['inFlight']} in flight",
     )

@@ -1,4 +1,4 @@
-"""`meshq migrate`: from an old consumer of an existing queue to a sidecar, and back."""
+"""`meshq migrate`: helps to move an existing queue from its current consumers to sidecars."""
 
 import os
 from typing import Annotated, Any
@@ -14,10 +14,10 @@ from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlUrl, Format, FormatOp
 from meshq.cli.tables import Columns, Table, build_table, format_rate
 from meshq.core.diagnostics.findings import CheckStatus
 
-app = typer.Typer(no_args_is_help=True, help="Move from an old consumer of RabbitMQ to a sidecar.")
+app = typer.Typer(no_args_is_help=True, help="Migrate an existing RabbitMQ consumer to a sidecar.")
 RATES_QUERY = "msg_rates_age=10&msg_rates_incr=5"
-"""Asks for average rates over 10 s. The default rates are mostly 0 if the broker collects statistics every second."""
-Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="In the virtual host of MESHQ_BROKER_URL.")]
+"""Requests rates averaged over 10 s. The default rates are mostly 0 if the broker collects statistics every second."""
+Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="Queue name in the virtual host of MESHQ_BROKER_URL.")]
 
 
 @app.command()
@@ -25,28 +25,32 @@ def plan(
     queue: Queue,
     share: Annotated[
         int | None,
-        typer.Option(min=1, max=99, metavar="PERCENT", help="Say how many instances give the sidecars this share."),
+        typer.Option(min=1, max=99, metavar="PERCENT", help="Compute how many instances give the sidecars this share."),
     ] = None,
 ) -> None:
-    """Say whether a sidecar can take from the queue, and print its settings. Exits with 1 if it cannot (×)."""
+    """Check whether a sidecar can consume a queue.
+
+    Prints the results of the checks, and the settings that the sidecar needs. Exits with 1 if a check fails (×).
+    """
     from meshq.control import migration
 
     queue_info, *_ = _fetch_queue_details(queue)
     findings = list(migration.check_queue(queue_info))
     if share is not None:
         findings.append(migration.check_share(queue_info, share))
-    print_findings(f"The queue {queue}", findings)
+    print_findings(f"Queue {queue}", findings)
     if any(finding.status is CheckStatus.BAD for finding in findings):
         raise typer.Exit(EXIT_FAILURE)
-    typer.echo("# The settings of the sidecar beside the new app")
+    typer.echo("# Settings for the new app's sidecar")
     typer.echo(as_yaml(migration.build_sidecar_settings(queue_info)), nl=False)
 
 
 @app.command()
 def watch(queue: Queue, output: FormatOption = Format.TABLE, control: ControlUrl = None) -> None:
-    """Show until Ctrl-C who takes the messages, the old consumers or the sidecars, and how much fails.
+    """Compare the old consumers with the sidecars, live.
 
-    `meshq pause` gives all of them back to the old consumers.
+    Shows each side's message rate, share and failure rate until interrupted. To roll back to the old consumers, use
+    `meshq pause`.
     """
     from meshq.control import migration
 
@@ -62,7 +66,7 @@ def watch(queue: Queue, output: FormatOption = Format.TABLE, control: ControlUrl
 
 
 def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
-    """The management API's view of the queue, and of all queues and channels in its virtual host."""
+    """Fetch the queue's details, and all queues and channels of its virtual host, from the management API."""
     from meshq.adapters.amqp import url as amqp_url
     from meshq.adapters.amqp.administration import BrokerAdmin
 

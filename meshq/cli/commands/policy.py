@@ -1,4 +1,4 @@
-"""`meshq policy`: who may call, publish and subscribe to what, from one file."""
+"""`meshq policy`: renders and applies the access policy, which defines who may call, publish and subscribe."""
 
 import json
 import os
@@ -30,18 +30,22 @@ SECRET_VARIABLE = "MESHQ_CONTROL_SECRET"
 EXAMPLE_URLS = {"broker": "amqp://rabbitmq.infra", "registry": "redis://redis.infra"}
 app = typer.Typer(
     no_args_is_help=True,
-    help="Who may call, publish and subscribe to what. One file gives users of RabbitMQ and Redis, Secrets and NetworkPolicies.",
+    help="Manage the access policy.\n\n"
+    "One file defines which services may call each other, publish and subscribe. meshq generates RabbitMQ and Redis "
+    "users, Secrets and NetworkPolicies from it.",
 )
 
 
 class RenderTarget(StrEnum):
+    """The output types of `meshq policy render --for`."""
+
     KUBERNETES = "kubernetes"
     RABBITMQ = "rabbitmq"
     REDIS = "redis"
     TOPOLOGY_OPERATOR = "topology-operator"
 
 
-File = Annotated[str, typer.Argument(metavar="FILE", help="YAML or JSON; - for standard input.")]
+File = Annotated[str, typer.Argument(metavar="FILE", help="Access policy in YAML or JSON, or - for stdin.")]
 
 
 @app.command()
@@ -51,18 +55,19 @@ def render(
         RenderTarget,
         typer.Option(
             "--for",
-            help="Manifests for kubectl apply; definitions for rabbitmqctl import_definitions; lines for redis-cli; resources of RabbitMQ's "
-            "messaging topology operator.",
+            help="Output type. kubernetes: manifests for `kubectl apply`. rabbitmq: definitions for `rabbitmqctl "
+            "import_definitions`. redis: commands for redis-cli. topology-operator: resources for the RabbitMQ "
+            "Messaging Topology Operator.",
         ),
     ] = RenderTarget.KUBERNETES,
     control_namespace: Annotated[
-        str, typer.Option(metavar="NAME", help="Where `meshq install` runs the control API, whose Secret goes there.")
+        str, typer.Option(metavar="NAME", help="Namespace of the control API, where its Secret is created.")
     ] = "meshq",
 ) -> None:
-    """Render the file, passwords included, and change nothing.
+    """Print the resources generated from an access policy.
 
-    `meshq policy render policy.yaml | kubectl apply -f -` gives each service and the control API their Secrets, and
-    isolates pods from each other.
+    The output includes passwords. Nothing is changed. By default it consists of Secrets for each service and the
+    control API, and NetworkPolicies that isolate pods from each other.
     """
     from meshq.kube import access_policy, topology_operator
 
@@ -82,11 +87,11 @@ def render(
         if missing:
             exit_with_error(
                 EXIT_INVALID_SETTINGS,
-                *(f"{name}: say where pods find it, such as {EXAMPLE_URLS[name]}" for name in missing),
+                *(f"{name}: set the URL that pods use, such as {EXAMPLE_URLS[name]}" for name in missing),
             )
         _print_manifests(access_policy.build_cluster_resources(access, passwords, control_namespace))
         if not access.network:
-            typer.echo("meshq: there is no NetworkPolicy, because the file has no `network`", err=True)
+            typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network`", err=True)
 
 
 def _print_manifests(manifests: list[dict[str, Any]]) -> None:
@@ -95,7 +100,11 @@ def _print_manifests(manifests: list[dict[str, Any]]) -> None:
 
 @app.command()
 def diff(file: File, output: FormatOption = Format.TABLE) -> None:
-    """Show what `apply` would change on RabbitMQ and Redis. Exits with 1 if there is anything."""
+    """Show the changes that `apply` would make.
+
+    Compares the access policy with the users and permissions in RabbitMQ and Redis. Exits with 1 if there are
+    differences.
+    """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()
     write_output(rows, _changes_table, output)
@@ -107,29 +116,31 @@ def diff(file: File, output: FormatOption = Format.TABLE) -> None:
 def apply(
     file: File,
     prune: Annotated[
-        bool, typer.Option("--prune", help="Remove users and rights that the file does not name.")
+        bool, typer.Option("--prune", help="Remove users and permissions that are not in the file.")
     ] = False,
     output: FormatOption = Format.TABLE,
 ) -> None:
-    """Give every service its user and its rights on RabbitMQ and Redis, and show what changed.
+    """Apply an access policy to RabbitMQ and Redis.
 
-    `meshq policy diff` shows the changes beforehand. Connections that are open stay open. The broker user that applies
-    the changes is left unchanged. The URLs in MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL and MESHQ_REGISTRY_URL are those
-    of administrators; the passwords are made from MESHQ_CONTROL_SECRET.
+    Creates or updates each service's user and permissions, and lists the changes. Use `meshq policy diff` for a
+    preview. Existing connections stay open, and the broker user that applies the changes is not modified.
+
+    MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL and MESHQ_REGISTRY_URL must contain administrator credentials. Service
+    passwords are derived from MESHQ_CONTROL_SECRET.
     """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()
         is_volatile = not changes.apply(prune)
     write_output(rows, _changes_table, output)
     if not prune and any(row["change"] == "remove" for row in rows):
-        typer.echo("meshq: users and rights that the file does not name still exist: --prune removes them", err=True)
+        typer.echo("meshq: some users or permissions are not in the file: use --prune to remove them", err=True)
     if is_volatile:
-        typer.echo("meshq: Redis forgets its users when it restarts, because it has no aclfile: set one", err=True)
+        typer.echo("meshq: Redis will lose these users when it restarts: configure an aclfile", err=True)
 
 
 @contextmanager
 def _plan_changes(file: str) -> "Iterator[AccessChanges]":
-    """Exits with 69 if a server cannot be reached."""
+    """Yield the changes that the policy file requires. Exit with code 69 if a server is unreachable."""
     from meshq.cli.admin import AccessChanges, ServerAdmin
 
     access, passwords = _load_policy(file)
@@ -148,7 +159,8 @@ def _load_policy(file: str) -> "tuple[AccessPolicy, PasswordDeriver]":
         secrets = parse_secrets(os.environ.get(SECRET_VARIABLE, ""))
         if not secrets:
             raise ValueError(
-                "the passwords are made from this secret: set it, for instance to the output of `openssl rand -hex 32`, and keep it"
+                "passwords are derived from this secret: set it, for example to the output of `openssl rand -hex 32`, "
+                "and store it safely"
             )
     except ValueError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, f"{SECRET_VARIABLE}: {error}")

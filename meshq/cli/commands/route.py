@@ -1,6 +1,6 @@
-"""`meshq route`: show, set and clear the route policy of a service.
+"""`meshq route`: shows, sets and clears the route policy of a service.
 
-Only the form of the options is checked here. The control API validates the resulting policy.
+Only the syntax of the options is checked here. The control API validates the resulting policy.
 """
 
 import json
@@ -22,13 +22,15 @@ from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS
 
 app = typer.Typer(
-    help="Which version gets which calls, and who may call. A route policy also says what happens while no instance is ready.",
+    help="Manage route policies.\n\n"
+    "A service's route policy defines how calls are split between its versions, which services may call it, and what "
+    "happens while no instance is ready.",
     no_args_is_help=True,
 )
 
 
 Service = Annotated[
-    str, typer.Argument(metavar="SERVICE", help="orders", callback=make_validator(validate_service_name))
+    str, typer.Argument(metavar="SERVICE", help="Service name.", callback=make_validator(validate_service_name))
 ]
 
 
@@ -37,18 +39,21 @@ def show(
     service: Annotated[
         str | None,
         typer.Argument(
-            metavar="SERVICE", help="Default: all services.", callback=make_validator(validate_service_name)
+            metavar="SERVICE",
+            help="Service name. Default: all services.",
+            callback=make_validator(validate_service_name),
         ),
     ] = None,
     output: Annotated[
-        Format | None, format_option("The format. Default: YAML for one policy, a table for all.")
+        Format | None, format_option("Output format. Default: YAML for one policy, a table for all.")
     ] = None,
     watch: Watch = False,
     control: ControlUrl = None,
 ) -> None:
-    """Show a policy, as YAML that `set --file` takes.
+    """Show route policies.
 
-    Exits with 1 if the service has no policy; with --watch that is shown as an empty one.
+    The YAML for a single service can be passed to `meshq route set --file`. Exits with 1 if the service has no policy;
+    with --watch, an empty policy is shown instead.
     """
     if service is None:
         show_view(control, "/v1/routes", {}, tables.policies_table, output or Format.TABLE, watch)
@@ -81,59 +86,65 @@ def _find_policy(service: str, policies: list[dict[str, Any]]) -> dict[str, Any]
 
 CurrentVersionOption = Annotated[
     int | None,
-    typer.Option(metavar="N", min=0, help="The major version that gets all calls without a version."),
+    typer.Option(metavar="N", min=0, help="Major version that receives all unversioned calls."),
 ]
 Weights = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="V=N", help="The share of a version in these calls: 1=90. May be repeated; other versions get none."
+        metavar="VERSION=WEIGHT",
+        help="A version's share of unversioned calls, such as 1=90. Can be repeated; unlisted versions get none.",
     ),
 ]
 File = Annotated[
     Path | None,
-    typer.Option(
-        metavar="F", help="A whole policy in YAML or JSON that replaces the present one; - reads standard input."
-    ),
+    typer.Option(metavar="FILE", help="Replace the whole policy with this YAML or JSON file, or - for stdin."),
 ]
 Sticky = Annotated[
     str | None,
-    typer.Option(metavar="HEADER", help="header:X-User sends calls with the same value of X-User to the same version."),
+    typer.Option(
+        metavar="HEADER", help="Route calls with the same value of this header, such as X-User, to one version."
+    ),
 ]
 Mirror = Annotated[
     str | None,
-    typer.Option(metavar="V=P", help="3=5 sends copies of 5 % of the calls to version 3 and drops the answers."),
+    typer.Option(
+        metavar="VERSION=PERCENT",
+        help="Mirror traffic: 3=5 sends a copy of 5% of the calls to version 3 and discards the responses.",
+    ),
 ]
 Fallback = Annotated[
     list[str] | None,
-    typer.Option(metavar="V", help="The version that gets the calls while their own version has no ready instance."),
+    typer.Option(metavar="VERSION", help="Version to fail over to while the requested one has no ready instance."),
 ]
 WhenAbsentOption = Annotated[
-    WhenAbsent | None, typer.Option(help="What happens to a call while its version has no ready instance.")
+    WhenAbsent | None, typer.Option(help="What to do with a call while its version has no ready instance.")
 ]
 Deprecate = Annotated[
     list[str] | None,
-    typer.Option(metavar="V[=DATE]", help="Tell callers that a version is deprecated, and when it ends: 1=2027-01-31."),
+    typer.Option(
+        metavar="VERSION[=DATE]", help="Mark a version as deprecated, with an optional sunset date: 1=2027-01-31."
+    ),
 ]
-Timeout = Annotated[str | None, typer.Option(metavar="D", help="The timeout of calls that name none: 10s.")]
+Timeout = Annotated[str | None, typer.Option(metavar="DURATION", help="Default timeout for calls, such as 10s.")]
 Retries = Annotated[
     str | None,
-    typer.Option(metavar="N:D,D", help="Attempts of a durable call, and the delays between them: 5:1s,5s,30s,2m."),
+    typer.Option(metavar="N:DELAYS", help="Maximum attempts of a durable call, and the retry delays: 5:1s,5s,30s,2m."),
 ]
 BacklogLimit = Annotated[
     int | None,
     typer.Option(
-        metavar="N", min=0, help="The most messages that may wait. Further calls are refused with `overloaded`."
+        metavar="N", min=0, help="Maximum number of queued messages. Further calls are rejected with `overloaded`."
     ),
 ]
 AllowedCallers = Annotated[
     list[str] | None,
-    typer.Option(metavar="SERVICE", help="A service that may call this one; may be repeated. Default: every service."),
+    typer.Option(metavar="SERVICE", help="Service that may call this one. Can be repeated. Default: all services."),
 ]
 UnsetKeys = Annotated[
-    list[str] | None, typer.Option(metavar="KEY", help=f"Remove a part of the policy: {', '.join(POLICY_KEYS[1:])}.")
+    list[str] | None, typer.Option(metavar="KEY", help=f"Remove a key from the policy: {', '.join(POLICY_KEYS[1:])}.")
 ]
 PolicyFormat = Annotated[
-    Format | None, format_option("The format in which the new policy is shown. Default: only the changes.")
+    Format | None, format_option("Print the new policy in this format. Default: print only the changes.")
 ]
 
 
@@ -157,9 +168,10 @@ def set_policy(
     output: PolicyFormat = None,
     control: ControlUrl = None,
 ) -> None:
-    """Change a policy. Every sidecar applies the change within 2 s.
+    """Create or update the route policy of a service.
 
-    Options replace their part of the policy, and the rest stays. --file replaces the whole policy.
+    Each option replaces one part of the policy and leaves the rest unchanged. --file replaces the whole policy. Every
+    sidecar applies the change within 2 s.
     """
     overrides = {
         "current": current, "weights": weight, "sticky": sticky, "mirror": mirror, "fallback": fallback,
@@ -167,7 +179,7 @@ def set_policy(
         "retry": retry, "backlogLimit": backlog_limit, "allow": allow,
     }  # fmt: skip
     if file is None and not unset and all(value is None for value in overrides.values()):
-        raise typer.BadParameter("nothing to set: give an option such as --weight 1=90 --weight 2=10, or --file")
+        raise typer.BadParameter("nothing to set: pass an option such as --weight 1=90 --weight 2=10, or --file")
     file_policy = None if file is None else _read_policy(str(file))
     path = f"/v1/routes/{quote_segment(service)}"
     with open_client(control) as mesh_client:
@@ -189,18 +201,21 @@ def set_policy(
 
 @app.command()
 def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None) -> None:
-    """Remove a policy. Calls without a version then go to the current major version again, and every service may call."""
+    """Delete the route policy of a service.
+
+    Unversioned calls then go to the current major version again, and all services are allowed to call.
+    """
     path = f"/v1/routes/{quote_segment(service)}"
     with open_client(control) as mesh_client:
         policy = request_json(mesh_client, build_request("GET" if dry_run else "DELETE", path))
     if dry_run:
         typer.echo("\n".join(format_changes(policy, {"service": service})))
     else:
-        typer.echo(f"the route policy of {service} is removed")
+        typer.echo(f"the route policy of {service} was removed")
 
 
 def _read_policy(file: str) -> dict[str, Any]:
-    """Validates the file here, because the control API receives JSON and cannot report line numbers."""
+    """Read a policy file, and validate it locally: the control API receives JSON and cannot report line numbers."""
     from meshq.formats.route_policy import RoutePolicy
     from meshq.settings import InvalidSettingsError
 
@@ -213,6 +228,7 @@ def _read_policy(file: str) -> dict[str, Any]:
 
 
 def format_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+    """Return one `key: old -> new` line for each policy key that changed."""
     return [
         f"{key}: {_format_value(before.get(key))} -> {_format_value(after.get(key))}"
         for key in POLICY_KEYS
@@ -237,9 +253,19 @@ def _fetch_policy(mesh_client: client.MeshClient, path: str, service: str) -> di
 
 
 def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], unset: list[str]) -> dict[str, Any]:
-    """`policy` with the options applied; an option that is None was not given. If the fallback list changes and
-    `whenAbsent` is not given, `whenAbsent` is removed, so that its default follows the new list.
-    Otherwise the list might have no effect."""
+    """Return `policy` with the command-line options applied.
+
+    If the fallback list changes and `whenAbsent` is not given, `whenAbsent` is removed so that its default follows the
+    new list. Otherwise the list might have no effect.
+
+    Args:
+        policy: The policy to start from.
+        overrides: Option values by policy key. None means that the option was not given.
+        unset: The policy keys to remove.
+
+    Raises:
+        typer.BadParameter: A key or an option value is invalid.
+    """
     unknown = [key for key in unset if key not in POLICY_KEYS[1:]]
     if unknown:
         raise typer.BadParameter(f"{unknown[0]!r} is not one of {', '.join(POLICY_KEYS[1:])}", param_hint="--unset")
@@ -256,14 +282,14 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], unset:
 def _parse_weight(text: str) -> tuple[str, int]:
     version, equals, share = text.partition("=")
     if not equals or not share.strip().isdecimal():
-        raise typer.BadParameter(f"{text!r} is not a version and its share, such as 1=90", param_hint="--weight")
+        raise typer.BadParameter(f"{text!r} is not a version and a weight, such as 1=90", param_hint="--weight")
     return version.strip(), int(share)
 
 
 def _parse_weights(options: list[str], _: Any) -> dict[str, int]:
     weights = dict(map(_parse_weight, options))
     if len(weights) < len(options):
-        raise typer.BadParameter("a version is named twice: give each version one weight", param_hint="--weight")
+        raise typer.BadParameter("a version is listed twice: give each version one weight", param_hint="--weight")
     return weights
 
 
@@ -278,7 +304,7 @@ def _parse_mirror(text: str, _: Any) -> dict[str, Any]:
 
 
 def _parse_deprecations(options: list[str], existing: Any) -> dict[str, Any]:
-    """Other versions stay deprecated; `--unset deprecated` clears them all."""
+    """Merge the --deprecate options into the existing deprecations. Only `--unset deprecated` removes any."""
     deprecations = dict(existing or {})
     for option in options:
         version, _, sunset = option.partition("=")

@@ -1,4 +1,4 @@
-"""`meshq scale`: how many replicas each version of each service should have, and why."""
+"""`meshq scale`: shows, explains and simulates autoscaling decisions, and prints autoscaler manifests."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_SECONDS = 2.0
 
 app = typer.Typer(
-    help="How many replicas each version should have, and why. Also manifests for Kubernetes, and simulations.",
+    help="Inspect, simulate and set up autoscaling.",
     no_args_is_help=True,
 )
 
@@ -45,7 +45,7 @@ app = typer.Typer(
 def status(
     output: FormatOption = Format.TABLE, watch: Watch = False, signals: SignalsUrl = None, control: ControlUrl = None
 ) -> None:
-    """Show how many replicas every version should have, and why."""
+    """Show the desired replica count of every version."""
     with open_signals_client(signals, control) as client:
         rows = poll(
             client,
@@ -62,7 +62,10 @@ def explain(
     signals: SignalsUrl = None,
     control: ControlUrl = None,
 ) -> None:
-    """Show the terms behind the number of replicas, and the rule that held it back."""
+    """Explain the desired replica count of a service.
+
+    Shows each input and intermediate term of the decision, and the rule that limited the result, if any.
+    """
     name, _, major = service.partition("@")
     with open_signals_client(signals, control) as client:
         show(
@@ -74,36 +77,36 @@ def explain(
 
 
 _TERM_DESCRIPTIONS = {
-    "arrivalRate": "messages a second that are expected",
-    "serviceSeconds": "seconds of work a message",
-    "variation": "squared coefficient of variation of these seconds",
-    "oldestAgeSeconds": "seconds that the oldest has waited",
-    "leadSeconds": "seconds that a replica takes to start",
-    "ratePerReplica": "messages a second that one replica can do",
-    "slots": "messages at once of one replica",
-    "waiting": "messages in the queues",
-    "inFlight": "messages at the apps",
-    "spooled": "messages in the spools of their senders",
-    "replicas": "instances",
-    "ready": "instances that take messages",
-    "replicasForArrivals": "replicas that keep up with new messages",
-    "replicasForBacklog": "replicas that work off the backlog",
-    "replicasForInFlight": "replicas busy with long work",
-    "failing": "share of the messages that fail",
+    "arrivalRate": "expected messages per second",
+    "serviceSeconds": "mean service time per message, in seconds",
+    "variation": "squared coefficient of variation of the service time",
+    "oldestAgeSeconds": "age of the oldest queued message, in seconds",
+    "leadSeconds": "startup time of a replica, in seconds",
+    "ratePerReplica": "messages per second that one replica can handle",
+    "slots": "concurrent messages per replica",
+    "waiting": "queued messages",
+    "inFlight": "messages that apps are processing",
+    "spooled": "messages in the senders' spools",
+    "replicas": "registered instances",
+    "ready": "ready instances",
+    "replicasForArrivals": "replicas needed for the arrival rate",
+    "replicasForBacklog": "replicas needed to clear the backlog",
+    "replicasForInFlight": "replicas occupied by long-running messages",
+    "failing": "fraction of messages that fail",
 }
 _POLICY_DESCRIPTIONS = {
-    "wait": "that a message may wait...",
-    "quantile": "...for this share of all messages",
-    "min": "fewest replicas",
-    "max": "most replicas",
-    "lead": "that a replica takes to start, instead of the measured time",
-    "idle": "without any work before the last replica goes",
-    "stabilization": "for which a need is remembered before replicas are removed",
+    "wait": "target queueing time",
+    "quantile": "fraction of messages that must meet the target",
+    "min": "minimum replicas",
+    "max": "maximum replicas",
+    "lead": "replica startup time, overriding the measured value",
+    "idle": "idle time before scaling to zero",
+    "stabilization": "stabilization window for scaling down",
 }
 _TIMESTAMP_DESCRIPTIONS = {
-    "countedAt": "when the broker counted",
-    "reportedAt": "when the instances reported, the first of them",
-    "decidedAt": "when this was decided",
+    "countedAt": "time of the broker's queue statistics",
+    "reportedAt": "time of the oldest instance load report",
+    "decidedAt": "time of this decision",
 }
 
 
@@ -128,7 +131,7 @@ def status_table(body: list[dict[str, Any]]) -> Table:
 
 
 def terms_table(body: list[dict[str, Any]]) -> Table:
-    """One line for each term of each topic."""
+    """Return the table of `meshq scale explain`, with one row for each term of each topic."""
     return Table(
         ("TERM", "VALUE", "DESCRIPTION"), [line for row in body for line in _build_term_rows(row)], "", frozenset({1})
     )
@@ -138,9 +141,9 @@ def _build_term_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
     yield Cell("topic"), Cell(row["topic"], "bold"), Cell(f"version {row['version']}")
     yield Cell("desired"), Cell(format_value(row["desired"]), "bold"), Cell(sanitize_line(row["reason"]))
     if row["limitedBy"]:
-        yield Cell("limitedBy"), Cell(row["limitedBy"], "yellow"), Cell("the rule that decided")
+        yield Cell("limitedBy"), Cell(row["limitedBy"], "yellow"), Cell("the rule that limited the replica count")
     if row["stale"]:
-        yield Cell("stale"), Cell("yes", "red"), Cell("figures are missing or old, so no replica is removed")
+        yield Cell("stale"), Cell("yes", "red"), Cell("metrics are missing or outdated, so scale-down is suspended")
     for name, value in row["terms"].items():
         yield Cell(name), Cell(_format_number(value)), Cell(_TERM_DESCRIPTIONS.get(name, ""))
     for name, value in row["policy"].items():
@@ -150,12 +153,12 @@ def _build_term_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
 
 
 def _format_number(value: float | None) -> str:
-    """Four significant digits, or the whole number from 1000 on."""
+    """Format a number with four significant digits, or as an integer from 1000 upwards."""
     return format_value(None if value is None else f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}")
 
 
 def _format_service_time(seconds: float | None) -> str:
-    """Milliseconds below one second (0.4ms, 50ms), otherwise as `format_duration`."""
+    """Format a time as milliseconds below one second (0.4ms, 50ms), otherwise like `format_duration`."""
     return format_duration(seconds) if seconds is None or seconds >= 1 else f"{seconds * 1000:.3g}ms"
 
 
@@ -163,19 +166,21 @@ def simulate(
     files: Annotated[list[Path], typer.Argument(metavar="TRACE...", help="Traffic traces, as CSV files.")],
     policy: Annotated[
         str | None,
-        typer.Option(metavar="P", help="The scaling policy, such as wait=10s,max=60. Default: the one in each trace."),
+        typer.Option(metavar="SETTINGS", help="Scaling policy, such as wait=10s,max=60. Default: each trace's own."),
     ] = None,
-    seed: Annotated[int, typer.Option(metavar="N", help="The seed of start-up times and of the times of looks.")] = 0,
+    seed: Annotated[int, typer.Option(metavar="N", help="Random seed for startup times and polling times.")] = 0,
     output: FormatOption = Format.TABLE,
 ) -> None:
-    """Replay traces through meshq's scaling rule: how long messages would wait, and what the replicas would cost.
+    """Simulate the autoscaler on traffic traces.
 
-    A trace has the heading `at,service` and one line per message, sorted by time: its arrival in seconds from the
-    start, and its processing time in seconds. Lines such as `# slots: 16` (concurrent messages per replica) may
-    precede the heading.
+    Reports how long messages would wait, and how many pod-hours the replicas would cost.
 
-    A message is late if it waited longer than the target. A reversal is a change in the other direction within ten
-    minutes. The same traces and seed give the same figures.
+    A trace is a CSV file with the header `at,service` and one line per message, sorted by time: its arrival time in
+    seconds from the start, and its service time in seconds. Settings such as `# slots: 16` (concurrent messages per
+    replica) may precede the header.
+
+    A message is late if it waited longer than the target. A reversal is a scaling change followed by one in the
+    opposite direction within ten minutes. The same traces and seed always give the same results.
     """
     from meshq.scaling.simulate.simulation import SimulatedRun, trace_as_json
 
@@ -219,6 +224,8 @@ def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
 
 
 class Autoscaler(StrEnum):
+    """The autoscaler integrations of `meshq scale manifest --for`."""
+
     KEDA = "keda"
     HPA = "hpa"
     DIRECT = "direct"
@@ -233,27 +240,31 @@ AutoscalerOption = Annotated[
 ]
 Version = Annotated[
     str | None,
-    typer.Option(metavar="MAJOR", help="The major version that the Deployment runs, if the service has several."),
+    typer.Option(metavar="MAJOR", help="Major version that the Deployment runs, if the service has several."),
 ]
-Namespace = Annotated[str, typer.Option(metavar="NS", help="The namespace of the Deployment.")]
+Namespace = Annotated[str, typer.Option(metavar="NAME", help="Namespace of the Deployment.")]
 Deployment = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The name of the Deployment. Default: the service's name.")
+    str | None, typer.Option(metavar="NAME", help="Name of the Deployment. Default: the service name.")
 ]
 MinReplicas = Annotated[
     int | None,
-    typer.Option("--min", metavar="N", min=0, help="The minimum of KEDA or the HPA. Default: the lowest it supports."),
+    typer.Option(
+        "--min", metavar="N", min=0, help="Minimum replicas for KEDA or the HPA. Default: the lowest supported."
+    ),
 ]
 MaxReplicas = Annotated[
     int | None,
-    typer.Option("--max", metavar="N", min=1, help=f"The maximum of KEDA or the HPA. Default: {DEFAULT_MAX_REPLICAS}."),
+    typer.Option(
+        "--max", metavar="N", min=1, help=f"Maximum replicas for KEDA or the HPA. Default: {DEFAULT_MAX_REPLICAS}."
+    ),
 ]
 Address = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="The address of `meshq signals`. Default: meshq-signals.meshq:3591."),
+    typer.Option(metavar="HOST:PORT", help="Address of `meshq signals`. Default: meshq-signals.meshq:3591."),
 ]
-Kubernetes = Annotated[str, typer.Option(metavar="VERSION", help="The cluster's version.")]
+Kubernetes = Annotated[str, typer.Option(metavar="VERSION", help="Kubernetes version of the cluster.")]
 ScaleToZero = Annotated[
-    bool, typer.Option("--scale-to-zero", help="The cluster has turned on the feature gate HPAScaleToZero.")
+    bool, typer.Option("--scale-to-zero", help="Let the HPA scale to zero. Requires the HPAScaleToZero feature gate.")
 ]
 WithApiservice = Annotated[
     bool,
@@ -277,15 +288,16 @@ def manifest(
     scale_to_zero: ScaleToZero = False,
     with_apiservice: WithApiservice = False,
 ) -> None:
-    """Print the Kubernetes manifests that scale a service, for `kubectl apply -f -`.
+    """Print the Kubernetes manifests that autoscale a service.
 
-    The scaling policy is not part of them: set it under `scale` in the route policy, with `meshq route set`.
+    Pipe the output to `kubectl apply -f -`. The manifests do not contain the scaling policy: set that under `scale` in
+    the route policy, with `meshq route set`.
     """
     from meshq.scaling.manifests import ManifestOptionError, ManifestOptions, parse_kubernetes_version, render
 
     name, separator, suffix = service.partition("@")
     if separator and version is not None and version != suffix:
-        raise typer.BadParameter(f"{service} names another version already", param_hint="--version")
+        raise typer.BadParameter(f"{service} already specifies a different version", param_hint="--version")
     major = suffix if separator else version
     try:
         options = ManifestOptions(

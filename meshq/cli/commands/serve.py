@@ -1,5 +1,4 @@
-"""The commands that run a program until it is stopped: `meshq dev`, `meshq signals`, `meshq gateway` and
-`meshq sidecar`. control.py has `meshq control`."""
+"""The long-running commands: `meshq dev`, `meshq signals`, `meshq gateway` and `meshq sidecar`."""
 
 import os
 import resource
@@ -26,31 +25,29 @@ if TYPE_CHECKING:
 
 
 def dev(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file with the apps.")] = Path("mesh.yaml"),
-    check: Annotated[bool, typer.Option("--check", help="Check the file, and start nothing.")] = False,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Mesh file that lists the apps.")] = Path("mesh.yaml"),
+    check: Annotated[bool, typer.Option("--check", help="Validate the file without starting anything.")] = False,
     duration: Annotated[
         str | None, duration_option("--for", help="Stop after this time, such as 20s.", metavar="DURATION")
     ] = None,
     broker: Annotated[
         str | None,
-        typer.Option(
-            metavar="URL", help="The broker to use instead of the file's: embedded, or amqp://user:password@host/vhost."
-        ),
+        typer.Option(metavar="URL", help="Override the file's broker: embedded, or amqp://user:password@host/vhost."),
     ] = None,
     registry: Annotated[
         str | None,
-        typer.Option(metavar="URL", help="The registry to use instead of the file's: embedded, or redis://host."),
+        typer.Option(metavar="URL", help="Override the file's registry: embedded, or redis://host."),
     ] = None,
-    control_port: Annotated[int, port_option("The port of the control API; 0 for a free one.")] = PORT,
+    control_port: Annotated[int, port_option("Port of the control API. 0 picks a free port.")] = PORT,
     ready_within: Annotated[
-        str, duration_option(help="Stop with exit code 1 if an app is not ready after this time.", metavar="DURATION")
+        str, duration_option(help="Exit with 1 if an app is not ready within this time.", metavar="DURATION")
     ] = "60s",
 ) -> None:
-    """Run the apps of a mesh.yaml on this machine.
+    """Run the apps of a mesh.yaml locally.
 
-    Each app gets its own sidecar. The output of all apps appears in this terminal.
+    Each app gets its own sidecar. The output of all apps is shown in this terminal.
 
-    Exits with 1 if an app never became ready; with --for also if an app that only calls out failed.
+    Exits with 1 if an app never became ready or, with --for, if a client-only app failed.
     """
     run_seconds = None if duration is None else parse_duration_ms(duration) / 1000
     ready_timeout = parse_duration_ms(ready_within) / 1000
@@ -88,28 +85,32 @@ def _print_plan(plan: "Plan", file: Path) -> None:
         typer.echo(line)
     for warning in plan.warnings:
         typer.echo(f"warning: {warning}", err=True)
-    typer.echo(f"{file}: {banner.format_summary(plan)}, no faults")
+    typer.echo(f"{file}: {banner.format_summary(plan)}, no errors")
 
 
 def signals(
-    grpc_port: Annotated[int, port_option("The port for KEDA; 0 for a free one.")] = GRPC_PORT,
-    http_port: Annotated[int, port_option("/metrics, /v1/scale.")] = HTTP_PORT,
+    grpc_port: Annotated[int, port_option("Port of the KEDA external scaler. 0 picks a free port.")] = GRPC_PORT,
+    http_port: Annotated[int, port_option("Port for /metrics and /v1/scale.")] = HTTP_PORT,
     https_port: Annotated[
         int,
-        port_option("The port for the External Metrics API. It is open only with a certificate."),
+        port_option("Port of the External Metrics API. Opened only if a certificate is configured."),
     ] = HTTPS_PORT,
-    listen: Annotated[str, listen_option("The address to listen on; 127.0.0.1 for this machine alone.")] = "0.0.0.0",
+    listen: Annotated[str, listen_option("Address to listen on. Use 127.0.0.1 for local access only.")] = "0.0.0.0",
 ) -> None:
-    """Run the server that says how many replicas are needed.
+    """Run the autoscaling service.
 
-    It serves KEDA and the External Metrics API, or scales Deployments directly.
+    It computes the desired replica count of each version, and serves it to KEDA and through the External Metrics API,
+    or scales Deployments directly. `meshq scale manifest` prints the manifests that a cluster needs. Any number of
+    replicas may run; one of them is the leader. The server stops on SIGTERM.
 
-    MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH name the mesh. The broker's figures come from
-    MESHQ_MANAGEMENT_URL, or from MESHQ_PROMETHEUS_URLS with every node of the broker. MESHQ_SIGNALS_CERT and
-    MESHQ_SIGNALS_KEY (and MESHQ_SIGNALS_CLIENT_CA) turn on TLS. If MESHQ_SIGNALS_SERVICE names this server's own
-    Service (namespace/name), HTTPS stays off where another server has the cluster's external metrics.
-    MESHQ_SIGNALS_DIRECT names Deployments to scale from here: shop/orders-v2=orders.v2. `meshq scale manifest` prints
-    the manifests that a cluster needs. Any number of replicas may run; one of them leads. SIGTERM ends the server.
+    MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH select the mesh. Queue statistics are read from
+    MESHQ_MANAGEMENT_URL, or from MESHQ_PROMETHEUS_URLS, which must list every broker node.
+
+    MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY (and optionally MESHQ_SIGNALS_CLIENT_CA) enable TLS. If
+    MESHQ_SIGNALS_SERVICE is set to this server's own Service (namespace/name), HTTPS stays disabled when another server
+    already provides the cluster's external metrics.
+
+    MESHQ_SIGNALS_DIRECT lists the Deployments to scale directly, such as shop/orders-v2=orders.v2.
     """
     try:
         from meshq.scaling.app import SignalsPorts, run
@@ -122,25 +123,26 @@ def signals(
     if not clean_exit:
         exit_with_error(
             EXIT_FAILURE,
-            "`meshq signals` could not read the state of the mesh any more; its log says why. Start it again",
+            "`meshq signals` can no longer read the state of the mesh: see its log for the cause, and restart it",
         )
 
 
 def gateway(
     config: Annotated[
-        Path, typer.Option("--config", "-c", metavar="FILE", help="The file with listeners and routes.")
+        Path, typer.Option("--config", "-c", metavar="FILE", help="Configuration file with listeners and routes.")
     ] = Path("gateway.yaml"),
-    listen: Annotated[str | None, listen_option("The address to listen on, such as 127.0.0.1. Default: all.")] = None,
-    check: Annotated[bool, typer.Option("--check", help="Check the file, and start nothing.")] = False,
+    listen: Annotated[str | None, listen_option("Address to listen on, such as 127.0.0.1. Default: all.")] = None,
+    check: Annotated[bool, typer.Option("--check", help="Validate the file without starting anything.")] = False,
 ) -> None:
-    """Run a gateway for requests from outside the mesh.
+    """Run the ingress gateway.
 
-    A request waits in its service's queue while no instance is there. The file is read again when it changes, and so are
-    the certificates that it names; no connection is closed for that. With `kubernetes` in the file, listeners and routes are
-    objects of Kubernetes: Gateway, HTTPRoute and Ingress.
+    Routes HTTP requests from outside the mesh to services. If a service has no ready instance, requests wait in its
+    queue. The configuration file and its certificates are reloaded when they change, without closing connections. If
+    the file has a `kubernetes` section, listeners and routes come from Gateway, HTTPRoute and Ingress resources.
 
-    MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH name the mesh. The gateway is an instance of the service `gateway`
-    (MESHQ_SERVICE), with health and metrics on MESHQ_ADMIN_PORT. SIGTERM ends it, after the last answers.
+    MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH select the mesh. The gateway registers as an instance of the
+    service `gateway` (MESHQ_SERVICE), and serves health checks and metrics on MESHQ_ADMIN_PORT. On SIGTERM, it finishes
+    in-flight requests and exits.
     """
     from meshq.gateway.access import AccessGuardFactory
     from meshq.gateway.config.loader import load_config
@@ -158,7 +160,7 @@ def gateway(
         load_tls_contexts(sources)
         compile_config(sources, AccessGuardFactory(float))
     if check:
-        typer.echo(f"{config}: no faults")
+        typer.echo(f"{config}: no errors")
         return
     try:
         account = None if sources.config.kubernetes is None else _load_service_account()
@@ -176,18 +178,19 @@ def gateway(
 
 
 def _load_service_account() -> "ServiceAccount":
-    """Raises KubernetesApiError."""
+    """Load the pod's Kubernetes service account. Raise `KubernetesApiError` if that fails."""
     try:
         from meshq.adapters.kubernetes import load_service_account
     except ImportError as error:
-        raise KubernetesApiError(f"this needs {error.name}: pip install 'meshq[gateway]'") from error
+        raise KubernetesApiError(f"{error.name} is not installed: pip install 'meshq[gateway]'") from error
     return load_service_account(os.environ)
 
 
 def sidecar() -> None:
-    """Run one sidecar, as MESHQ_* says.
+    """Run a single sidecar.
 
-    Settings are in MESHQ_* and in the file that MESHQ_CONFIG names; SIGTERM drains it.
+    It is configured by the MESHQ_* environment variables, and by the file named in MESHQ_CONFIG. On SIGTERM, it drains
+    and exits.
     """
     from meshq_sidecar.__main__ import main
 

@@ -1,4 +1,4 @@
-"""`meshq subscriptions`: show which service gets which event, and remove subscriptions that no instance uses."""
+"""`meshq subscriptions`: lists event subscriptions, and removes unused ones."""
 
 import sys
 from typing import Annotated
@@ -19,7 +19,7 @@ def subscriptions(
         list[str] | None,
         typer.Argument(
             metavar="SERVICE | remove SERVICE NAME",
-            help="Only this service; or `remove`, a service and the subscription to remove.",
+            help="A service to list the subscriptions of, or `remove` followed by a service and a subscription name.",
             show_default=False,
         ),
     ] = None,
@@ -28,9 +28,9 @@ def subscriptions(
     dry_run: DryRun = False,
     control: ControlUrl = None,
 ) -> None:
-    """Show which service gets which event.
+    """List or remove event subscriptions.
 
-    `remove SERVICE NAME` removes a subscription that no instance uses any more, and the events that wait in it.
+    `remove SERVICE NAME` deletes a subscription that no instance uses any more, including its queued events.
     """
     match arguments or []:
         case [] | [_]:
@@ -41,7 +41,7 @@ def subscriptions(
             reject_ignored("with `remove`", {"--watch": watch})
             _remove_subscription(control, service, name, output, dry_run=dry_run)
         case _:
-            raise typer.BadParameter("give nothing, a SERVICE, or: remove SERVICE NAME")
+            raise typer.BadParameter("expected no arguments, SERVICE, or `remove SERVICE NAME`")
 
 
 def _remove_subscription(control: str | None, service: str, name: str, output: Format, *, dry_run: bool) -> None:
@@ -51,10 +51,10 @@ def _remove_subscription(control: str | None, service: str, name: str, output: F
             result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
             events = pluralize(result["dropped"], "event")
             if result["dropped"] != 0 and not dry_run:
-                typer.confirm(f"drop {events} that wait in {name} of {service}?", abort=True, err=True)
+                typer.confirm(f"drop {events} queued in subscription {name} of {service}?", abort=True, err=True)
         if not dry_run:
             result = request_json(client, build_request("DELETE", path), REMOVE_TIMEOUT_SECONDS)
-    verb = "would be" if dry_run else "is"
+    verb = "would be" if dry_run else "was"
     write_summary(
         result, f"{name} of {service} {verb} removed; {pluralize(result['dropped'], 'event')} dropped", output
     )

@@ -1,4 +1,4 @@
-"""`meshq top`: services, queues and instances live, on the whole terminal."""
+"""`meshq top`: a live, full-screen view of services, queues and instances."""
 
 import sys
 
@@ -8,14 +8,15 @@ from meshq.cli.output import ControlUrl
 
 
 def top(control: ControlUrl = None) -> None:
-    """Show services, queues and instances live.
+    """Show a live view of services, queues and instances.
 
-    It takes the whole terminal; elsewhere use `meshq queues --watch`. Keys: 1 to 4 choose what is shown, Enter opens a row, Escape
-    goes back, / filters, s sorts. On an instance p pauses, u resumes and d drains; on a queue r replays its dead letters. Each asks
-    first.
+    Runs full-screen and requires a terminal. In scripts, use `meshq queues --watch` instead.
+
+    Keys: 1 to 4 switch views, Enter opens a row, Escape goes back, / filters and s sorts. On an instance, p pauses, u
+    resumes and d drains. On a queue, r replays its dead letters. Every action prompts for confirmation.
     """
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch`, also with -o json")
+        exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch` instead, optionally with -o json")
     with open_client(control) as client:
         request_json(client, build_request("GET", "/v1/status"))
         from meshq.cli.top.screen import TopApp

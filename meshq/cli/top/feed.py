@@ -1,4 +1,4 @@
-"""The data of `meshq top`: the control API's overview, kept up to date by its events."""
+"""The data source of `meshq top`: the control API's overview, updated by its server-sent events."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,33 +9,36 @@ from meshq.cli.connect import build_request, request_json
 
 OVERVIEW_PATH = "/v1/overview"
 MAX_HISTORY_POINTS = 60
-"""The most values kept for a sparkline."""
+"""Maximum number of samples kept for a sparkline."""
 POLL_INTERVAL_SECONDS = 2.0
-"""Seconds until the next request, when polling and after a failure."""
+"""Interval between polls, and delay before reconnecting after a failure."""
 
 
 class Record(dict[str, Any]):
-    """A missing field reads as None, because a control API of another version may not send it."""
+    """A JSON object whose missing fields read as None, because another control API version may omit fields."""
 
     def __missing__(self, name: str) -> None:
         return None
 
 
 OverviewEvent = tuple[str, Any]
-"""An event's kind and JSON, or `away` and an error message while the mesh is unreachable."""
+"""The type and JSON data of a server-sent event, or `unreachable` and an error message."""
 
 
 class Overview:
+    """The local copy of the control API's overview, with the recent backlog of each topic."""
+
     def __init__(self) -> None:
         self.records_by_kind: dict[str, dict[str, Record]] = {}
-        """Kind -> name -> record, as in the overview; also `instances`, which the screen requests separately."""
+        """The overview's records by kind and then by name. Also holds `instances`, which the screen fetches separately.
+        """
         self.backlog_history: dict[str, deque[int | None]] = {}
-        """Topic -> the number of waiting messages in each sample, oldest first."""
+        """The number of queued messages in each sample, oldest first, by topic."""
         self.connection_error = ""
 
     def apply_event(self, event: OverviewEvent) -> None:
         kind, body = event
-        self.connection_error = body if kind == "away" else ""
+        self.connection_error = body if kind == "unreachable" else ""
         if kind == "overview":
             self.records_by_kind |= {
                 record_kind: _to_records_by_name(raw_records)
@@ -67,12 +70,12 @@ def to_records(raw_records: Iterable[Any] | None) -> list[Record]:
 
 
 def _to_records_by_name(raw_records: Mapping[str, Any]) -> dict[str, Record]:
-    """Leaves out deleted (null) records."""
+    """Convert a JSON mapping to records, omitting deleted (null) entries."""
     return {name: Record(record) for name, record in raw_records.items() if record is not None}
 
 
 def watch_overview(client: MeshClient) -> Iterator[OverviewEvent]:
-    """Yields events for ever, and reconnects after a failure."""
+    """Yield overview events indefinitely, reconnecting after a failure."""
     while True:
         try:
             if isinstance(client, ControlApiClient):
@@ -80,5 +83,5 @@ def watch_overview(client: MeshClient) -> Iterator[OverviewEvent]:
             else:
                 yield "overview", request_json(client, build_request("GET", OVERVIEW_PATH))
         except (MeshUnreachableError, ApiError) as unreachable:
-            yield "away", str(unreachable)
+            yield "unreachable", str(unreachable)
         client.sleep(POLL_INTERVAL_SECONDS)

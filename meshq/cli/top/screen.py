@@ -1,4 +1,4 @@
-"""The screen of `meshq top`. It uses the terminal's own colours, light or dark, and can be read without any."""
+"""The terminal UI of `meshq top`. It uses the terminal's own palette, and is readable without colour."""
 
 import asyncio
 import threading
@@ -32,6 +32,8 @@ COMMAND_TIMEOUT_SECONDS = 120.0
 
 
 class OverviewUpdate(Message):
+    """Passes an overview event from the watcher thread to the UI."""
+
     def __init__(self, event: OverviewEvent) -> None:
         super().__init__()
         self.event = event
@@ -54,7 +56,7 @@ class Rows(Widget):
         self._first_visible = 0
 
     def show(self, view: View, rows: list[Record], sort: int, empty_message: str) -> None:
-        """The selection follows its row to the new position."""
+        """Display new rows, keeping the selected row selected even if it has moved."""
         selected = self.selected_row if view is self.view else None
         self.view, self.rows, self.sort_column, self.empty_message = view, rows, sort, empty_message
         indexes = [number for number, row in enumerate(rows) if selected is not None and row["key"] == selected["key"]]
@@ -99,6 +101,8 @@ class Rows(Widget):
 
 
 class Confirmation(ModalScreen[bool]):
+    """A modal yes/no prompt."""
+
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("y", "dismiss(True)", "yes"),
         Binding("n,escape", "dismiss(False)", "no"),
@@ -113,6 +117,8 @@ class Confirmation(ModalScreen[bool]):
 
 
 class TopApp(App[None]):
+    """The Textual application of `meshq top`."""
+
     ENABLE_COMMAND_PALETTE = False
     CSS = """
     Screen, Rows, Static, Input, Footer { background: ansi_default; color: ansi_default; }
@@ -140,7 +146,7 @@ class TopApp(App[None]):
         Binding("p", "instance_command('pause')", "pause"),
         Binding("u", "instance_command('resume')", "resume"),
         Binding("d", "instance_command('drain')", "drain"),
-        Binding("r", "replay", "replay dead"),
+        Binding("r", "replay", "replay dead letters"),
         Binding("q", "quit", "quit"),
     ]
 
@@ -175,7 +181,7 @@ class TopApp(App[None]):
 
     def _draw(self) -> None:
         if not self.query(Rows):
-            return  # the app is closing, and its widgets are gone already
+            return  # the app is closing, and its widgets have already been removed
         rows = views.select_rows(self._view, self._overview, self._view_options)
         empty_message = views.get_empty_message(self._view, self._overview, self._view_options)
         self.query_one(Rows).show(self._view, rows, self._view_options.sort_column, empty_message)
@@ -189,18 +195,18 @@ class TopApp(App[None]):
         head = Text(no_wrap=True, overflow="ellipsis")
         head.append(f"mesh {sanitize_line(str(mesh['name'] or UNKNOWN))}  ", "bold")
         if self._overview.connection_error:
-            head.append(f"old figures: {sanitize_line(self._overview.connection_error)}", "red")
+            head.append(f"stale data: {sanitize_line(self._overview.connection_error)}", "red")
         elif problems:
             has_errors = any(problem["severity"] == "bad" for problem in problems.values())
-            head.append(f"{pluralize(len(problems), 'problem')} (4 shows them)", "red" if has_errors else "yellow")
+            head.append(f"{pluralize(len(problems), 'problem')} (press 4)", "red" if has_errors else "yellow")
         else:
-            head.append("nothing is wrong" if mesh else "asking the control API")
+            head.append("no problems" if mesh else "loading")
         head.append("\n")
         for number, view in enumerate(VIEWS, 1):
             head.append(f"{number} {view.name}", "bold reverse" if view is self._view else "")
             head.append("  ")
         scope_note = f" of {self._view_options.scope}" if self._view_options.scope else ""
-        filtered = f" with {self._view_options.filter!r}" if self._view_options.filter else ""
+        filtered = f" matching {self._view_options.filter!r}" if self._view_options.filter else ""
         head.append(f"{pluralize(row_count, 'row')}{scope_note}{filtered}", "dim")
         return head
 
@@ -212,7 +218,7 @@ class TopApp(App[None]):
             return Text(sanitize_line(" ".join(filter(None, (row["detail"], row["remedy"])))))
         return Text()
 
-    # --- what is shown ------------------------------------------------------------------------------------------------------
+    # --- Navigation ---
 
     def _switch_view(self, view: View, scope: str = "") -> None:
         self._view, self._view_options = view, ViewOptions(scope=scope)
@@ -221,7 +227,7 @@ class TopApp(App[None]):
             filter_input.value = ""
         filter_input.remove_class("shown")
         self.query_one(Rows).focus()
-        self._overview.records_by_kind.pop("instances", None)  # they may be those of another service
+        self._overview.records_by_kind.pop("instances", None)  # the cached instances may belong to another service
         self._poll_instances()
         self._draw()
 
@@ -271,7 +277,7 @@ class TopApp(App[None]):
 
     @work(exclusive=True, group="instances")
     async def _poll_instances(self) -> None:
-        """Polls while instances are on the screen. It pauses longer after a slow answer, to spare a large mesh."""
+        """Poll while the instances view is open. Wait longer after a slow response, to limit load on a large mesh."""
         while self._view is INSTANCES:
             started_at = time.monotonic()
             await self._fetch_instances(self._view_options.scope)
@@ -290,10 +296,10 @@ class TopApp(App[None]):
         }
         self._draw()
 
-    # --- what changes the mesh ----------------------------------------------------------------------------------------------
+    # --- Actions that change the mesh ---
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
-        """Hides the keys that do nothing in this view."""
+        """Return whether a key binding applies to the current view. Textual hides the other bindings."""
         return {
             "instance_command": self._view is INSTANCES,
             "replay": self._view is TOPICS,
@@ -306,9 +312,9 @@ class TopApp(App[None]):
         if row is None:
             return
         explanation = {
-            "pause": "It finishes what it has and takes nothing more, until you resume it.",
-            "resume": "It takes messages again.",
-            "drain": "It finishes what it has and takes nothing more until its process is restarted.",
+            "pause": "It finishes in-flight messages and receives no more until resumed.",
+            "resume": "It receives messages again.",
+            "drain": "It finishes in-flight messages and receives no more until restarted.",
         }[command]
         path = f"/v1/instances/{quote_segment(row['id'])}/{command}"
         command_request = build_request("POST", path, {}, service=row["service"])
@@ -321,12 +327,12 @@ class TopApp(App[None]):
     def action_replay(self) -> None:
         row = self.query_one(Rows).selected_row
         if row is None or not row["dead"]:
-            self.notify("it has no dead letters")
+            self.notify("this topic has no dead letters")
             return
         topic = LOST_TOPIC if row["key"] == LOST_QUEUE else row["key"]
         command_request = build_request("POST", f"/v1/dead/{quote_segment(topic)}/replay", {"all": True})
         self._confirm_and_send(
-            f"replay {row['dead']:,} dead letters of {topic}?\nEach goes back to its queue and is tried again.",
+            f"replay {row['dead']:,} dead letters of {topic}?\nEach is republished to its queue and retried.",
             command_request,
             lambda result: f"{result['done']:,} replayed, {result['skipped']:,} skipped",
         )

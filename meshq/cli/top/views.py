@@ -1,4 +1,4 @@
-"""The tables of `meshq top`, without a terminal: which rows there are, their order, their columns."""
+"""The views of `meshq top`: their rows, columns, filtering and sorting. Does no terminal I/O."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -15,16 +15,20 @@ SPARKLINE_WIDTH = 10
 
 
 class Column(NamedTuple):
+    """A column of a view."""
+
     value: Callable[[Record], Any]
-    """The sort key."""
+    """Extracts the column's value from a row. The value is also the sort key."""
     formatter: Callable[[Any], object] = format_value
     align_right: bool = True
 
 
 class View(NamedTuple):
+    """One of the tables that `meshq top` can display."""
+
     name: str
     rows: Callable[[Overview], Iterable[Record]]
-    """Each row has a stable `key`."""
+    """Returns the rows. Each row has a stable `key`."""
     columns: Mapping[str, Column]
     empty_message: str
 
@@ -34,13 +38,13 @@ class ViewOptions(NamedTuple):
 
     filter: str = ""
     sort_column: int = 0
-    """The index of a column."""
+    """The index of the column to sort by."""
     scope: str = ""
     """The service or topic whose row was opened."""
 
 
 def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Record]:
-    """The filtered rows, sorted: text ascending, numbers descending, unknown values last."""
+    """Return the rows that match the filter, sorted: text ascending, numbers descending, unknown values last."""
     rows = [row for row in view.rows(overview) if options.scope in ("", row.get("of"))]
     if terms := options.filter.lower().split():
         rows = [row for row in rows if all(term in _get_search_text(view, row) for term in terms)]
@@ -53,8 +57,8 @@ def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Re
 
 def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
     if not overview.records_by_kind or (view is INSTANCES and "instances" not in overview.records_by_kind):
-        return "asking the control API"
-    return f"nothing here has {options.filter!r} in it" if options.filter else view.empty_message
+        return "loading"
+    return f"no rows match {options.filter!r}" if options.filter else view.empty_message
 
 
 def _get_search_text(view: View, row: Record) -> str:
@@ -74,7 +78,7 @@ def _format_cell(column: Column, row: Record) -> object:
     return column.formatter(column.value(row))
 
 
-# --- columns ------------------------------------------------------------------------------------------------------------------
+# --- Columns ---
 
 
 def text_column(name: str) -> Column:
@@ -90,12 +94,12 @@ def _error_count_cell(value: int | None) -> Cell:
 
 
 def _severity_cell(text: str, health: CheckStatus) -> Cell:
-    """Adds a symbol, so that the severity shows without colour too."""
+    """Return a cell with a status symbol, so that the severity is visible without colour."""
     return Cell(f"{health.value} {text}", "red" if health is CheckStatus.BAD else "yellow")
 
 
 def format_sparkline(values: Sequence[int | None]) -> str:
-    """A sparkline of the last SPARK values; an unknown value is a space."""
+    """Return a sparkline of the last `SPARKLINE_WIDTH` values. An unknown value is drawn as a space."""
     recent = list(values)[-SPARKLINE_WIDTH:]
     peak = max((value for value in recent if value), default=0)
     bars = [
@@ -105,7 +109,7 @@ def format_sparkline(values: Sequence[int | None]) -> str:
     return "".join(bars).rjust(SPARKLINE_WIDTH)
 
 
-# --- what is shown ------------------------------------------------------------------------------------------------------------
+# --- Views ---
 
 
 def _version_rows(overview: Overview) -> Iterable[Record]:
@@ -177,7 +181,7 @@ TOPICS = View(
     "no queues: no service has declared one yet",
 )
 QUEUES = View(
-    "of a topic",
+    "topic queues",
     _queue_rows,
     {
         "QUEUE": text_column("queue"),
@@ -186,7 +190,7 @@ QUEUES = View(
         **_TRAFFIC_COLUMNS,
         "CONSUMERS": number_column("consumers"),
     },
-    "it has no queues",
+    "this topic has no queues",
 )
 INSTANCES = View(
     "instances",
@@ -219,7 +223,7 @@ PROBLEMS = View(
             align_right=False,
         ),
     },
-    "nothing is wrong",
+    "no problems",
 )
 VIEWS = (SERVICES, TOPICS, INSTANCES, PROBLEMS)
-"""Selected with the keys 1 to 4."""
+"""The views that the keys 1 to 4 select."""
