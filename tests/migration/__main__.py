@@ -243,7 +243,7 @@ class Shop:
         """The subscription that `meshq migrate plan` proposes."""
         command = [PYTHON, "-m", "meshq", "migrate", "plan", f"{flow.name}.{kind}"]
         output = subprocess.run(command, env=self._env, stdout=subprocess.PIPE, text=True, check=True).stdout
-        (subscription,) = YAML(typ="safe").load(output[output.index("# The settings") :])["subscribe"]
+        (subscription,) = YAML(typ="safe").load(output[output.index("# Settings for") :])["subscribe"]
         return {**subscription, "celery": flow.name == "celery"}
 
     def _wait_for_both_receivers(self, flow: OrderFlow) -> None:

@@ -329,7 +329,7 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
         "TOPIC": "topic",
         "REASON": lambda row: sanitize_line(row["reason"]),
         ">STATUS": "status",
-        ">ATTEMPTS": "attempts",
+        ">TRIES": "attempts",
         ">AGE": lambda row: format_time_ago(row["at"], current_time).removesuffix(" ago"),
         ">SIZE": lambda row: _format_size(row["size"]),
         "PATH": lambda row: _format_path(row["path"]),

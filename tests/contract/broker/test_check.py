@@ -53,7 +53,7 @@ def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, 
     result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
     assert result.exit_code == 1
     assert "× there is no virtual host no-such-host" in result.stdout.splitlines()
-    assert "× it cannot be looked at" in result.stdout.splitlines()
+    assert "× cannot complete the checks" in result.stdout.splitlines()
 
 
 @pytest.mark.parametrize("denied", [pytest.param("configure", marks=pytest.mark.long), "write"])

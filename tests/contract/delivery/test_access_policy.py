@@ -116,7 +116,7 @@ def test_users_removed_from_the_file_are_deleted_only_with_prune(policy_file: Po
     policy_file.write(orders={})
     kept = policy_file.run("apply", "-o", "json")
     assert {change for change, _, _ in parse_changes(kept)} == {"remove"}
-    assert "--prune removes them" in kept.err
+    assert "use --prune to remove them" in kept.err
     assert policy_file.run("diff").code == 1
     assert policy_file.run("apply", "--prune").code == policy_file.run("diff").code == 0
     assert f"shop-{policy_file.mesh}" not in {

@@ -75,7 +75,7 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
     other["clusters"][0]["cluster"]["server"] = "https://127.0.0.1:1"
     (tmp_path / "away").write_text(json.dumps(other))
     exit_code, findings = check(tmp_path / "away", "--pre")
-    assert (exit_code, list(findings)) == (1, ["bad: it cannot be looked at"])
+    assert (exit_code, list(findings)) == (1, ["bad: cannot complete the checks"])
     assert "127.0.0.1:1" in "".join(findings.values())
 
 

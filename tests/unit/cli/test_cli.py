@@ -236,7 +236,7 @@ def test_dev_check_prints_plan_without_starting_apps(empty_folder: Path) -> None
     (empty_folder / "mesh.yaml").write_text(VALID_MESH_FILE)
     result = run(app, ["dev", "--check"])
     assert result.exit_code == 0
-    assert result.stdout.splitlines()[-1] == "mesh.yaml: 1 app, no faults"
+    assert result.stdout.splitlines()[-1] == "mesh.yaml: 1 app, no errors"
     assert "orders  1.0.0    3600" in result.stdout
     assert sorted(path.name for path in empty_folder.iterdir()) == ["mesh.yaml"]
 

@@ -99,7 +99,7 @@ def test_token_is_not_sent_to_control_api_found_on_default_port(
     assert fake_api.tokens == [None, None]
     fake_api.status = 403
     with pytest.raises(
-        client.ApiError, match="MESHQ_API_TOKEN is sent only to the URL that --control or MESHQ_CONTROL"
+        client.ApiError, match="MESHQ_API_TOKEN is sent only to a URL given in --control or MESHQ_CONTROL"
     ):
         request_json(client.ControlApiClient(fake_api.url, ""), build_request("GET", "/v1/services"))
 
@@ -141,7 +141,7 @@ def test_dev_mesh_is_trusted_only_for_same_user_and_loopback(
     if is_loopback and owner == "mine":
         connect.create_client(None).close()
         return
-    with pytest.raises(client.MeshUnreachableError, match="give the URL with --control or MESHQ_CONTROL_URL") as raised:
+    with pytest.raises(client.MeshUnreachableError, match="pass the URL with --control or MESHQ_CONTROL_URL") as raised:
         connect.create_client(None)
     assert str(raised.value).startswith(f"{file} belongs to another user, or names a control API on another")
 
@@ -154,7 +154,7 @@ def test_direct_client_request_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mesh_client = DirectClient("", f"redis://127.0.0.1:{silent.getsockname()[1]}", {})
         try:
-            with pytest.raises(client.MeshUnreachableError, match=r"did not answer within 0\.05 s"):
+            with pytest.raises(client.MeshUnreachableError, match=r"did not respond within 0\.05 s"):
                 mesh_client.request(build_request("GET", "/v1/services"), 0.05)
         finally:
             mesh_client.close()

@@ -89,7 +89,7 @@ async def test_dead_list_filters_and_formats_dead_letters(harness: Harness) -> N
     result = await harness.cli("dead", "list", "orders.v2", "--reason", "attempts")
     assert [line.split()[2] for line in result.out.splitlines()] == ["REASON", "attempts"]
     result = await harness.cli("dead", "list", "--limit", "1")
-    assert result.err == "and 3 more: --limit shows more of them, --reason and --since narrow down\n"
+    assert result.err == "and 3 more: raise --limit, or filter with --reason and --since\n"
     result = await harness.cli("dead", "list", "lost")
     assert (result.code, result.out, result.err) == (0, "", "no dead letters\n")
 
@@ -131,7 +131,7 @@ async def test_dead_replay_republishes_and_skips_over_limit_unless_forced(harnes
     assert (result.code, result.out.splitlines()[-1], result.err) == (
         1,
         "1 replayed, 1 skipped",
-        "meshq: 1 skipped: `detail` says why\n",
+        "meshq: 1 skipped: see `detail` for the reason\n",
     )
     assert "--force replays it again (loop)" in result.out
     result = await harness.cli("dead", "replay", "orders.v2", f"{2:032x}", "--force", "--to", "billing@1", "-o", "json")

@@ -135,7 +135,7 @@ async def test_retire_names_each_obstacle_and_removes_the_version_once_they_are_
     assert (await run_json(harness, "dead drop orders.v1"))["done"] == 2
     await asyncio.sleep(10)
 
-    assert "orders.v1 is retired" in await run(harness, "retire orders@1 --force")
+    assert "orders.v1 was retired" in await run(harness, "retire orders@1 --force")
     assert [name for name in harness.hub.queue_names if name.startswith("meshq.orders.v1.")] == []
     assert (await harness.cli("retire", "orders@1")).err == "meshq: orders has no v1; it has v2\n"
     assert await serving_majors(shop) == {"2"}
@@ -173,7 +173,7 @@ async def test_dead_list_prints_a_short_id_that_dead_drop_accepts(harness: Harne
     await run(harness, "call orders /missing --async")
 
     heading, row = (line.split() for line in (await run(harness, "dead list")).splitlines())
-    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "ATTEMPTS", "AGE", "SIZE", "PATH"]
+    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "TRIES", "AGE", "SIZE", "PATH"]
     assert row[1:5] == ["orders.v2", "rejected", "404", "1"]
     assert await run(harness, "dead drop orders.v2", row[0]) == "1 dropped\n"
 
@@ -294,7 +294,7 @@ async def test_call_sends_a_body_with_a_content_type(
 async def test_call_exits_with_1_and_prints_the_body_of_an_application_error(harness: Harness) -> None:
     await start_orders(harness, status=404)
     result = await harness.cli("call", "orders", "/")
-    assert (result.code, result.out.strip(), result.err) == (1, "from orders", "meshq: the app answered 404\n")
+    assert (result.code, result.out.strip(), result.err) == (1, "from orders", "meshq: the app returned status 404\n")
 
 
 @pytest.mark.parametrize(
@@ -317,7 +317,7 @@ async def test_publish_delivers_event_and_warns_without_subscribers(harness: Har
     assert (headers["Ce-Id"], headers["Ce-Source"], headers["Content-Type"]) == ("7", "/meshq-control", "text/plain")
 
     unrouted = await harness.cli("publish", "payments.refunded@2", "-o", "table")
-    assert (unrouted.code, unrouted.err) == (0, "meshq: nobody subscribes to it\n")
+    assert (unrouted.code, unrouted.err) == (0, "meshq: the event has no subscribers\n")
     assert unrouted.out.splitlines()[0].split() == ["ID", "STATUS", "TOPIC", "DETAIL"]
 
 
@@ -329,5 +329,5 @@ async def test_publish_exits_with_1_if_event_is_rejected(harness: Harness) -> No
     batch = await harness.cli(
         "publish", "x.y", "-d", "[{}, 5]", "-H", "Content-Type: application/cloudevents-batch+json"
     )
-    assert (batch.code, batch.err.strip()) == (1, "meshq: 1 of 2 events were refused")
+    assert (batch.code, batch.err.strip()) == (1, "meshq: 1 of 2 events were rejected")
     assert [event["status"] for event in batch.json()["events"]] == ["accepted", "refused"]

@@ -24,10 +24,10 @@ def test_status_table_has_one_row_per_topic() -> None:
             ]
         )
     ) == [
-        "TOPIC       VERSION  REPLICAS  DESIRED  WAITING  IN FLIGHT  IN/S  TAKES  OLDEST  REASON",
-        "billing.v1  1.1.0           4        4        7          3     -  1m35s       -  12.5 messages a second come",
-        "orders.v2   2.1.0           2        3        7          3  12.5   50ms    1.5s  12.5 messages a second come",
-        f"shop.v3     3.1.0           2        -        -          -     -      -       -  stale: {NO_STATISTICS_REASON}",
+        "TOPIC       VERSION  REPLICAS  DESIRED  WAITING  IN FLIGHT  IN/S  SERVICE TIME  OLDEST  REASON",
+        "billing.v1  1.1.0           4        4        7          3     -         1m35s       -  12.5 messages a second come",
+        "orders.v2   2.1.0           2        3        7          3  12.5          50ms    1.5s  12.5 messages a second come",
+        f"shop.v3     3.1.0           2        -        -          -     -             -       -  stale: {NO_STATISTICS_REASON}",
     ]
 
 
@@ -48,21 +48,21 @@ def test_explain_table_has_one_row_per_term() -> None:
     )
     limited = replace(decided, decision=replace(decided.decision, limited_by="stabilization"))
     assert lines(terms_table([models.build_explanation(limited).model_dump()])) == [
-        "WHAT                                   VALUE  MEANING",
+        "TERM                                   VALUE  DESCRIPTION",
         "topic                              orders.v2  version 2.1.0",
         "desired                                    3  12.5 messages a second come",
-        "limitedBy                      stabilization  the rule that decided",
-        "ratePerReplica                         16000  messages a second that one replica can do",
-        "serviceSeconds                       0.00062  seconds of work a message",
-        "replicasForBacklog                         2  replicas that work off the backlog",
-        "arrivalRate                                -  messages a second that are expected",
-        "policy.wait                              10s  that a message may wait...",
-        "policy.quantile                         0.95  ...for this share of all messages",
-        "policy.min                                 0  fewest replicas",
-        "policy.max                                20  most replicas",
-        "countedAt           2033-05-18T03:33:18.000Z  when the broker counted",
-        "reportedAt          2033-05-18T03:33:15.000Z  when the instances reported, the first of them",
-        "decidedAt           2033-05-18T03:33:20.000Z  when this was decided",
+        "limitedBy                      stabilization  the rule that limited the replica count",
+        "ratePerReplica                         16000  messages per second that one replica can handle",
+        "serviceSeconds                       0.00062  mean service time per message, in seconds",
+        "replicasForBacklog                         2  replicas needed to clear the backlog",
+        "arrivalRate                                -  expected messages per second",
+        "policy.wait                              10s  target queueing time",
+        "policy.quantile                         0.95  fraction of messages that must meet the target",
+        "policy.min                                 0  minimum replicas",
+        "policy.max                                20  maximum replicas",
+        "countedAt           2033-05-18T03:33:18.000Z  time of the broker's queue statistics",
+        "reportedAt          2033-05-18T03:33:15.000Z  time of the oldest instance load report",
+        "decidedAt           2033-05-18T03:33:20.000Z  time of this decision",
     ]
 
 

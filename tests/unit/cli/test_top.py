@@ -164,8 +164,8 @@ def test_overview_applies_changes_and_keeps_stale_data_when_disconnected() -> No
     overview.apply_event(("change", {"changes": {"topics": {"a": {"waiting": 2}, "b": None}}}))
     assert overview.get_records("topics") == {"a": {"waiting": 2}}
     assert [list(values) for values in overview.backlog_history.values()] == [[5, None, 2]]
-    overview.apply_event(("away", "no answer"))
-    assert (overview.connection_error, list(overview.get_records("topics"))) == ("no answer", ["a"])
+    overview.apply_event(("unreachable", "no response"))
+    assert (overview.connection_error, list(overview.get_records("topics"))) == ("no response", ["a"])
 
 
 def test_fields_missing_from_other_control_api_version_show_as_unknown() -> None:

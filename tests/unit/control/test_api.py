@@ -96,7 +96,7 @@ def test_pending_retries_are_listed_by_topic_apart_from_other_delayed_messages()
         (None, "meshq.delay", "delay", 1, None),
     ]
     first, _ = tables.queues_table(queue_rows).rows
-    assert first[-1].text == "wait for another attempt: the last one failed with 503"
+    assert first[-1].text == "messages await a retry; the last attempt failed with 503"
 
 
 # --- the API ------------------------------------------------------------------------------------------------------------------

@@ -51,7 +51,7 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
     settled_row = {"name": "settled", "path": "/on/settled", "ready": 2, "consumers": 0, "state": "abandoned"}
     assert rows == [paid_row, paid_row | settled_row]
     shown = await harness.cli("subscriptions", "orders")
-    assert "no service consumes it: meshq subscriptions remove orders settled" in shown.out
+    assert "no consumers; remove it with: meshq subscriptions remove orders settled" in shown.out
     assert (await harness.cli("subscriptions", "remove", "orders", "paid")).code == 1
     unknown = await harness.cli("subscriptions", "remove", "orders", "x")
     assert (unknown.code, "it has: paid, settled" in unknown.err) == (1, True)

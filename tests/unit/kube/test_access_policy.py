@@ -254,10 +254,10 @@ def test_topology_operator_resources_omit_administrator_of_bundled_rabbitmq() ->
 def test_policy_render_reports_missing_secret_and_invalid_broker_url() -> None:
     unset = render(secret="")
     assert (unset.exit_code, unset.stdout) == (64, "")
-    assert "MESHQ_CONTROL_SECRET: the passwords are made from this secret" in unset.stderr
+    assert "MESHQ_CONTROL_SECRET: passwords are derived from this secret" in unset.stderr
     without_broker = render(broker="")
     assert (without_broker.exit_code, without_broker.stdout) == (64, "")
-    assert "broker: say where pods find it, such as amqp://rabbitmq.infra" in without_broker.stderr
+    assert "broker: set the URL that pods use, such as amqp://rabbitmq.infra" in without_broker.stderr
     for broker in ("", "amqp://10.0.0.7", "amqp://rabbit-0,rabbit-1", "amqp://rabbitmq.example.com"):
         elsewhere = render("--for", "topology-operator", broker=broker)
         assert (elsewhere.exit_code, elsewhere.stdout) == (64, "")

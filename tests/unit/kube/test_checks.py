@@ -90,5 +90,5 @@ def test_killed_kubectl_raises_error_with_exit_code(tmp_path: Path, monkeypatch:
     program.write_text("#!/bin/sh\nkill -9 $$\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(kubectl.KubectlError, match="kubectl ended with -9"):
+    with pytest.raises(kubectl.KubectlError, match="kubectl exited with code -9"):
         list(kubectl.run_pre_install_checks())

@@ -286,7 +286,7 @@ def test_inject_exits_1_when_one_workload_fails_and_still_injects_others(tmp_pat
 def test_invalid_yaml_is_usage_error(text: str) -> None:
     result = CliRunner().invoke(app, ["inject", "-"], input=text)
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "is not YAML: line" in result.stderr
+    assert "is not valid YAML: line" in result.stderr
 
 
 def test_deployment_docs_mention_every_option_annotation() -> None:
