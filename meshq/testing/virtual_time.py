@@ -37,11 +37,11 @@ ConnectFunction = Callable[[str, Any], Coroutine[Any, Any, Any]]
 
 PERIODIC_TASK_NAMES = frozenset(
     {
-        "keep the registration",
-        "follow the registry",
-        "look at what waits",
-        "look for subscriptions that nobody has",
-        "move what ended majors left behind",
+        "send heartbeats",
+        "watch the registry",
+        "monitor queue backlogs",
+        "clean up orphaned subscriptions",
+        "move messages from stopped versions",
         "serve the app's links",
     }
 )
