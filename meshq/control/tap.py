@@ -115,8 +115,8 @@ def _is_valid_response(response: Any) -> bool:
 
 def _is_valid_payload(payload: Any) -> bool:
     return payload is None or (
-        has_fields(payload, {"query": _OPTIONAL_STR, "request": (dict,), "answer": (dict, NoneType)})
-        and all(part is None or _is_valid_payload_part(part) for part in (payload["request"], payload["answer"]))
+        has_fields(payload, {"query": _OPTIONAL_STR, "request": (dict,), "response": (dict, NoneType)})
+        and all(part is None or _is_valid_payload_part(part) for part in (payload["request"], payload["response"]))
     )
 
 

@@ -131,7 +131,7 @@ def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
         return
     if payload["query"]:
         yield f"  > ?{sanitize_line(payload['query'])}"
-    for mark, part in ((">", payload["request"]), ("<", payload["answer"])):
+    for mark, part in ((">", payload["request"]), ("<", payload["response"])):
         if part is None:
             continue
         yield from (f"  {mark} {sanitize_line(name)}: {sanitize_line(value)}" for name, value in part["headers"])

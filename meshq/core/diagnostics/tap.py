@@ -202,7 +202,7 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
     if message.payloads:
         request, *responses = map(_payload_as_json, message.payloads)
         query = redact_text(message.query.decode("latin-1")) or None
-        result["payload"] = {"query": query, "request": request, "answer": responses[0] if responses else None}
+        result["payload"] = {"query": query, "request": request, "response": responses[0] if responses else None}
     return result
 
 

@@ -177,7 +177,7 @@ def test_control_api_drops_malformed_tap_messages() -> None:
     journal.record_attempt(CALL, "orders.v1", 0.0, 0.0, 0.1, GOOD, GOOD)
     good = tapped_message_as_json(tap.poll(1.0)[0][0], int)
     wrong: list[dict[str, Any]] = [{"query": None}, {**good["payload"], "request": {}}]
-    wrong += [{**good["payload"], "answer": {"headers": [["a"]], "body": None, "size": 0}}]
+    wrong += [{**good["payload"], "response": {"headers": [["a"]], "body": None, "size": 0}}]
 
     async def respond(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse:
         forged: list[Any] = [{**good, "id": "lie", "payload": payload} for payload in wrong]
