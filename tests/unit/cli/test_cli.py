@@ -158,7 +158,7 @@ def test_bench_prefers_control_option_over_meshq_url(monkeypatch: pytest.MonkeyP
     given = ["--control", f"http://127.0.0.1:{free_port}", "-c", "1", "--rate", "1", "--for", "1s"]
     result = run(app, ["bench", "orders", *given])
     assert result.exit_code == 69
-    assert f"http://127.0.0.1:{free_port} answers no call" in result.stderr
+    assert f"all calls to http://127.0.0.1:{free_port} failed" in result.stderr
 
 
 def test_unreachable_broker_exits_with_69(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:

@@ -110,8 +110,8 @@ async def test_dead_show_prints_properties_headers_and_body(harness: Harness) ->
     assert [dead_letter["path"] for dead_letter in result.json()] == ["/orders/2", "/orders/1"]
     result = await harness.cli("dead", "show", "orders.v2", f"{1:032x}")
     head, headers, body = result.out.split("\n\n")
-    assert "reason       rejected, status 422\n" in head
-    assert "request      POST /orders/1\n" in head
+    assert "reason         rejected, status 422\n" in head
+    assert "request        POST /orders/1\n" in head
     assert (headers, body) == ("X-Number: 1\nContent-Type: text/plain", "first\nsecond\n")
     result = await harness.cli("dead", "show", "orders.v2", "nobody")
     assert (result.code, result.err) == (1, "meshq: orders.v2 has no dead letter nobody\n")

@@ -122,7 +122,7 @@ def test_queues_are_sorted_filtered_and_opened() -> None:
         await pilot.press("slash", *"ORD", "enter")
         await until(pilot, lambda: "billing" not in screen_text(pilot))
         await pilot.press("slash", *"no", "enter")
-        await until(pilot, lambda: screen_text(pilot) == "nothing here has 'no' in it")
+        await until(pilot, lambda: screen_text(pilot) == "no rows match 'no'")
         await pilot.press("slash", *"ord", "enter")
         await until(pilot, lambda: "orders.v2" in screen_text(pilot))
         await pilot.press("enter")
