@@ -278,7 +278,10 @@ def test_scale_command_reports_unknown_service_unknown_version_and_unreachable_s
     assert [result.stdout for result in results] == [""] * 3
     unknown, other_major, unreachable = results
     assert (unknown.returncode, unknown.stderr.startswith("meshq: nobody is unknown")) == (1, True)
-    assert (other_major.returncode, other_major.stderr) == (1, "meshq: parked has no major version '9': it has parked.v1\n")
+    assert (other_major.returncode, other_major.stderr) == (
+        1,
+        "meshq: parked has no major version '9': it has parked.v1\n",
+    )
     assert (unreachable.returncode, f"meshq signals at {nowhere} cannot be reached" in unreachable.stderr) == (69, True)
 
 
@@ -329,9 +332,7 @@ def test_server_exits_when_sampler_crashes(replicas: SignalsReplicas, tmp_path: 
     result = run_signals(replicas, tmp_path, "--grpc-port=0", "--http-port=0", prelude=CRASH_SAMPLER_SCRIPT)
     assert result.returncode == 1
     assert "RuntimeError: nobody expected this" in result.stderr
-    assert result.stderr.splitlines()[-1].startswith(
-        "meshq: `meshq signals` can no longer read the state of the mesh"
-    )
+    assert result.stderr.splitlines()[-1].startswith("meshq: `meshq signals` can no longer read the state of the mesh")
 
 
 CRASH_SAMPLER_SCRIPT = """

@@ -34,7 +34,7 @@ async def test_operator_resume_does_not_end_the_instances_own_pause(harness: Har
     resumed = await harness.control(f"POST {RESUME}")
     assert resumed.json()["pause"] == {"reason": "warming up", "until": None, "by": "self"}
     result = await harness.cli("resume", "host-a")
-    assert result.out == "orders/host-a still pauses by itself, until it resumes\n"
+    assert result.out == "orders/host-a is still paused by its app, until it resumes\n"
 
 
 async def test_null_body_is_rejected_and_blank_body_is_empty(harness: Harness) -> None:

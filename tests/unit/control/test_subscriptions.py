@@ -58,7 +58,7 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
     preview = await harness.cli("subscriptions", "remove", "orders", "settled", "--dry-run")
     assert (preview.code, preview.out) == (0, "settled of orders would be removed; 2 events dropped\n")
     removed = await harness.cli("subscriptions", "remove", "orders", "settled")
-    assert (removed.code, removed.out) == (0, "settled of orders is removed; 2 events dropped\n")
+    assert (removed.code, removed.out) == (0, "settled of orders was removed; 2 events dropped\n")
     assert (await harness.control("GET /v1/subscriptions?service=orders")).json() == [paid_row]
 
 
