@@ -143,7 +143,7 @@ bench-webhook: $(ready)  ## Time the admission webhook
 
 ##@ Generate
 
-definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/core/protocol/topology.py
+definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/core/protocol/declarations.py
 	@$(bin)/python -m scripts.gen_definitions
 
 screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/images/

@@ -31,7 +31,7 @@ from benchmarks.rounds import BenchEnvironment, Case, run_rounds, select_cases
 from benchmarks.vhosts import new_vhost, set_client_local_leaders
 from meshq.adapters.amqp.publisher import STABILIZATION_SECONDS
 from meshq.core.acl.definitions import topology_definitions
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from tests.support.servers import rabbitmq, redis
 from tests.support.servers.nginx import running_nginx
 from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port
@@ -144,7 +144,7 @@ def _start_pairs(
     for factory in factories:
         vhost, url = stack.enter_context(new_vhost(bench.cluster))
         # As broker-config/ has it: the first sidecar of a mesh without it declares all the delay levels before it is ready.
-        bench.cluster.management.import_definitions(vhost, topology_definitions(topology.shared_topology(), vhost))
+        bench.cluster.management.import_definitions(vhost, topology_definitions(shared_topology(), vhost))
         pairs.append(stack.enter_context(factory(url, bench.registry.new_database())))
     # For its first seconds a connection has calls confirmed (STABILIZATION_SECONDS); what is measured is what follows.
     threading.Event().wait(STABILIZATION_SECONDS)

@@ -20,6 +20,15 @@ from benchmarks.rounds import BenchEnvironment, Case
 from meshq.core.acl.definitions import topology_definitions
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import (
+    Queue,
+    Topology,
+    event_bindings,
+    results_topology,
+    service_topology,
+    shared_topology,
+    subscription_topology,
+)
 from tests.support.servers.processes import free_port
 from tests.support.servers.rabbitmq import Cluster
 
@@ -48,11 +57,9 @@ BASELINE_MODULE = "benchmarks.baseline_durable"
 
 def declare_queues(cluster: Cluster, vhost: str) -> None:
     """Every queue, with three members each."""
-    declared = topology.shared_topology() + topology.service_topology(TOPIC) + topology.results_topology(mesh.CALLER)
-    declared += topology.subscription_topology(
-        SUBSCRIPTION_QUEUE, topology.event_bindings(SUBSCRIPTION_QUEUE, topic_name(EVENT, 1))
-    )
-    declared += topology.Topology(queues=(topology.Queue(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
+    declared = shared_topology() + service_topology(TOPIC) + results_topology(mesh.CALLER)
+    declared += subscription_topology(SUBSCRIPTION_QUEUE, event_bindings(SUBSCRIPTION_QUEUE, topic_name(EVENT, 1)))
+    declared += Topology(queues=(Queue(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
     cluster.management.import_definitions(vhost, topology_definitions(declared, vhost))
     wait_until(partial(_are_queues_ready, cluster, vhost), "queues with all members, led by the first node")
 

@@ -1,4 +1,4 @@
-"""broker-config/definitions.json, made from what meshq/core/protocol/topology.py says: `python -m scripts.gen_definitions`.
+"""broker-config/definitions.json, made from what meshq/core/protocol/declarations.py says: `python -m scripts.gen_definitions`.
 
 The file is for the mesh `default`, which is a virtual host of that name. For another mesh import it into another one, with
 `POST /api/definitions/<virtual host>` of the management API; that takes no notice of the names in the file.
@@ -8,7 +8,7 @@ import json
 from pathlib import Path
 
 from meshq.core.acl.definitions import topology_definitions
-from meshq.core.protocol.topology import shared_topology
+from meshq.core.protocol.declarations import shared_topology
 
 BROKER_CONFIG = Path(__file__).parents[1] / "broker-config"
 DEFINITIONS_FILE = BROKER_CONFIG / "definitions.json"

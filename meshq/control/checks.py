@@ -19,7 +19,8 @@ from meshq.core.diagnostics.findings import (
     check_that,
     good_finding,
 )
-from meshq.core.protocol import topology
+from meshq.core.protocol import declarations, topology
+from meshq.core.protocol.declarations import results_topology, shared_topology
 from meshq.core.units import pluralize
 
 DESTRUCTIVE_POLICY_KEYS = {"expires": "deletes queues", "message-ttl": "deletes messages"}
@@ -41,8 +42,8 @@ class MeshSize(NamedTuple):
 
     @property
     def queues(self) -> int:
-        service_topology = topology.service_topology("x.v1") + topology.results_topology("x")
-        return len(topology.shared_topology().queues) + self.services * len(service_topology.queues) + self.pods
+        service_topology = declarations.service_topology("x.v1") + results_topology("x")
+        return len(shared_topology().queues) + self.services * len(service_topology.queues) + self.pods
 
 
 class ServerCertificate(NamedTuple):

@@ -26,7 +26,9 @@ from meshq.core.http import HttpRequest, HttpResponse, get_header, split_headers
 from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import parse_call
-from meshq.core.protocol.message import Request, decode
+from meshq.core.protocol.declarations import log_topology, shared_topology
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.selectors import Address
@@ -208,7 +210,7 @@ class ControlledMesh:
         await self.declare_shared_topology()
         queue = topology.log_queue(event.topic)
         existing = await broker.stats([queue])
-        await broker.declare(topology.log_topology(event.topic))
+        await broker.declare(log_topology(event.topic))
         if queue in broker.state.error:
             raise ConflictError(broker.state.error)
         return queue, not existing
@@ -217,7 +219,7 @@ class ControlledMesh:
         """Declares the topology that all services share. Sidecars do that too, but perhaps none has run yet, or their
         users lack the permission."""
         if self._broker is not None and not self._shared_declared:
-            await self._broker.declare(topology.shared_topology())
+            await self._broker.declare(shared_topology())
             self._shared_declared = True
 
     def get_status(self) -> dict[str, Any]:

@@ -14,13 +14,8 @@ from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import (
-    Queue,
-    Topology,
-    parse_queue_name,
-    parse_subscription_name,
-    parse_subscription_queue,
-)
+from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.topology import parse_queue_name, parse_subscription_name, parse_subscription_queue
 from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.views import format_unix_ms

@@ -9,10 +9,6 @@ same rules. Any difference between them would allow request smuggling. The rules
 End-to-end headers cross the mesh unchanged and in order. Hop-by-hop headers (RFC 9110 section 7.6.1), headers named in
 `Connection`, and all `Meshq-*` headers are removed. `Meshq-*` headers are instructions to the app's own sidecar, and no
 other app should trust them.
-
-With path-based addressing, the called app does not see the prefix `/v1/call/<address>`. So the prefix is added to the
-app's own URLs in its response headers, which lets the caller follow them. Reverse proxies do the same (Apache's
-ProxyPassReverse, nginx's proxy_redirect).
 """
 
 import ipaddress
@@ -22,7 +18,6 @@ from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache
 from typing import Any, NamedTuple
-from urllib.parse import unquote_to_bytes, urljoin
 
 Headers = list[tuple[bytes, bytes]]
 
@@ -359,82 +354,3 @@ def _strip_connection_options(headers: Headers, connection_options: list[bytes])
 def is_valid_traceparent(value: bytes | None) -> bool:
     """Return whether `value` is a valid `traceparent` (W3C Trace Context level 1, section 3.2)."""
     return value is not None and len(value) <= 200 and _TRACEPARENT.fullmatch(value) is not None
-
-
-_LOCATION_HEADERS = frozenset({b"location", b"content-location"})
-_SET_COOKIE = b"set-cookie"
-_SCHEME = re.compile(rb"[a-z][a-z0-9+.-]*:", re.IGNORECASE)
-_DUMMY_ORIGIN = "http://app"
-"""Prepended to a path, so that `urljoin` does not mistake the path for a host."""
-_URL_ORIGIN = re.compile(rb"(?:(?:https?:)?//([^/?#]*))?", re.IGNORECASE)
-_PATH_WITHOUT_QUERY = re.compile(rb"[^?#]*")
-_COOKIE_PATH = re.compile(rb"""(;[ \t]*path[ \t]*=[ \t]*"?)(/[^;"]*)""", re.IGNORECASE)
-
-
-class Mount(NamedTuple):
-    """The information needed to rewrite the URLs in the response to a path-based call."""
-
-    prefix: bytes
-    """`/v1/call/<address>` as the caller wrote it."""
-    caller_host: bytes
-    """The caller's Host header."""
-    app_host: bytes
-    """The Host header that the app received."""
-    target: bytes
-    """Path and query of the request to the app."""
-
-
-def has_rewritable_headers(headers: Headers) -> bool:
-    """Return whether a response has a header that `add_mount_prefix` may change."""
-    names = {name.lower() for name, _ in headers}
-    return _SET_COOKIE in names or not names.isdisjoint(_LOCATION_HEADERS)
-
-
-def add_mount_prefix(headers: Headers, mount: Mount) -> Headers:
-    """Add the mount prefix to the app's own URLs in Location and Content-Location, and to cookie paths."""
-    rewritten = []
-    for name, value in headers:
-        if name.lower() in _LOCATION_HEADERS:
-            value = _rewrite_url(value, mount)
-        elif name.lower() == _SET_COOKIE:
-            value = _COOKIE_PATH.sub(lambda match: match[1] + _with_prefix(match[2], mount.prefix), value)
-        rewritten.append((name, value))
-    return rewritten
-
-
-def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
-    """Undo `add_mount_prefix` in URLs, for callers that address a service by its name and its own paths.
-
-    `host` is the caller's Host header, or None for localhost.
-    """
-    authority = re.escape(host) if host else rb"localhost(?::\d+)?"
-    mounted = re.compile(rb"\A((?:(?:https?:)?//%b)?)/v1/call/[^/?#]+(?=/)" % authority)
-    return [
-        (name, mounted.sub(rb"\1", value) if name.lower() in _LOCATION_HEADERS else value) for name, value in headers
-    ]
-
-
-def _rewrite_url(url: bytes, mount: Mount) -> bytes:
-    origin = _URL_ORIGIN.match(url)
-    assert origin is not None
-    host, path = origin[1], url[origin.end() :]
-    if host is None:
-        if not url or _SCHEME.match(url):
-            return url
-        if not path.startswith(b"/"):  # resolve it now, because a stored response is read at another URL
-            path = urljoin(_DUMMY_ORIGIN + mount.target.decode("latin-1"), url.decode("latin-1"))[
-                len(_DUMMY_ORIGIN) :
-            ].encode("latin-1")
-        return _with_prefix(path, mount.prefix)
-    if host.lower() != mount.app_host.lower():
-        return url
-    return url[: origin.start(1)] + mount.caller_host + _with_prefix(path, mount.prefix)
-
-
-def _with_prefix(path: bytes, prefix: bytes) -> bytes:
-    """Prepend `prefix` unless the app already has, from X-Forwarded-Prefix, possibly with different escaping."""
-    bare = _PATH_WITHOUT_QUERY.match(path)
-    assert bare is not None
-    if unquote_to_bytes(bare[0] + b"/").startswith(unquote_to_bytes(prefix + b"/")):
-        return path
-    return prefix + (path if path.startswith(b"/") else b"/" + path)

@@ -9,7 +9,7 @@ from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import ClientContext, ConnectionTracker, Server
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.core.ip import get_client_id
-from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts

@@ -24,7 +24,7 @@ from meshq.core.http import (
 from meshq.core.ip import get_client_id
 from meshq.core.names import bare_host
 from meshq.core.protocol.call import DurableOptions, parse_call
-from meshq.core.traffic.limits import MemoryBudget
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.async_results import AsyncResults
 from meshq.gateway.cors import strip_cors_headers
 from meshq.gateway.forwarded_headers import Peer, set_forwarded_headers

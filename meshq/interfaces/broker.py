@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import Topology
 
 
 class Publication(NamedTuple):

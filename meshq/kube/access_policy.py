@@ -11,7 +11,7 @@ from meshq.core.acl import definitions
 from meshq.core.acl.definitions import Definitions
 from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
 from meshq.core.names import OPERATOR_NAME
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from meshq.formats.access_policy import AccessPolicy, Network
 from meshq.kube.pod import SETTINGS_FILE
 from meshq.kube.sidecar_config import SERVICE_KEY
@@ -53,7 +53,7 @@ def _derive_secret(secret: str, purpose: str) -> str:
 def build_broker_definitions(access: AccessPolicy, passwords: PasswordDeriver) -> Definitions:
     """Build the RabbitMQ definitions (shared topology, users, permissions) needed before any sidecar starts."""
     vhost = access.vhost
-    result = definitions.topology_definitions(topology.shared_topology(), vhost) | definitions.permission_definitions(
+    result = definitions.topology_definitions(shared_topology(), vhost) | definitions.permission_definitions(
         access.iter_permissions(), vhost
     )
     result["permissions"].append(

@@ -28,8 +28,8 @@ from typing import cast
 
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.protocol.message import DecodeError
-from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
+from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
 from meshq.interfaces import UpgradedConnection
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong

@@ -63,7 +63,7 @@ from meshq.core.http import (
     is_valid_method,
     is_valid_target,
 )
-from meshq.core.protocol.message import MAX_HTTP_HEADERS, DecodeError, decode_headers
+from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS, DecodeError, decode_headers
 
 PROTOCOL = "meshq-link/1"
 PATH = b"/v1/link"

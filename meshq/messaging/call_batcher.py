@@ -14,7 +14,8 @@ from meshq.core.delivery.decisions import is_safe_to_retry
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import Call
-from meshq.core.protocol.message import Request, decode, encode_request
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.core.protocol.topology import Destination, reply_queue_from_key
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, get_call_batch_size, request_too_large, split_into_batches
 from meshq.core.traffic.routing import Route

@@ -21,7 +21,8 @@ from meshq.core.http import HttpResponse
 from meshq.core.interop.celery import wrap_task
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, DurableOptions, without_content
-from meshq.core.protocol.message import ErrorReply, Request, Response, encode_request
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
 from meshq.core.traffic.routing import (
     NoInstanceProblem,

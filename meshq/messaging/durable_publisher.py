@@ -17,7 +17,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Protocol
 
-from meshq.core.delivery.decisions import KeyQueues
+from meshq.core.delivery.key_queues import KeyQueues
 from meshq.core.errors import Code, Problem
 from meshq.core.traffic.limits import fits_broker_limit, request_too_large
 from meshq.interfaces import Broker, Clock, Publication, PublishOutcome, SpoolOutcome

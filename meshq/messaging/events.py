@@ -39,7 +39,8 @@ from meshq.core.protocol.cloudevents import (
     parse_batch,
     parse_json,
 )
-from meshq.core.protocol.message import Request, encode_request
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.subscriptions.routing import queues_to_activate
 from meshq.core.traffic.routing import MAX_CACHED_ROUTES

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from functools import partial
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, encode_request
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Publication, PublishOutcome
 from meshq.messaging.sender import Sender

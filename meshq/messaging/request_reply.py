@@ -20,7 +20,8 @@ from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, ErrorReply, Message, Response, decode
+from meshq.core.protocol.message import ErrorReply, Message, Response
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.traffic.load_shedding import LoadShedder

@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
-from meshq.core.http import HttpResponse, get_header, strip_mount_prefix
+from meshq.core.http import HttpResponse, get_header
+from meshq.core.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.errors import AppError
 

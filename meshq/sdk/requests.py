@@ -18,7 +18,8 @@ from meshq.core.http import (
     has_control_chars,
     split_headers,
 )
-from meshq.core.protocol.message import MAX_HTTP_HEADERS, MAX_ORDERING_KEY_LENGTH
+from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
+from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
 from meshq.sdk import tracing
 from meshq.sdk.bodies import MAX_BODY_BYTES, encode, select_content_type
 from meshq.sdk.errors import mesh_error

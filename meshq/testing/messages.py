@@ -14,7 +14,7 @@ from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import parse_topic
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message import decode as decode_messages
+from meshq.core.protocol.message_codec import decode as decode_messages
 from meshq.core.protocol.topology import delayed_event_topic, parse_queue_name, resolve_destination
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.sdk.bodies import InvalidBodyError, decode

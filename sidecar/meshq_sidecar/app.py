@@ -21,7 +21,7 @@ from meshq.core import names
 from meshq.core.protocol.topology import is_partition_queue
 from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
-from meshq.core.traffic.limits import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.core.traffic.routing import get_awaited_topics
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_system_resolv_conf

@@ -7,7 +7,7 @@ from pathlib import Path
 from benchmarks.measure import Host, run_client
 from benchmarks.vhosts import new_vhost
 from meshq.core.acl.definitions import topology_definitions
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from tests.compat.programs import PYTHON
 from tests.support.processes import embedded_mesh
 from tests.support.servers.find import any_rabbitmq, any_redis
@@ -37,7 +37,7 @@ def rabbitmq_sidecars(
     with ExitStack() as stack:
         cluster, databases = stack.enter_context(any_rabbitmq()), stack.enter_context(any_redis())
         vhost, url = stack.enter_context(new_vhost(cluster))
-        cluster.management.import_definitions(vhost, topology_definitions(topology.shared_topology(), vhost))
+        cluster.management.import_definitions(vhost, topology_definitions(shared_topology(), vhost))
         servers = {"MESHQ_BROKER_URL": url, "MESHQ_REGISTRY_URL": databases.new_database()}
         for settings in sidecars:
             sidecar_env = {**env, "MESHQ_SERVICE_VERSION": "1.0.0", **servers, **settings}

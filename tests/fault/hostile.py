@@ -22,7 +22,7 @@ from pika.exceptions import AMQPError
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.message_codec import CONTENT_TYPE
 
 T = TypeVar("T")
 

@@ -15,7 +15,8 @@ from typing import NamedTuple
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, decode
+from meshq.core.protocol.message import DeadLetter
+from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import Delivery, Publication
 from tests.support.harness import AppRequest, Harness, Pod, Response
 

@@ -11,7 +11,8 @@ import uvloop
 from meshq.adapters.amqp import publisher
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, Queue, Topology
+from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import PublishOutcome
 from tests.contract.broker.backends import WAIT_TIMEOUT_SECONDS, eventually, message, publish_all, queue
 from tests.fault.deployment import get_leaders, wait_queues_persisted

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.protocol.message import Request, decode
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import Delivery
 from tests.support.harness import Harness
 from tests.support.servers.rabbitmq import Cluster

@@ -8,7 +8,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from meshq.core.protocol.topology import shared_topology
+from meshq.core.protocol.declarations import shared_topology
 from scripts import gen_definitions as definitions
 from tests.support.servers.rabbitmq import Cluster
 

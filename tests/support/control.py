@@ -4,7 +4,9 @@ from typing import Any
 
 from meshq.core.names import parse_version
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import DeadLetter, Request, encode_dead_letter, encode_request
+from meshq.core.protocol.declarations import Topology, service_topology, shared_topology, subscription_topology
+from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
 from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord
 from meshq.core.subscriptions.model import Subscription, build_subscription_topology
 from meshq.core.subscriptions.records import SubscriptionRecord
@@ -13,7 +15,7 @@ from tests.support.harness import Harness
 
 SECRET, OLD_SECRET = "0123456789abcdef-new", "0123456789abcdef-old"
 ORDERS, BILLING = "orders.v2", "billing.v1"
-QUEUES = topology.service_topology(ORDERS) + topology.service_topology(BILLING)
+QUEUES = service_topology(ORDERS) + service_topology(BILLING)
 USER = "orders"
 
 
@@ -37,15 +39,15 @@ async def get_instance(harness: Harness, service: str, instance_id: str) -> Inst
     return instance
 
 
-async def declare(harness: Harness, queues: topology.Topology) -> None:
+async def declare(harness: Harness, queues: Topology) -> None:
     await (await harness.broker_client(USER)).declare(queues)
 
 
 async def subscribe(harness: Harness, service: str, subscription: Subscription, *majors: int) -> None:
     """Declare and report a subscription as the sidecars of these major versions do."""
     forwarding = subscription.to_declaration(majors[0]).version_queues(service, majors if len(majors) > 1 else ())
-    queues = topology.shared_topology() + build_subscription_topology(subscription, service, majors[0])
-    await declare(harness, sum(map(topology.subscription_topology, forwarding), queues))
+    queues = shared_topology() + build_subscription_topology(subscription, service, majors[0])
+    await declare(harness, sum(map(subscription_topology, forwarding), queues))
     await harness.registry.sync_subscriptions(
         service, [SubscriptionRecord(major, subscription, False) for major in majors]
     )

@@ -5,12 +5,8 @@ from typing import Any
 
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import (
-    CONTENT_TYPE,
-    DeadLetter,
-    Request,
-    encode_request,
-)
+from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, encode_request
 
 DEAD_LETTER_QUEUE, WORK_QUEUE = "meshq.orders.v2.dead", "meshq.orders.v2.work"
 DEAD_LETTERED_AT = datetime(2026, 11, 22, 10, 0, 0, tzinfo=UTC)

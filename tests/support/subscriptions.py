@@ -1,6 +1,6 @@
 """Builds the broker topology of a subscription, for tests that declare it without a sidecar."""
 
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import Topology
 from meshq.core.subscriptions.model import EventPattern, Subscription, SubscriptionMode, build_subscription_topology
 
 

@@ -13,7 +13,7 @@ from meshq.adapters import factory
 from meshq.adapters.tls import ServerTlsFiles
 from meshq.control import app as control
 from meshq.control.tokens import RegistrationTokens
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from meshq.scaling import app as signals
 from meshq.settings import InvalidSettingsError, Settings, load_settings, with_instance_defaults
 from meshq_sidecar import hooks, runner
@@ -123,7 +123,7 @@ async def test_control_uses_its_servers_tokens_and_host_names(
     adapters.registry.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
     adapters.management.assert_called_once_with(BROKER, MANAGEMENT, harness.clock)
     adapters.logs.assert_called_once_with(settings.server.log_level, settings.server.log_format)
-    assert {queue.name for queue in topology.shared_topology().queues} <= set(harness.hub.queue_names)
+    assert {queue.name for queue in shared_topology().queues} <= set(harness.hub.queue_names)
     assert harness.network.listening == {("0.0.0.0", 3590)}
 
     async def status(operation: str, token: str, host: str = "control.shop", **options: Any) -> int:

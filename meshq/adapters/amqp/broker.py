@@ -34,7 +34,7 @@ from meshq.adapters.amqp.topology import (
     parse_unusable_exchange,
 )
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import DesiredTopology, Topology, subtract
+from meshq.core.protocol.declarations import DesiredTopology, Topology, base_topology, reply_queue_topology, subtract
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
     BrokerState,
@@ -81,7 +81,7 @@ class ReplyQueue:
             TimeoutError: The broker did not respond.
         """
         epoch = secrets.token_hex(4)
-        reply_topology = topology.reply_queue_topology(self._service, self._instance, epoch)
+        reply_topology = reply_queue_topology(self._service, self._instance, epoch)
         errors = await declarer.declare_all(reply_topology)
         if errors:
             raise ConnectionError(errors[0])
@@ -177,7 +177,7 @@ class AmqpBroker:
         self._tasks = BackgroundTasks()
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
         self._last_notified_state: BrokerState | None = None
-        self._desired = DesiredTopology(topology.base_topology())
+        self._desired = DesiredTopology(base_topology())
         self._declare_waiters: list[asyncio.Future[None]] = []
         self._changed = asyncio.Event()
         self._topology_lock = asyncio.Lock()

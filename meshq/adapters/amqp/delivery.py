@@ -6,8 +6,9 @@ from typing import Any, Protocol
 from pika.spec import BasicProperties
 
 from meshq.adapters.amqp import frames
-from meshq.core.protocol.message import DecodeError
-from meshq.core.protocol.topology import DELAY_EXCHANGE, shared_topology
+from meshq.core.protocol.declarations import shared_topology
+from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.topology import DELAY_EXCHANGE
 
 
 class DeliverySettler(Protocol):

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from pika.spec import BasicProperties
 
 from meshq.core.interop.amqp_mapping import MAX_EXPIRATION_MS
-from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.interfaces import Publication
 
 FRAME_METHOD, FRAME_HEADER, FRAME_BODY = 1, 2, 3

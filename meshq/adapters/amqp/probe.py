@@ -24,6 +24,7 @@ from meshq.adapters.amqp.topology import ACCESS_REFUSED
 from meshq.adapters.amqp.url import AmqpUrl, describe_connection_error
 from meshq.core.diagnostics.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, CheckStatus, Finding, good_finding
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import Queue, log_topology, reply_queue_topology, service_topology
 from meshq.interfaces import QueueStats
 
 Connect = Callable[[], Awaitable[FastConnection]]
@@ -186,7 +187,7 @@ class _Probe:
         The exchange `in` is bound to the internal exchange `routes`, which routes to the queues `work` and `dead`.
         Unroutable messages reach `dead` through the alternate exchange `lost`.
         """
-        templates = {queue.name: queue for queue in topology.service_topology(_TOPIC, ordered=True).queues}
+        templates = {queue.name: queue for queue in service_topology(_TOPIC, ordered=True).queues}
         # In RabbitMQ 3.10, a leader on another node can crash a process that all dead-lettering queues depend on.
         common_arguments = {"x-expires": EXPIRES_MS, "x-queue-leader-locator": "client-local"}
         work_arguments = {
@@ -231,12 +232,10 @@ class _Probe:
         await self._receive(self._dead_letter_queue, b"poison")
 
     async def _check_reply_queue(self) -> None:
-        await self._check_queue("reply", topology.reply_queue_topology("check", "check", "0").queues[0], exclusive=True)
+        await self._check_queue("reply", reply_queue_topology("check", "check", "0").queues[0], exclusive=True)
 
     async def _check_stream_replay(self) -> None:
-        await self._check_queue(
-            "stream", topology.log_topology(_TOPIC).queues[0], arguments={"x-stream-offset": "first"}
-        )
+        await self._check_queue("stream", log_topology(_TOPIC).queues[0], arguments={"x-stream-offset": "first"})
 
     async def _check_connection_limits(self) -> None:
         second_connection = await self._connect()
@@ -246,14 +245,14 @@ class _Probe:
         finally:
             await close_gracefully(second_connection, CLOSE_TIMEOUT_SECONDS)
 
-    async def _check_queue(self, key: str, template: topology.Queue, **consume_options: Any) -> None:
+    async def _check_queue(self, key: str, template: Queue, **consume_options: Any) -> None:
         name = f"{self._prefix}.{key}"
         await self._declare_queue(name, template, {})
         await self._call("queue_bind", queue=name, exchange=self._exchange, routing_key=key)
         await self._publish(key, key.encode())
         await self._receive(name, key.encode(), **consume_options)
 
-    async def _declare_queue(self, name: str, template: topology.Queue, overrides: Mapping[str, object]) -> None:
+    async def _declare_queue(self, name: str, template: Queue, overrides: Mapping[str, object]) -> None:
         arguments = {**dict(template.arguments), **overrides}
         options = {"durable": template.durable, "exclusive": template.exclusive, "arguments": arguments}
         if template.exclusive:  # deleted with its connection; no other connection may delete it

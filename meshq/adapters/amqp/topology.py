@@ -25,16 +25,8 @@ from typing import Any, TypeVar
 
 from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.core.protocol.topology import (
-    EVENTS_EXCHANGE,
-    NAME_PREFIX,
-    Binding,
-    ExchangeSpec,
-    Queue,
-    Topology,
-    shared_topology,
-    subtract,
-)
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology, shared_topology, subtract
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, NAME_PREFIX
 from meshq.interfaces import BrokerUnavailableError, QueueStats
 
 T = TypeVar("T")

@@ -33,14 +33,8 @@ from meshq.adapters.embedded.messages import MessageManager
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.scheduler import QueueScheduler
 from meshq.adapters.embedded.storage import DiskStreamStorage, MessageStore
-from meshq.core.protocol.topology import (
-    DesiredTopology,
-    Queue,
-    Topology,
-    reply_queue_topology,
-    reply_routing_key,
-    shared_topology,
-)
+from meshq.core.protocol.declarations import DesiredTopology, Queue, Topology, reply_queue_topology, shared_topology
+from meshq.core.protocol.topology import reply_routing_key
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
     BrokerState,

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
-from meshq.core.protocol.message import CONTENT_TYPE
-from meshq.core.protocol.topology import Queue
+from meshq.core.protocol.declarations import Queue
+from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery, Publication, QueueStats
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState
 from meshq.adapters.embedded.storage import MessageStore
-from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology
 
 Client = object
 """The owner of a connection. Only its identity matters."""

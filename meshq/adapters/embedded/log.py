@@ -18,7 +18,7 @@ from meshq.adapters.embedded.delivery import (
     QueuedMessage,
     QueueHooks,
 )
-from meshq.core.protocol.topology import Queue
+from meshq.core.protocol.declarations import Queue
 from meshq.interfaces import Publication, QueueStats
 
 SEGMENT_BYTES = 1024 * 1024

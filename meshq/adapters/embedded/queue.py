@@ -15,7 +15,7 @@ from meshq.adapters.embedded.delivery import (
     build_x_death_header,
     parse_dead_letter_target,
 )
-from meshq.core.protocol.topology import Queue
+from meshq.core.protocol.declarations import Queue
 from meshq.interfaces import QueueStats
 
 DEFAULT_PRIORITY = 4

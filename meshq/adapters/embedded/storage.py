@@ -28,7 +28,7 @@ from meshq.adapters.embedded.delivery import BaseQueue, DiskBody, QueuedMessage,
 from meshq.adapters.embedded.log import StreamRecord
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.adapters.sqlite import CommitCallback, GroupCommitter, prepare_database
-from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology
 from meshq.interfaces import Publication
 
 log = logging.getLogger(__name__)

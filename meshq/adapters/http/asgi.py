@@ -24,7 +24,7 @@ from meshq.adapters.http.response import encode_response, rejection_response
 from meshq.adapters.http.server import Server
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
-from meshq.core.traffic.limits import MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryReservation
 
 __all__ = ["AsgiServer", "Limits"]
 

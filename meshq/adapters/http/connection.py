@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from meshq.adapters.http.request import Limits
 from meshq.core.errors import Code, Problem
-from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.interfaces import HttpHandler, UpgradedConnection
 
 if TYPE_CHECKING:

@@ -45,7 +45,7 @@ from meshq.adapters.http.response import (
 from meshq.adapters.http.sockets import half_close, is_peer_closed, send_quick_ack
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, method_only_request
-from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryReservation
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import HttpHandler, UpgradedConnection
 from meshq.tasks import call_logging_errors, call_soon_if_open
 

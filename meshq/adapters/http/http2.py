@@ -58,7 +58,7 @@ from meshq.core.http import (
     has_control_chars,
     method_only_request,
 )
-from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryReservation
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import UpgradedConnection
 from meshq.tasks import call_logging_errors, call_soon_if_open, noop
 

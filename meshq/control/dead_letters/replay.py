@@ -30,22 +30,10 @@ from meshq.core.errors import Problem
 from meshq.core.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
-from meshq.core.protocol.message import (
-    ErrorReply,
-    Request,
-    Response,
-    encode_error_reply,
-    encode_request,
-    encode_response,
-)
-from meshq.core.protocol.topology import (
-    Binding,
-    ExchangeSpec,
-    Topology,
-    parse_partition,
-    parse_queue_name,
-    parse_results_service,
-)
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import encode_error_reply, encode_request, encode_response
+from meshq.core.protocol.topology import parse_partition, parse_queue_name, parse_results_service
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.routing import Route
 from meshq.interfaces import Broker, Clock, Delivery, Publication, QueueStats

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from meshq.core.http import get_header
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, ErrorReply, Request
+from meshq.core.protocol.message import ErrorReply, Request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.core.protocol.topology import delayed_event_topic
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import parse_duration_ms

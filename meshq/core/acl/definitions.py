@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Any, Literal, NamedTuple
 
 from meshq.core.acl.permissions import UserPermissions
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import Topology
 
 Definitions = dict[str, list[dict[str, Any]]]
 """Maps an object kind, such as "queues", to the objects of that kind."""

@@ -26,7 +26,8 @@ from typing import NamedTuple
 from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.core.interop.amqp_mapping import header_aliases
 from meshq.core.names import parse_topic
-from meshq.core.protocol.message import DecodeError, Request, Response, decode, encode_response
+from meshq.core.protocol.message import Request, Response
+from meshq.core.protocol.message_codec import DecodeError, decode, encode_response
 
 DAY_SECONDS = 24 * 3600.0
 MAX_STORED_BODY_BYTES = 15 * 1024 * 1024

@@ -14,14 +14,8 @@ from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers, get_error_code, get_header
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import (
-    ErrorReply,
-    Request,
-    Response,
-    encode_error_reply,
-    encode_response,
-    is_valid_trace_list,
-)
+from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_trace_list
+from meshq.core.protocol.message_codec import encode_error_reply, encode_response
 
 _CODES_BY_REASON = {
     dead_letters.DEADLINE_EXCEEDED: Code.DEADLINE,

@@ -15,16 +15,8 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import (
-    CONTENT_TYPE,
-    DeadLetter,
-    DecodeError,
-    Message,
-    NativeMessage,
-    Request,
-    decode,
-    is_valid_id,
-)
+from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_id
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.protocol.topology import (
     delayed_event_topic,
     parse_delay_destination,

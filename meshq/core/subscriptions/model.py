@@ -16,8 +16,14 @@ from meshq.core.interop.amqp_mapping import header_aliases
 from meshq.core.names import parse_major, topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.cloudevents import percent_encode
+from meshq.core.protocol.declarations import (
+    Binding,
+    Topology,
+    broadcast_topology,
+    event_bindings,
+    subscription_topology,
+)
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.topology import Binding, Topology
 
 MULTI_LABEL_WILDCARDS = ("**", "#")
 """Wildcards for any number of labels."""
@@ -199,7 +205,7 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
     """
     events, mode = subscription.events, subscription.mode
     if mode is SubscriptionMode.BROADCAST:
-        return topology.broadcast_topology(topic_name(service, major), subscription.name, subscription.source, instance)
+        return broadcast_topology(topic_name(service, major), subscription.name, subscription.source, instance)
     declared = Topology()
     for partition, queue in enumerate(subscription.to_declaration(major).queues(service)):
         if mode is SubscriptionMode.REPLAY:  # one instance fills the queue from the log
@@ -207,10 +213,10 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
         elif isinstance(events, ExternalSource):
             bindings = [Binding(events.exchange, queue, events.key)] if events.exchange else []
         else:
-            bindings = topology.event_bindings(
+            bindings = event_bindings(
                 queue, events.binding_pattern, partition if mode is SubscriptionMode.ORDERED else "*"
             )
-        declared += topology.subscription_topology(
+        declared += subscription_topology(
             queue, bindings, single_active_consumer=mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
         )
     return declared

@@ -22,7 +22,8 @@ from meshq.core.http import (
     method_not_allowed_response,
     problem_response,
 )
-from meshq.core.protocol.message import DecodeError, ErrorReply, Response, decode, encode_error_reply, is_valid_id
+from meshq.core.protocol.message import ErrorReply, Response, is_valid_id
+from meshq.core.protocol.message_codec import DecodeError, decode, encode_error_reply
 from meshq.core.registry.views import format_unix_ms
 from meshq.interfaces import FailedAttempt, HttpExchange, RequestRecord, Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks

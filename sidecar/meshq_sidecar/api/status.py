@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from meshq import __version__
-from meshq.core.delivery.decisions import CircuitState
+from meshq.core.delivery.circuit_breaker import CircuitState
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause

@@ -4,20 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from meshq.core.http import (
-    FailureKind,
-    Headers,
-    HttpRequest,
-    HttpResponse,
-    Mount,
-    RequestFailure,
-    add_mount_prefix,
-    get_header,
-    has_rewritable_headers,
-    split_headers,
-)
+from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.protocol.message import Request
 from meshq.core.subscriptions.records import EVENTS_PATH
+from meshq.core.url_rewriting import Mount, add_mount_prefix, has_rewritable_headers
 from meshq.interfaces import Clock, HttpClient, Metrics
 from meshq_sidecar.inbound.concurrency_limiter import ConcurrencyLimiter
 from meshq_sidecar.inbound.identity import SenderIdentity

@@ -36,7 +36,8 @@ from meshq.core.delivery.idempotency import (
 )
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
-from meshq.core.protocol.message import DecodeError, Request
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import DecodeError
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, Metrics, Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks, call_logging_errors
 

@@ -10,7 +10,7 @@ from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import (
     Request,
 )
-from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
 from meshq.interfaces import Delivery
 from meshq.tasks import call_soon_if_open
 

@@ -12,7 +12,7 @@ from functools import partial
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_header, problem_response
-from meshq.core.traffic.limits import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.interfaces import HttpClient, HttpExchange
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange, ResponseCallback

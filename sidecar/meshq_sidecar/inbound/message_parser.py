@@ -15,15 +15,8 @@ from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_headers
 from meshq.core.interop.amqp_properties import AmqpProperties
 from meshq.core.names import InvalidNameError
-from meshq.core.protocol.message import (
-    CONTENT_TYPE,
-    DecodeError,
-    Message,
-    NativeMessage,
-    Request,
-    decode,
-    is_valid_id,
-)
+from meshq.core.protocol.message import Message, NativeMessage, Request, is_valid_id
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.selectors import Selector, parse_selector
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.queue_source import QueueSource

@@ -18,7 +18,6 @@ from functools import partial
 
 from meshq.core.delivery.decisions import (
     DropRequest,
-    PoisonRequestDetector,
     Republish,
     RepublishReason,
     SendToDeadLetters,
@@ -26,18 +25,12 @@ from meshq.core.delivery.decisions import (
     decide_after_call,
     decide_before_call,
 )
+from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import (
-    ErrorReply,
-    Request,
-    Response,
-    UnsupportedWireVersionError,
-    encode_error_reply,
-    encode_response,
-    is_valid_id,
-)
+from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_id
+from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
 from meshq.core.selectors import Selector
 from meshq.interfaces import ConsumerHandle, Delivery
 from meshq_sidecar.inbound.batch_delivery import share_delivery

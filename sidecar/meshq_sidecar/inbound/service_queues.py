@@ -10,7 +10,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import (
+    Topology,
+    call_topology,
+    dead_letter_topology,
+    results_topology,
+    service_topology,
+    shared_topology,
+)
 from meshq.interfaces import Broker
 from meshq_sidecar.inbound.durable.consumers import DurableConsumers
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -41,9 +48,9 @@ class ServiceQueues:
 
     async def open(self) -> None:
         """Declare and consume the queues that every app needs, even one that only calls others."""
-        required = topology.shared_topology()
+        required = shared_topology()
         if self.durable:
-            required += topology.dead_letter_topology(self.topic) + topology.results_topology(self.service)
+            required += dead_letter_topology(self.topic) + results_topology(self.service)
         await self.broker.declare(required)
         if self.durable:
             self._consume(QueueSource(topology.results_queue(self.service), self.topic, holds_results=True))
@@ -51,11 +58,9 @@ class ServiceQueues:
     async def serve(self) -> None:
         """Declare and consume the queues of an app that receives messages."""
         if not self.durable:
-            await self.broker.declare(sum(map(topology.call_topology, self.topics), Topology()))
+            await self.broker.declare(sum(map(call_topology, self.topics), Topology()))
             return
-        await self.broker.declare(
-            sum((topology.service_topology(topic, self.ordered) for topic in self.topics), Topology())
-        )
+        await self.broker.declare(sum((service_topology(topic, self.ordered) for topic in self.topics), Topology()))
         for topic in self.topics:
             self._consume(QueueSource(topology.work_queue(topic), topic))
             for partition in range(topology.PARTITIONS if self.ordered else 0):

@@ -17,17 +17,14 @@ from functools import partial
 from meshq.core.delivery.decisions import SendToDeadLetters, is_expired, is_safe_to_retry
 from meshq.core.errors import Problem
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import (
+from meshq.core.protocol.message import AttemptKey, DeadLetter, Request, is_valid_id
+from meshq.core.protocol.message_codec import (
     CONTENT_TYPE,
-    AttemptKey,
-    DeadLetter,
     DecodeError,
-    Request,
     decode,
     encode,
     encode_dead_letter,
     encode_request,
-    is_valid_id,
 )
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit, split_into_batches
 from meshq.core.traffic.sinks import describe_destination

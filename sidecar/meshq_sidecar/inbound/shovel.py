@@ -13,7 +13,9 @@ from functools import partial
 from meshq.core.delivery.decisions import get_remaining_ms, is_safe_to_retry
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DecodeError, Request, encode_request
+from meshq.core.protocol.declarations import DELIVERY_LIMIT
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import DecodeError, encode_request
 from meshq.core.protocol.topology import work_destination
 from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights
 from meshq.core.registry.instances import Snapshot
@@ -30,7 +32,7 @@ logger = logging.getLogger(__name__)
 SWEEP_DELAY_AFTER_CHANGE_SECONDS, SWEEP_INTERVAL_SECONDS = 2.0, 60.0
 """Delay before the next sweep: the first applies after the set of stopped versions changed, the second otherwise."""
 MAX_MESSAGES_PER_SWEEP = 1000
-REPUBLISH_AFTER_DELIVERIES = topology.DELIVERY_LIMIT // 2
+REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Delivery count from which a remaining message is replaced by a copy.
 
 Each sweep counts as a delivery, so the message would otherwise reach the broker's delivery limit.

@@ -6,7 +6,8 @@ envelope is a dead-letter record with the reason `ENVELOPE_REASON`.
 """
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, DecodeError, decode, encode_dead_letter, is_valid_id
+from meshq.core.protocol.message import DeadLetter, is_valid_id
+from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter
 from meshq.interfaces import Delivery, Publication
 
 ENVELOPE_REASON = "later-version"

@@ -30,15 +30,8 @@ from typing import NamedTuple
 from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.names import parse_topic
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import (
-    DeadLetter,
-    DecodeError,
-    Request,
-    decode,
-    encode_dead_letter,
-    encode_request,
-    is_valid_id,
-)
+from meshq.core.protocol.message import DeadLetter, Request, is_valid_id
+from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.sinks import ORDERING_KEY_HEADER
 from meshq.interfaces import (

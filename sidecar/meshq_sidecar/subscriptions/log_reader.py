@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_valid_id
+from meshq.core.protocol.message import Request, is_valid_id
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
 from meshq_sidecar.inbound.message_parser import as_request

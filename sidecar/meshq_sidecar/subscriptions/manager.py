@@ -22,7 +22,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.interop.amqp_mapping import PathTemplate
 from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import Topology, dead_letter_topology, log_topology, subscription_topology
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.subscriptions.model import (
     ExternalSource,
@@ -113,7 +113,7 @@ class SubscriptionManager:
     async def open(self, subscribe: Iterable[Subscription], log_events: Iterable[EventAddress]) -> None:
         """Create the configured subscriptions and event logs. Failures appear in the broker's state or in `error`."""
         async with self._change_lock:
-            await self._start(subscribe, [topology.log_topology(event.topic) for event in log_events])
+            await self._start(subscribe, [log_topology(event.topic) for event in log_events])
 
     async def close(self) -> None:
         """Hand this instance's replays over to other instances. The drain, not this method, stops the consumers."""
@@ -255,7 +255,7 @@ class SubscriptionManager:
             self._blocked[subscription.name] = subscription, error
         topologies = [
             *logs,
-            *([topology.dead_letter_topology(self.topic)] if created else []),
+            *([dead_letter_topology(self.topic)] if created else []),
             *(active.topology for active in created),
         ]
         # Declare each topology separately, so that it can be withdrawn separately, but concurrently to save round
@@ -393,7 +393,7 @@ class SubscriptionManager:
         await self._withdraw(active)
 
     async def _withdraw(self, active: _ActiveSubscription) -> None:
-        parts = [active.topology, *map(topology.subscription_topology, active.version_queues)]
+        parts = [active.topology, *map(subscription_topology, active.version_queues)]
         if self.is_declared_by_other_version(active.declaration):
             for part in parts:
                 self.broker.forget_topology(part)
@@ -425,9 +425,7 @@ class SubscriptionManager:
             if queue not in active.version_queues
         ]
         if missing:
-            declared = asyncio.gather(
-                *(self.broker.declare(topology.subscription_topology(queue)) for _, queue in missing)
-            )
+            declared = asyncio.gather(*(self.broker.declare(subscription_topology(queue)) for _, queue in missing))
             # Do not continue before the queues exist: events could be forwarded to a missing queue.
             if not await run_with_timeout(declared, BROKER_TIMEOUT_SECONDS):
                 self._outdated.set()
@@ -440,9 +438,7 @@ class SubscriptionManager:
         routes, retired = self._build_routes(), []
         for active in self._active.values():
             valid_queues = active.declaration.version_queues(self.service, service.majors)
-            retired += [
-                topology.subscription_topology(queue) for queue in active.version_queues if queue not in valid_queues
-            ]
+            retired += [subscription_topology(queue) for queue in active.version_queues if queue not in valid_queues]
             active.version_queues = [queue for queue in active.version_queues if queue in valid_queues]
             self._consume(active, routes)
         await run_with_timeout(asyncio.gather(*map(self.broker.undeclare, retired)), BROKER_TIMEOUT_SECONDS)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import Topology
 from meshq.core.subscriptions.model import build_subscription_topology
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Registry, RegistryUnavailableError

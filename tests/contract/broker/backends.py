@@ -11,7 +11,8 @@ from typing import Any, Generic, TypeVar
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, Queue, Topology
+from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, QueueStats
 
 WAIT_TIMEOUT_SECONDS = 60

@@ -5,8 +5,9 @@ from functools import partial
 
 import pytest
 
-from meshq.core.protocol.message import CONTENT_TYPE
-from meshq.core.protocol.topology import REPLIES_EXCHANGE, Binding, ExchangeSpec, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
+from meshq.core.protocol.message_codec import CONTENT_TYPE
+from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import BrokerState, Delivery, Publication, PublishOutcome
 from tests.contract.broker.backends import (
     BrokerBackend,

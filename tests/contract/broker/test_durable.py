@@ -13,13 +13,21 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import (
+    DELIVERY_LIMIT,
+    Topology,
+    broadcast_topology,
+    dead_letter_topology,
+    log_topology,
+    service_topology,
+    shared_topology,
+)
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
     DELAY_EXCHANGE,
     EVENTS_EXCHANGE,
     LOST_QUEUE,
-    Topology,
     call_destination,
 )
 from meshq.core.subscriptions.model import SubscriptionMode
@@ -35,7 +43,7 @@ from meshq.interfaces import (
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, publish_all
 from tests.support.subscriptions import subscription_topology
 
-EXCHANGES = Topology(exchanges=topology.shared_topology().exchanges)
+EXCHANGES = Topology(exchanges=shared_topology().exchanges)
 CLOCK_TOLERANCE_SECONDS = 0.01
 """The tolerated difference between two clocks on one machine."""
 
@@ -121,7 +129,7 @@ async def has_ready_count(client: Broker, queue: str, number: int) -> bool:
 
 async def test_delayed_messages_arrive_in_order_when_due(backend: BrokerBackend) -> None:
     topic, now = "ladder.v1", asyncio.get_running_loop().time
-    client = await connect(backend, topology.shared_topology(), topology.service_topology(topic))
+    client = await connect(backend, shared_topology(), service_topology(topic))
     queue = topology.work_queue(topic)
     arrived: dict[int, float] = {}
     inbox = Recorder[Delivery]()
@@ -148,10 +156,10 @@ async def test_delayed_messages_arrive_in_order_when_due(backend: BrokerBackend)
 
 
 async def test_delayed_message_for_deleted_queue_goes_to_unroutable_queue(backend: BrokerBackend) -> None:
-    client = await connect(backend, topology.shared_topology(), topology.service_topology("stays.v1"))
-    leaver = await connect(backend, topology.service_topology("leaves.v1"))
+    client = await connect(backend, shared_topology(), service_topology("stays.v1"))
+    leaver = await connect(backend, service_topology("leaves.v1"))
     here, away = topology.work_queue("stays.v1"), topology.work_queue("leaves.v1")
-    await leaver.undeclare(topology.service_topology("leaves.v1"))
+    await leaver.undeclare(service_topology("leaves.v1"))
     await eventually(partial(is_queue_missing, client, away))
     inbox, lost = consume_with_ack(client, here), consume_with_ack(client, LOST_QUEUE)
     await publish_confirmed(
@@ -168,7 +176,7 @@ async def test_delayed_message_for_deleted_queue_goes_to_unroutable_queue(backen
 @pytest.mark.on_disk
 async def test_message_is_dead_lettered_at_delivery_limit(backend: BrokerBackend) -> None:
     topic = "crashing.v1"
-    client = await connect(backend, topology.service_topology(topic))
+    client = await connect(backend, service_topology(topic))
     await publish_confirmed(client, work_message(topic, b"poison", reply_to="orders.results"))
     tries = Recorder[int | None]()
 
@@ -178,7 +186,7 @@ async def test_message_is_dead_lettered_at_delivery_limit(backend: BrokerBackend
 
     client.subscribe(topology.work_queue(topic), 1, crash)
     (dead,) = await consume_with_ack(client, topology.dead_letter_queue(topic)).wait_for_count(1)
-    assert tries.seen == list(range(topology.DELIVERY_LIMIT + 1))
+    assert tries.seen == list(range(DELIVERY_LIMIT + 1))
     assert (dead.body, dead.message_id, dead.reply_to) == (b"poison", "m-poison", "orders.results")
     assert (dead.user_id, dead.redelivered) == (client.user, False)
     (death,) = headers(dead)["x-death"]
@@ -193,7 +201,7 @@ async def test_message_is_dead_lettered_at_delivery_limit(backend: BrokerBackend
 
 async def test_expired_durable_message_is_dead_lettered(backend: BrokerBackend) -> None:
     topic = "late.v1"
-    client = await connect(backend, topology.service_topology(topic))
+    client = await connect(backend, service_topology(topic))
     await publish_confirmed(
         client,
         *(work_message(topic, body, expiration_ms=50) for body in numbered_bodies(0, 5)),
@@ -209,7 +217,7 @@ async def test_expired_durable_message_is_dead_lettered(backend: BrokerBackend) 
 @pytest.mark.parametrize("key", ["", "customer-7"])
 async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBackend, key: str) -> None:
     topic = f"waited{len(key)}.v1"
-    client = await connect(backend, topology.service_topology(topic, ordered=True))
+    client = await connect(backend, service_topology(topic, ordered=True))
     destination = call_destination(topic, key)
     await publish_confirmed(
         client, Publication(destination.exchange, destination.key, b"late", "m1", "call", expiration_ms=50)
@@ -351,7 +359,7 @@ async def test_event_reaches_every_subscription_with_matching_pattern(backend: B
 async def test_delayed_event_reaches_each_subscription_once(backend: BrokerBackend) -> None:
     topic = "order.shipped.v1"
     wanted = [subscription_topology(service, "shipped", topic) for service in ("mailer", "stats")]
-    client = await connect(backend, topology.shared_topology(), *wanted)
+    client = await connect(backend, shared_topology(), *wanted)
     inboxes = [consume_with_ack(client, topology.subscription_queue(s, "shipped", topic)) for s in ("mailer", "stats")]
     lost = consume_with_ack(client, LOST_QUEUE)
     for body in numbered_bodies(0, 3):
@@ -372,7 +380,7 @@ async def test_delayed_event_reaches_each_subscription_once(backend: BrokerBacke
 async def test_retry_returns_only_to_its_own_subscription(backend: BrokerBackend) -> None:
     topic = "stock.low.v1"
     wanted = [subscription_topology("buyer", name, topic) for name in ("first", "second")]
-    client = await connect(backend, topology.shared_topology(), *wanted)
+    client = await connect(backend, shared_topology(), *wanted)
     first, second = (topology.subscription_queue("buyer", name, topic) for name in ("first", "second"))
     inbox, other = consume_with_ack(client, first), consume_with_ack(client, second)
     await publish_confirmed(client, delayed_message(1, first, b"again"))
@@ -384,10 +392,10 @@ async def test_retry_returns_only_to_its_own_subscription(backend: BrokerBackend
 async def test_broadcast_event_reaches_every_connected_instance(backend: BrokerBackend) -> None:
     topic, pattern = "cache.v1", "prices.changed.v1"
     names = {instance: topology.broadcast_queue(topic, "prices", instance) for instance in ("a", "b")}
-    sender = await connect(backend, topology.shared_topology())
+    sender = await connect(backend, shared_topology())
     clients, inboxes = {}, {}
     for instance, queue in names.items():
-        wanted = topology.broadcast_topology(topic, "prices", pattern, instance)
+        wanted = broadcast_topology(topic, "prices", pattern, instance)
         clients[instance] = await connect(backend, wanted)
         inboxes[instance] = consume_with_ack(clients[instance], queue)
     await publish_confirmed(sender, event(pattern, b"both"))
@@ -411,7 +419,7 @@ async def test_broadcast_event_reaches_every_connected_instance(backend: BrokerB
 @pytest.mark.on_disk
 async def test_stream_is_readable_from_any_offset_and_retains_read_messages(backend: BrokerBackend) -> None:
     topic = "price.set.v1"
-    client = await connect(backend, topology.log_topology(topic))
+    client = await connect(backend, log_topology(topic))
     log = topology.log_queue(topic)
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 10)))
     first = await consume_with_ack(client, log, offset="first").wait_for_count(10)
@@ -430,7 +438,7 @@ async def test_stream_is_readable_from_any_offset_and_retains_read_messages(back
 
 async def test_stream_consumer_respects_prefetch(backend: BrokerBackend) -> None:
     topic = "price.read.v1"
-    client = await connect(backend, topology.log_topology(topic), topology.service_topology("marks.v1"))
+    client = await connect(backend, log_topology(topic), service_topology("marks.v1"))
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 10)))
     inbox, marks = Recorder[Delivery](), consume_with_ack(client, topology.work_queue("marks.v1"))
     client.subscribe(topology.log_queue(topic), 3, inbox, offset="first")
@@ -451,7 +459,7 @@ async def test_stream_consumer_respects_prefetch(backend: BrokerBackend) -> None
 
 async def test_stream_offset_next_delivers_only_new_messages(backend: BrokerBackend) -> None:
     topic = "price.next.v1"
-    client = await connect(backend, topology.log_topology(topic))
+    client = await connect(backend, log_topology(topic))
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 5)))
     inbox = consume_with_ack(client, topology.log_queue(topic), offset="next")
 
@@ -465,7 +473,7 @@ async def test_stream_offset_next_delivers_only_new_messages(backend: BrokerBack
 
 async def test_stream_is_readable_from_timestamp(backend: BrokerBackend) -> None:
     topic = "price.time.v1"
-    client = await connect(backend, topology.log_topology(topic))
+    client = await connect(backend, log_topology(topic))
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 3)))
     before = datetime.now(UTC)
 
@@ -484,7 +492,7 @@ async def test_stream_is_readable_from_timestamp(backend: BrokerBackend) -> None
 
 async def test_stream_consumer_restarts_at_its_offset_after_reconnect(backend: BrokerBackend) -> None:
     topic = "price.again.v1"
-    client = await connect(backend, topology.log_topology(topic))
+    client = await connect(backend, log_topology(topic))
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 3)))
     inbox = consume_with_ack(client, topology.log_queue(topic), offset="first")
     await inbox.wait_for_count(3)
@@ -494,9 +502,7 @@ async def test_stream_consumer_restarts_at_its_offset_after_reconnect(backend: B
 
 async def test_event_reaches_both_stream_and_subscriptions(backend: BrokerBackend) -> None:
     topic, name = "price.both.v1", "both"
-    client = await connect(
-        backend, topology.shared_topology(), topology.log_topology(topic), subscription_topology("shop", name, topic)
-    )
+    client = await connect(backend, shared_topology(), log_topology(topic), subscription_topology("shop", name, topic))
     log = consume_with_ack(client, topology.log_queue(topic), offset="first")
     subscription = consume_with_ack(client, topology.subscription_queue("shop", name, topic))
     later = topology.delayed_event_destination(topology.event_routing_key(topic))
@@ -511,7 +517,7 @@ async def test_event_reaches_both_stream_and_subscriptions(backend: BrokerBacken
 @pytest.mark.long  # also covered by test_rabbitmq_only and, for the embedded broker, test_dead_letters
 async def test_repeated_browsing_preserves_messages_and_order(backend: BrokerBackend) -> None:
     topic = "looked-at.v1"
-    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    client, viewer = await connect(backend, dead_letter_topology(topic)), await backend.connect()
     queue = topology.dead_letter_queue(topic)
     await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 30)))
     for _ in range(100):
@@ -524,7 +530,7 @@ async def test_repeated_browsing_preserves_messages_and_order(backend: BrokerBac
 
 async def test_release_restores_browsed_messages_in_order_except_acked_ones(backend: BrokerBackend) -> None:
     topic = "held.v1"
-    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    client, viewer = await connect(backend, dead_letter_topology(topic)), await backend.connect()
     queue = topology.dead_letter_queue(topic)
     await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 10)))
     held = await viewer.browse(queue, 4)
@@ -544,7 +550,7 @@ async def test_release_restores_browsed_messages_in_order_except_acked_ones(back
 
 async def test_browsed_messages_are_not_delivered_to_others_until_released(backend: BrokerBackend) -> None:
     topic = "held-back.v1"
-    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    client, viewer = await connect(backend, dead_letter_topology(topic)), await backend.connect()
     queue = topology.dead_letter_queue(topic)
     await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 4)))
     held = await viewer.browse(queue, 3)
@@ -557,7 +563,7 @@ async def test_browsed_messages_are_not_delivered_to_others_until_released(backe
 
 async def test_browsed_messages_are_requeued_on_connection_loss(backend: BrokerBackend) -> None:
     topic = "held-lost.v1"
-    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    client, viewer = await connect(backend, dead_letter_topology(topic)), await backend.connect()
     queue = topology.dead_letter_queue(topic)
     await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 4)))
     held = await viewer.browse(queue, 3)
@@ -571,7 +577,7 @@ async def test_browsed_messages_are_requeued_on_connection_loss(backend: BrokerB
 
 
 async def test_browse_is_empty_for_missing_or_empty_queue_and_raises_when_disconnected(backend: BrokerBackend) -> None:
-    client = await connect(backend, topology.dead_letter_topology("empty.v1"))
+    client = await connect(backend, dead_letter_topology("empty.v1"))
     assert _summarize(await client.browse("meshq.nobody.v1.dead", 10)) == ([], 0)
     held = await client.browse(topology.dead_letter_queue("empty.v1"), 10)
     assert _summarize(held) == ([], 0)
@@ -592,7 +598,7 @@ async def test_undeclared_queue_is_deleted_and_not_restored_on_reconnect(backend
     topic, pattern = "leaver.v1", "user.left.v1"
     unwanted = subscription_topology("leaver", "left", pattern)
     queue = topology.subscription_queue("leaver", "left", pattern)
-    client = await connect(backend, topology.service_topology(topic), unwanted)
+    client = await connect(backend, service_topology(topic), unwanted)
     await publish_confirmed(client, event(pattern, b"0"))
     subscription = client.subscribe(queue, 10, lambda delivery: delivery.ack())
     await eventually(partial(has_ready_count, client, queue, 0))
@@ -633,7 +639,7 @@ async def test_undeclare_keeps_non_empty_queue(backend: BrokerBackend) -> None:
     topic, pattern = "keeper.v1", "user.kept.v1"
     unwanted = subscription_topology("keeper", "kept", pattern)
     queue = topology.subscription_queue("keeper", "kept", pattern)
-    client = await connect(backend, topology.service_topology(topic), unwanted)
+    client = await connect(backend, service_topology(topic), unwanted)
     await publish_confirmed(client, event(pattern, b"0"))
     await client.undeclare(unwanted)
     assert await publish_all(client, event(pattern, b"1")) == [PublishOutcome.UNROUTABLE]
@@ -644,8 +650,7 @@ async def test_undeclare_keeps_non_empty_queue(backend: BrokerBackend) -> None:
 async def test_queue_in_two_declarations_stays_until_both_are_undeclared(backend: BrokerBackend) -> None:
     topic, pattern = "twice.v1", "user.twice.v1"
     one, other = (
-        subscription_topology("twice", name, pattern) + topology.dead_letter_topology(topic)
-        for name in ("one", "other")
+        subscription_topology("twice", name, pattern) + dead_letter_topology(topic) for name in ("one", "other")
     )
     client = await connect(backend, one, other)
     await client.undeclare(one)
@@ -661,9 +666,9 @@ async def test_queue_in_two_declarations_stays_until_both_are_undeclared(backend
 
 async def test_undeclare_keeps_non_empty_stream(backend: BrokerBackend) -> None:
     topic = "price.kept.v1"
-    client = await connect(backend, topology.log_topology(topic))
+    client = await connect(backend, log_topology(topic))
     await publish_confirmed(client, event(topic, b"0"))
-    await client.undeclare(topology.log_topology(topic))
+    await client.undeclare(log_topology(topic))
     assert await publish_all(client, event(topic, b"1")) == [PublishOutcome.UNROUTABLE]
     assert bodies(await consume_with_ack(client, topology.log_queue(topic), offset="first").wait_for_count(1)) == [b"0"]
 
@@ -671,9 +676,9 @@ async def test_undeclare_keeps_non_empty_stream(backend: BrokerBackend) -> None:
 async def test_topology_undeclared_before_connect_is_not_declared(backend: BrokerBackend) -> None:
     topic = "never.v1"
     client = backend.create_client()
-    for wanted in (EXCHANGES, topology.dead_letter_topology(topic), topology.dead_letter_topology("always.v1")):
+    for wanted in (EXCHANGES, dead_letter_topology(topic), dead_letter_topology("always.v1")):
         await client.declare(wanted)
-    await client.undeclare(topology.dead_letter_topology(topic))
+    await client.undeclare(dead_letter_topology(topic))
     await client.open()
     assert client.state == BrokerState(True, True, "")
     assert await is_queue_missing(client, topology.dead_letter_queue(topic))

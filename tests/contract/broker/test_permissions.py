@@ -15,7 +15,16 @@ from pika.adapters.blocking_connection import BlockingChannel, BlockingConnectio
 
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.core.protocol import topology
+from meshq.core.protocol import declarations, topology
+from meshq.core.protocol.declarations import (
+    Topology,
+    broadcast_topology,
+    log_topology,
+    reply_queue_topology,
+    results_topology,
+    service_topology,
+    shared_topology,
+)
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
@@ -24,7 +33,6 @@ from meshq.core.protocol.topology import (
     LOST_QUEUE,
     REPLIES_EXCHANGE,
     RETURN_EXCHANGE,
-    Topology,
     delay_routing_key,
 )
 from meshq.core.subscriptions.model import SubscriptionMode
@@ -70,16 +78,16 @@ class RestrictedVhost:
         self._connections: dict[str, BlockingConnection] = {}
         ledger = self.channel("ledger")
         for desired in (
-            topology.service_topology("ledger.v1", ordered=True),
-            topology.results_topology("ledger"),
+            service_topology("ledger.v1", ordered=True),
+            results_topology("ledger"),
             subscription_topology("ledger", "paid", PAID),
         ):
             declare(ledger, desired)
         admin = self.channel(cluster.user)
         for desired in (
-            topology.log_topology(PAID),
-            topology.log_topology("ledger.booked.v1"),
-            topology.service_topology("billing.v1", ordered=True),
+            log_topology(PAID),
+            log_topology("ledger.booked.v1"),
+            service_topology("billing.v1", ordered=True),
         ):
             declare(admin, desired)
         for name in ("shop", "shop-eu", "invoices", "bills"):
@@ -203,18 +211,18 @@ def publishes_delayed(destination: str, seconds: int = 0) -> ChannelOperation:
 
 
 OWN_TOPOLOGIES = {
-    "calls and work": topology.service_topology("orders.v1", ordered=True),
-    "another major": topology.service_topology("orders.v2"),
-    "results": topology.results_topology("orders"),
-    "replies": topology.reply_queue_topology("orders", "a", "1"),
+    "calls and work": service_topology("orders.v1", ordered=True),
+    "another major": service_topology("orders.v2"),
+    "results": results_topology("orders"),
+    "replies": reply_queue_topology("orders", "a", "1"),
     "shared": subscription_topology("orders", "paid", PAID),
     "exclusive": subscription_topology("orders", "one", PAID, SubscriptionMode.EXCLUSIVE),
     "a pattern": subscription_topology("orders", "all", "payments.*.v1"),
     "ordered": subscription_topology("orders", "row", PAID, SubscriptionMode.ORDERED),
-    "broadcast": topology.broadcast_topology("orders.v1", "cast", PAID, "a"),
+    "broadcast": broadcast_topology("orders.v1", "cast", PAID, "a"),
     "replay": subscription_topology("orders", "again", PAID, SubscriptionMode.REPLAY),
-    "a version queue": topology.subscription_topology(VERSION_QUEUE),
-    "its log": topology.log_topology("orders.placed.v1"),
+    "a version queue": declarations.subscription_topology(VERSION_QUEUE),
+    "its log": log_topology("orders.placed.v1"),
 }
 
 ALLOWED_OPERATIONS: dict[str, ChannelOperation] = {
@@ -394,7 +402,7 @@ def test_wildcard_permissions_do_not_grant_access_to_other_services_queues(mesh:
     """`gateway` may call, publish and subscribe to anything, but cannot access other services' queues."""
     channel, own = mesh.channel("gateway"), "meshq.gateway.v1.work"
     for attempt in (
-        declares(topology.service_topology("gateway.v1")),
+        declares(service_topology("gateway.v1")),
         publishes(CALLS_EXCHANGE, "shop.v3.call"),
         publishes(EVENTS_EXCHANGE, "a.b.c.v1.0"),
         binds(own, EVENTS_EXCHANGE, "#.v1.*"),
@@ -486,7 +494,7 @@ async def test_direct_and_delayed_messages_have_verified_user_id(
     declared: RestrictedVhost, clients: "RestrictedClients"
 ) -> None:
     ledger, orders = await clients.connect("ledger"), await clients.connect("orders")
-    await ledger.declare(topology.service_topology("ledger.v1"))
+    await ledger.declare(service_topology("ledger.v1"))
     billing = AmqpBroker(declared.cluster.url(declared.vhost), name="billing", clock=SystemClock())
     clients.add(billing)
     await billing.open()
@@ -537,11 +545,11 @@ async def test_durable_traffic_works_with_service_permissions_only(
 ) -> None:
     orders = await clients.connect()
     exclusive = {
-        "replies": topology.reply_queue_topology("orders", "b", "2"),
-        "broadcast": topology.broadcast_topology("orders.v1", "cast", PAID, "b"),
+        "replies": reply_queue_topology("orders", "b", "2"),
+        "broadcast": broadcast_topology("orders.v1", "cast", PAID, "b"),
     }
     desired = OWN_TOPOLOGIES | exclusive
-    await orders.declare(topology.shared_topology())
+    await orders.declare(shared_topology())
     for part in desired.values():
         await orders.declare(part)
     assert orders.state == BrokerState(True, True, "")
@@ -582,7 +590,7 @@ async def test_denied_publish_fails_and_later_publishes_succeed(
     mesh: RestrictedVhost, clients: RestrictedClients
 ) -> None:
     orders = await clients.connect()
-    await orders.declare(topology.service_topology("orders.v1"))
+    await orders.declare(service_topology("orders.v1"))
     refused = Publication(CALLS_EXCHANGE, "ledger.v1.work", b"no", "m1", "call")
     assert await publish_all(orders, refused) in ([PublishOutcome.REJECTED], [PublishOutcome.UNKNOWN])
 

@@ -12,7 +12,8 @@ from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.amqp.prometheus import PrometheusQueueStats
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, Queue, Topology
+from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Broker, Delivery, PublishOutcome, QueueStats
 from tests.contract.broker.backends import (
     BrokerBackend,

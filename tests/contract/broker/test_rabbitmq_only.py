@@ -12,7 +12,14 @@ from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.control.app import build_mesh
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import EVENTS_EXCHANGE, Topology, log_queue, shared_topology
+from meshq.core.protocol.declarations import (
+    Topology,
+    dead_letter_topology,
+    log_topology,
+    service_topology,
+    shared_topology,
+)
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, log_queue
 from meshq.interfaces import (
     BrokerState,
     BrowseResult,
@@ -117,10 +124,10 @@ async def test_restricted_user_needs_no_configure_permission_once_definitions_ar
     rabbit.load_definitions()
     client = rabbit.as_user("orders", ORDERS_PERMISSIONS)
     await client.declare(shared_topology())
-    await client.declare(topology.service_topology("orders.v1"))
+    await client.declare(service_topology("orders.v1"))
     await client.open()
     assert client.state == BrokerState(True, True, "")
-    assert rabbit.inventory() == to_inventory(shared_topology() + topology.service_topology("orders.v1"))
+    assert rabbit.inventory() == to_inventory(shared_topology() + service_topology("orders.v1"))
 
 
 @pytest.mark.parametrize("by_control", [False, True], ids=["definitions", "the control API"])
@@ -174,7 +181,7 @@ async def test_deleted_shared_queue_is_redeclared_and_rebound_on_reconnect(rabbi
 async def test_ordered_queues_and_streams_are_declared_with_their_arguments(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
     await client.declare(shared_topology())
-    await client.declare(topology.service_topology("orders.v1", ordered=True) + topology.log_topology("paid.v1"))
+    await client.declare(service_topology("orders.v1", ordered=True) + log_topology("paid.v1"))
     assert client.state.error == ""
     found = {q["name"]: q["arguments"] for q in rabbit.cluster.management.definitions(rabbit.vhost)["queues"]}
     assert found["meshq.orders.v1.key.7"]["x-single-active-consumer"] is True
@@ -388,18 +395,16 @@ async def test_stats_use_several_channels_and_stop_at_deadline(
 async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
     await client.declare(shared_topology())
-    await client.declare(topology.service_topology("orders.v1"))
-    subscription = subscription_topology("orders", "paid", "payments.paid.v1") + topology.dead_letter_topology(
-        "orders.v1"
-    )
+    await client.declare(service_topology("orders.v1"))
+    subscription = subscription_topology("orders", "paid", "payments.paid.v1") + dead_letter_topology("orders.v1")
     await client.declare(subscription)
     await client.undeclare(subscription)
-    assert rabbit.inventory() == to_inventory(shared_topology() + topology.service_topology("orders.v1"))
+    assert rabbit.inventory() == to_inventory(shared_topology() + service_topology("orders.v1"))
     await rabbit.drop_connection(client)
     states = Recorder[BrokerState]()
     client.on_state_change(states)
     await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
-    assert rabbit.inventory() == to_inventory(shared_topology() + topology.service_topology("orders.v1")), (
+    assert rabbit.inventory() == to_inventory(shared_topology() + service_topology("orders.v1")), (
         "it is not wanted any more"
     )
 

@@ -7,7 +7,9 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS
-from meshq.core.protocol.message import DeadLetter, Request, Response, decode, encode
+from meshq.core.protocol.declarations import DELIVERY_LIMIT, results_topology
+from meshq.core.protocol.message import DeadLetter, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from tests.contract.broker.backends import publish_all
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only_extended
@@ -109,7 +111,7 @@ async def test_repeated_and_concurrent_listing_loses_no_dead_letter(harness: Har
     await start_orders(harness, *map(make_dead_letter, range(5)))
     await harness.control_port()
 
-    listings = await asyncio.gather(*(list_numbers(harness) for _ in range(topology.DELIVERY_LIMIT + 5)))
+    listings = await asyncio.gather(*(list_numbers(harness) for _ in range(DELIVERY_LIMIT + 5)))
 
     assert all(listing == [0, 1, 2, 3, 4] for listing in listings)
 
@@ -305,7 +307,7 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
 
     (details,) = await wait_for_dead_letters(harness, "orders.v1")
     consumer.cancel()
-    assert len(deliveries) - topology.DELIVERY_LIMIT in (0, 1)
+    assert len(deliveries) - DELIVERY_LIMIT in (0, 1)
     assert (details["reason"], details["queue"], details["attempts"], details["body"]) == (
         "delivery-limit",
         WORK_QUEUE,
@@ -332,7 +334,7 @@ async def test_delayed_result_without_a_queue_is_lost_and_can_be_replayed(harnes
     assert (details["id"], details["reason"], details["size"]) == ("r1", "queue-gone", 4)
     assert outcomes(await post_action(harness, "replay", "lost")) == ["skipped"]
     client, deliveries = await harness.broker_client(), list[Delivery]()
-    await client.declare(topology.results_topology("checkout"))
+    await client.declare(results_topology("checkout"))
     client.subscribe(queue, 1, deliveries.append)
     assert outcomes(await post_action(harness, "replay", "lost")) == ["replayed"]
     assert decode((await harness.until(lambda: deliveries))[0].body) == [result]

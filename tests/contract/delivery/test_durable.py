@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient
 from tests.contract.delivery.helpers import (
@@ -189,7 +190,7 @@ async def test_pauses_do_not_count_against_any_delivery_limit(harness: Harness) 
     await send_numbers(checkout, 4)
     running = await orders.app.next_requests(3)  # the initial concurrency limit; the fourth waits in the sidecar
 
-    for _ in range(topology.DELIVERY_LIMIT + 5):
+    for _ in range(DELIVERY_LIMIT + 5):
         await harness.until(lambda: is_prefetched(harness))
         await pause(orders)
         await harness.until(lambda: is_queued(harness))

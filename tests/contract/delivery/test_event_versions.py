@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import DELIVERY_LIMIT, Binding, ExchangeSpec, Queue, Topology
 from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import all_brokers, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (
@@ -350,7 +351,7 @@ async def test_event_that_reaches_the_delivery_limit_is_dead_lettered(harness: H
     await pause(shop)
     await publish_numbers(shop, [1])
     crashing_sidecar = await harness.broker_client()
-    for _ in range(topology.DELIVERY_LIMIT):
+    for _ in range(DELIVERY_LIMIT):
         await (await crashing_sidecar.browse(QUEUE, 1)).release()
 
     await resume(shop)
@@ -366,10 +367,8 @@ async def test_messages_of_an_external_source_are_split_and_processed_once(
     harness: Harness, source: dict[str, str]
 ) -> None:
     client = await harness.broker_client()
-    bindings = (topology.Binding("billing", "invoices", "#"),)
-    await client.declare(
-        topology.Topology((topology.ExchangeSpec("billing"),), (topology.Queue("invoices", ()),), bindings)
-    )
+    bindings = (Binding("billing", "invoices", "#"),)
+    await client.declare(Topology((ExchangeSpec("billing"),), (Queue("invoices", ()),), bindings))
     v1, v2 = [await start_version(harness, major, {"from": source, "path": "/"}) for major in (1, 2)]
     await set_weights(harness, 80, 20)
     await asyncio.sleep(2)

@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from meshq.interfaces import Publication, PublishOutcome
 from tests.contract.broker.backends import publish_all
 from tests.contract.delivery.brokers import rabbitmq_only
@@ -38,7 +39,7 @@ async def test_missing_exchange_is_named_and_other_events_are_published(harness:
 
 async def test_missing_exchange_does_not_close_the_channel_of_other_messages(harness: Harness) -> None:
     client = await harness.broker_client()
-    await client.declare(topology.shared_topology())
+    await client.declare(shared_topology())
     await harness.until(lambda: client.state.can_publish)
     event = Publication(topology.EVENTS_EXCHANGE, "paid.v1.0", b"", "m1", "event")
 

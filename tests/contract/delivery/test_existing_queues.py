@@ -15,7 +15,8 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.interfaces import Publication, QueueStats
 from meshq.scaling.sample_builder import Observation, SampleBuilder
 from meshq.scaling.workloads import list_workloads
@@ -398,8 +399,8 @@ async def test_missing_or_already_subscribed_source_is_a_conflict(harness: Harne
 
 
 async def declare_embedded_queue(harness: Harness) -> None:
-    queue = topology.Queue("invoices", (("x-queue-type", "quorum"),))
-    await (await harness.broker_client()).declare(topology.Topology(queues=(queue,)))
+    queue = Queue("invoices", (("x-queue-type", "quorum"),))
+    await (await harness.broker_client()).declare(Topology(queues=(queue,)))
 
 
 async def test_queue_is_assumed_to_exist_if_the_broker_reports_no_statistics(

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, encode
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication, PublishOutcome
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import pause, resume, wait_for_depth, wait_for_requests

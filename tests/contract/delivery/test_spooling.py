@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import decode
+from meshq.core.protocol.declarations import service_topology
+from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import Delivery
 from meshq_sidecar.outbound import spool_forwarder
 from tests.contract.broker.backends import Recorder
@@ -126,7 +127,7 @@ async def test_call_waits_for_a_queue_that_is_declared_late(harness: Harness, tm
     await send(shop, range(2))
     await wait_until_failing(harness, shop)
 
-    await (await harness.broker_client()).declare(topology.service_topology("orders.v1"))
+    await (await harness.broker_client()).declare(service_topology("orders.v1"))
 
     assert await read_queue(harness, 2) == [0, 1]
 

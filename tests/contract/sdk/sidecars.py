@@ -16,7 +16,7 @@ from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.dead_letters.views import DeadLetterFilter
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import dead_letter_topology, shared_topology
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
 from meshq.messaging.durable_publisher import DurablePublisher
@@ -129,7 +129,7 @@ class SidecarPair:
 
 
 async def _dead_letters(client: Broker, clock: Clock) -> DeadLetterManager:
-    await client.declare(topology.shared_topology() + topology.dead_letter_topology(TOPIC))
+    await client.declare(shared_topology() + dead_letter_topology(TOPIC))
 
     async def get_snapshot() -> Snapshot:
         return Snapshot(1, {})

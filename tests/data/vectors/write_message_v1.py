@@ -12,16 +12,8 @@ from typing import Any
 import msgpack
 
 from meshq.core.errors import Code
-from meshq.core.protocol.message import (
-    DeadLetter,
-    ErrorReply,
-    Message,
-    NativeMessage,
-    Request,
-    Response,
-    decode,
-    encode,
-)
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 
 VECTORS_FILE = Path(__file__).with_name("message-v1.json")
 
@@ -298,7 +290,7 @@ def build_vectors() -> dict[str, Any]:
     valid = [(name, messages, b"".join(map(encode, messages)), True) for name, messages in VALID]
     valid += [(name, decode(wire), wire, False) for name, wire in LENIENT]
     return {
-        "format": "meshq message, wire version 1; the words are in meshq/core/protocol/message.py",
+        "format": "meshq message, wire version 1; specified in meshq/core/protocol/message_codec.py",
         "bytes": "in hexadecimal digits, here and in every field below that is bytes",
         "good": [
             {"name": name, "wire": wire.hex(), "canonical": canonical, "messages": [as_json(m) for m in messages]}

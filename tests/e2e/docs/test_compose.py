@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-from meshq.core.protocol.topology import shared_topology
+from meshq.core.protocol.declarations import shared_topology
 from tests.support.servers.compose import VHOST, compose_cluster, compose_redis, load_compose_file
 
 pytestmark = pytest.mark.docker

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgpack
 
-from meshq.core.protocol import message
+from meshq.core.protocol import message_codec
 from meshq.core.registry import load_reports
 
 UNKNOWN_FIELDS = {"later": [1, {"more": "x"}]}
@@ -22,7 +22,7 @@ def with_unknown_fields(encode: Callable[..., bytes]) -> Callable[..., bytes]:
     return encoded
 
 
-message._pack = with_unknown_fields(message._pack)
+message_codec._pack = with_unknown_fields(message_codec._pack)
 load_reports.encode_report = with_unknown_fields(load_reports.encode_report)  # before other modules import it
 
 from meshq.adapters.redis import records

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pika
 import pytest
 
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from tests.support.servers.rabbitmq import Cluster
 
 _SPARE_VHOSTS: dict[Cluster, list[str]] = {}
@@ -34,7 +34,7 @@ def mesh_vhost(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[str
 
 def _clean(cluster: Cluster, vhost: str) -> bool:
     """Delete what a test added to the shared topology. Returns whether the virtual host can be used again."""
-    shared, definitions = topology.shared_topology(), cluster.management.definitions(vhost)
+    shared, definitions = shared_topology(), cluster.management.definitions(vhost)
     for user in cluster.users.pop(vhost, []):
         cluster.management.delete_user(user)
     for kind, shared_items in (("queues", shared.queues), ("exchanges", shared.exchanges), ("policies", ())):

@@ -12,6 +12,7 @@ import pytest
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import service_topology
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness
 
@@ -75,7 +76,7 @@ async def test_embedded_broker_syncs_every_commit(harness: Harness, writes: Writ
         hub = EmbeddedHub(tmp_path / "broker.db", harness.clock)
         broker = hub.connect("orders")
         await broker.open()
-        await broker.declare(topology.service_topology("orders.v1"))
+        await broker.declare(service_topology("orders.v1"))
         for message_id in ("m1", "m2"):
             outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
             broker.publish(

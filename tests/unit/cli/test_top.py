@@ -19,6 +19,7 @@ from meshq.control import SERVICE
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.names import parse_version
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import service_topology, shared_topology
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication, QueueStats
 
@@ -63,11 +64,7 @@ def run_top(test: Callable[[Servers, TopPilot], Awaitable[None]]) -> None:
     async def run() -> None:
         servers = Servers()
         await servers.client.open()
-        await servers.client.declare(
-            topology.shared_topology()
-            + topology.service_topology("orders.v2")
-            + topology.service_topology("billing.v1")
-        )
+        await servers.client.declare(shared_topology() + service_topology("orders.v2") + service_topology("billing.v1"))
         servers.publish("orders.v2.work")
         for service, name, version in (("orders", "host-a", "2.1.0"), ("billing", "host-b", "1.0.0")):
             parsed = parse_version(version)
@@ -138,7 +135,7 @@ def test_errors_and_warnings_are_distinguishable_without_colour(monkeypatch: pyt
     monkeypatch.setenv("NO_COLOR", "1")
 
     async def test(servers: Servers, pilot: TopPilot) -> None:
-        await servers.client.declare(topology.service_topology("mailer.v1"))
+        await servers.client.declare(service_topology("mailer.v1"))
         servers.publish("mailer.v1.work")
         await pilot.press("4")
         await until(pilot, lambda: "× 1 message waits for mailer v1, and nothing takes it." in screen_text(pilot))

@@ -16,7 +16,7 @@ from meshq.control.app import ControlServer, send_admin_request
 from meshq.control.mesh import ControlledMesh
 from meshq.control.queues import build_rows, count_pending_retries
 from meshq.core.names import Version
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import service_topology
 from meshq.core.protocol.topology import QueueName, parse_queue_name
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport
@@ -137,7 +137,7 @@ def with_control(
         hub, registry_hub = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock)
         service = hub.connect("orders")
         await service.open()
-        await service.declare(topology.service_topology("orders.v2"))
+        await service.declare(service_topology("orders.v2"))
 
         async def list_queues() -> list[QueueStats]:
             if listing_error:

@@ -17,7 +17,7 @@ from meshq.control.checks import (
     get_mesh_size,
 )
 from meshq.core.diagnostics.findings import CheckStatus, Finding, is_renewal_overdue
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import service_topology, shared_topology
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
 from tests.support.control import (
@@ -196,7 +196,7 @@ async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness
 
 async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> None:
     await register(harness, "orders", "host-a", state=InstanceState.PAUSED)
-    await declare(harness, topology.shared_topology() + topology.service_topology("orders.v1"))
+    await declare(harness, shared_topology() + service_topology("orders.v1"))
     await publish(harness, "orders.v1.work")
     overview = (await harness.control("GET /v1/overview")).json()["overview"]
     (finding,) = check_mesh(overview)

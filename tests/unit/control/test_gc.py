@@ -6,7 +6,8 @@ import pytest
 
 from meshq.cli.commands import cleanup as command
 from meshq.core.names import Version
-from meshq.core.protocol import topology
+from meshq.core.protocol import declarations, topology
+from meshq.core.protocol.declarations import dead_letter_topology, results_topology, service_topology, shared_topology
 from meshq.core.registry.instances import Instance, InstanceState
 from tests.support.control import (
     declare,
@@ -23,8 +24,8 @@ ORPHANED_QUEUES = ["meshq.billing.results", *(f"meshq.billing.v1.{kind}" for kin
 async def test_gc_deletes_only_empty_queues_of_unknown_services(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a", "2.0.0")
     await harness.registry.deregister("orders", "host-a", generation)
-    billing = topology.service_topology("billing.v1") + topology.results_topology("billing")
-    await declare(harness, topology.shared_topology() + topology.service_topology("orders.v2") + billing)
+    billing = service_topology("billing.v1") + results_topology("billing")
+    await declare(harness, shared_topology() + service_topology("orders.v2") + billing)
     await publish(harness, "billing.v1.work")
     preview = await harness.cli("gc", "--dry-run", "-o", "json")
     assert {row["queue"]: row["outcome"] for row in preview.json()} == {
@@ -52,9 +53,9 @@ async def test_gc_keeps_results_queues_of_client_only_apps(harness: Harness) -> 
     """Of one that has stopped the registry knows nothing, and results may still come for it."""
     await register(harness, "orders", "host-a", "2.0.0")
     await harness.registry.register(Instance("shop", "host-s", Version(1, 0, 0), (), InstanceState.READY))
-    queues = topology.shared_topology()
+    queues = shared_topology()
     for service in ("shop", "nightly"):
-        queues += topology.dead_letter_topology(f"{service}.v1") + topology.results_topology(service)
+        queues += dead_letter_topology(f"{service}.v1") + results_topology(service)
     await declare(harness, queues)
     preview = await harness.cli("gc", "--dry-run", "-o", "json")
     assert [row["queue"] for row in preview.json()] == ["meshq.nightly.v1.dead"]
@@ -64,7 +65,7 @@ async def test_gc_keeps_results_queues_of_client_only_apps(harness: Harness) -> 
 async def test_gc_deletes_nothing_if_the_registry_is_missing_running_services(
     harness: Harness, knows_some: bool
 ) -> None:
-    await declare(harness, topology.shared_topology() + topology.service_topology("billing.v1"))
+    await declare(harness, shared_topology() + service_topology("billing.v1"))
     if knows_some:
         await register(harness, "orders", "host-a")
         (await harness.broker_client()).subscribe("meshq.billing.v1.call", 1, lambda _: None)
@@ -78,7 +79,7 @@ async def test_gc_deletes_a_subscription_queue_only_with_force(harness: Harness)
     queue = topology.subscription_queue("billing", "settled", "payments.settled.v1")
     await register(harness, "orders", "host-a")
     settled = subscription_topology("billing", "settled", "payments.settled.v1")
-    await declare(harness, topology.shared_topology() + topology.service_topology("billing.v1") + settled)
+    await declare(harness, shared_topology() + service_topology("billing.v1") + settled)
     cli_result = await harness.cli("gc")
     assert (cli_result.code, "--force deletes it" in cli_result.out) == (0, True)
     assert await existing_queues(harness, queue, "meshq.billing.v1.work") == [queue]
@@ -93,9 +94,7 @@ async def test_gc_deletes_only_the_version_queue_of_an_unknown_version(harness: 
     await register(harness, "orders", "host-a", "2.0.0")
     queue = topology.subscription_queue("orders", "settled", "payments.settled.v1")
     retired, current = (topology.version_queue(queue, major) for major in (1, 2))
-    await declare(
-        harness, sum(map(topology.subscription_topology, (queue, retired, current)), topology.shared_topology())
-    )
+    await declare(harness, sum(map(declarations.subscription_topology, (queue, retired, current)), shared_topology()))
 
     assert (await harness.cli("gc", "--force")).code == 0
 
@@ -111,7 +110,7 @@ async def test_gc_confirmation_prompt_is_kept_out_of_the_json_output(
 
     monkeypatch.setattr(command, "sys", type("sys", (), {"stdin": Terminal()}))
     await register(harness, "orders", "host-a")
-    await declare(harness, topology.shared_topology() + topology.dead_letter_topology("billing.v1"))
+    await declare(harness, shared_topology() + dead_letter_topology("billing.v1"))
     cli_result = await harness.cli("gc", "-o", "json", stdin="n\n")
     assert (cli_result.code, "delete 1 queue?" in cli_result.err) == (1, True)
     assert await existing_queues(harness, "meshq.billing.v1.dead") == ["meshq.billing.v1.dead"]

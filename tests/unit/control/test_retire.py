@@ -18,7 +18,13 @@ from meshq.control.retire import (
     find_queue_obstacles,
 )
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import (
+    Topology,
+    results_topology,
+    service_topology,
+    shared_topology,
+    subscription_topology,
+)
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.interfaces import Broker, BrokerState, QueueStats
@@ -46,7 +52,7 @@ async def set_up_stopped_version(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a", "1.4.2")
     await register(harness, "orders", "host-b", "2.0.0")
     await harness.registry.deregister("orders", "host-a", generation)
-    await declare(harness, topology.service_topology(OLD) + topology.service_topology(NEW))
+    await declare(harness, service_topology(OLD) + service_topology(NEW))
 
 
 async def assert_retire_blocked(harness: Harness, *expected: tuple[str, str, bool]) -> None:
@@ -196,7 +202,7 @@ async def test_force_ignores_obstacles_that_lose_no_data(harness: Harness) -> No
 async def test_retiring_the_last_version_removes_the_service(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a", "1.4.2")
     await harness.registry.deregister("orders", "host-a", generation)
-    await declare(harness, topology.service_topology(OLD) + topology.results_topology("orders"))
+    await declare(harness, service_topology(OLD) + results_topology("orders"))
     assert (await harness.cli("retire", "orders@1")).code == 0
     assert "orders" not in (await harness.registry.snapshot()).services
     assert await existing_queues(harness, "meshq.orders.results") == []
@@ -206,7 +212,7 @@ async def test_last_version_is_retired_with_subscription_queues_that_the_registr
     await harness.registry.deregister("orders", "host-a", await register(harness, "orders", "host-a"))
     await declare(
         harness,
-        topology.shared_topology() + topology.service_topology(OLD) + topology.subscription_topology(SETTLED_QUEUE),
+        shared_topology() + service_topology(OLD) + subscription_topology(SETTLED_QUEUE),
     )
     await assert_retire_blocked(harness, ("subscriptions", "settled", True))
 
@@ -216,14 +222,14 @@ async def test_last_version_is_retired_with_subscription_queues_that_the_registr
 
 
 async def test_version_unknown_to_the_registry_is_retired_by_its_queues(harness: Harness) -> None:
-    await declare(harness, topology.service_topology(OLD))
+    await declare(harness, service_topology(OLD))
     assert (await harness.cli("retire", "orders@1")).code == 0
     assert await existing_queues(harness, *QUEUES) == []
 
 
 async def test_retire_warns_about_delayed_messages(harness: Harness) -> None:
     await set_up_stopped_version(harness)
-    await declare(harness, topology.shared_topology())
+    await declare(harness, shared_topology())
     await publish(harness, topology.delay_routing_key(600, topology.work_queue(OLD)), topology.DELAY_EXCHANGE)
     result = await harness.cli("retire", "orders@1", "--dry-run")
     assert result.code == 0

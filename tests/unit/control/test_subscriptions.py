@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import shared_topology
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.model import Subscription, SubscriptionMode
 from meshq.core.subscriptions.parser import parse_short_form
@@ -125,9 +126,7 @@ async def test_queues_of_a_split_subscription_are_listed_under_their_consumers(h
 
 
 async def test_events_of_a_service_that_the_registry_does_not_know_are_reported(harness: Harness) -> None:
-    await (await harness.broker_client()).declare(
-        topology.shared_topology() + subscription_topology("orders", "settled", EVENT)
-    )
+    await (await harness.broker_client()).declare(shared_topology() + subscription_topology("orders", "settled", EVENT))
     await publish(harness, topology.event_routing_key(EVENT), topology.EVENTS_EXCHANGE)
 
     result = await harness.cli("check")

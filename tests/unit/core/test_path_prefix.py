@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.http import Mount, add_mount_prefix, strip_mount_prefix
+from meshq.core.url_rewriting import Mount, add_mount_prefix, strip_mount_prefix
 from tests.support.harness import Harness
 
 PREFIX = b"/v1/call/items"

@@ -9,7 +9,7 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.traffic.limits import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.link import frames as link_frames
 from meshq.link.connection import (
     HELLO_TIMEOUT_SECONDS,

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.names import parse_version
-from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response, decode, encode
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
 from meshq.core.traffic.limits import MAX_BATCH_BYTES, get_call_batch_size, shrink_to_fit, split_into_batches
 from tests.support.harness import Harness, Pod

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import Queue, Topology
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
 
@@ -25,8 +26,8 @@ both_kinds = pytest.mark.parametrize("mode", [{}, ASYNC], ids=["call", "durable"
 
 
 async def start_caller(harness: Harness, **settings: str) -> Pod:
-    queue = topology.Queue("images", (("x-queue-type", "quorum"),))
-    await (await harness.broker_client()).declare(topology.Topology(queues=(queue,)))
+    queue = Queue("images", (("x-queue-type", "quorum"),))
+    await (await harness.broker_client()).declare(Topology(queues=(queue,)))
     return await harness.start("checkout", MESHQ_CALL=json.dumps(WORKERS), MESHQ_PUBLISH=json.dumps(SINKS), **settings)
 
 

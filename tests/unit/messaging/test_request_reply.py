@@ -11,7 +11,8 @@ from meshq.core.errors import Code
 from meshq.core.names import parse_version
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import MAX_METHOD_LENGTH
-from meshq.core.protocol.message import ErrorReply, Request, Response, decode, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication
 from meshq.messaging import request_reply

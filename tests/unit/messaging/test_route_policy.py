@@ -10,7 +10,8 @@ from urllib.parse import quote
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, decode
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import PublishOutcome
 from tests.support.harness import Harness, Pod, Response
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import Topology, call_topology
 from meshq.interfaces import Publication
 from meshq.scaling.app import get_topic_instances
 from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment
@@ -218,8 +218,8 @@ async def test_spooled_message_keeps_its_sender_and_activates_its_target(harness
 
 
 async def test_backlog_of_an_external_queue_counts_for_the_service_that_consumes_it(harness: Harness) -> None:
-    (queue,) = topology.call_topology("orders.v1").queues
-    await (await harness.broker_client()).declare(topology.Topology(queues=(replace(queue, name="invoices"),)))
+    (queue,) = call_topology("orders.v1").queues
+    await (await harness.broker_client()).declare(Topology(queues=(replace(queue, name="invoices"),)))
     orders = await start_orders(harness)
     await orders.api("PUT /v1/subscriptions/invoices", json={"from": {"queue": "invoices"}, "path": "/"})
     await orders.api("POST /v1/self/pause")

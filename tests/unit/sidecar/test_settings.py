@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.protocol.topology import Queue, Topology
+from meshq.core.protocol.declarations import Queue, Topology
 from meshq.settings import Settings
 from tests.support import ROOT
 from tests.support.harness import App, Harness, Pod

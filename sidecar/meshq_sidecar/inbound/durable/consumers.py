@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
 
-from meshq.core.delivery.decisions import CircuitBreaker, CircuitState, KeyQueues, is_breaker_failure
+from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
+from meshq.core.delivery.key_queues import KeyQueues
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.interop.celery import wants_result
 from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name

@@ -9,15 +9,8 @@ from contextlib import suppress
 from typing import Protocol
 
 from meshq.core.names import OPERATOR_NAME
-from meshq.core.protocol.message import (
-    CONTENT_TYPE,
-    DecodeError,
-    ErrorReply,
-    Message,
-    Request,
-    Response,
-    UnsupportedWireVersionError,
-)
+from meshq.core.protocol.message import ErrorReply, Message, Request, Response
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, UnsupportedWireVersionError
 from meshq.core.selectors import Selector
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.batch_delivery import share_delivery

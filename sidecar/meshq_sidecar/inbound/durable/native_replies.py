@@ -10,7 +10,7 @@ from meshq.core.interop.amqp_mapping import (
     is_within_header_limit,
     to_amqp_properties,
 )
-from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.interfaces import Publication
 from meshq_sidecar.inbound.durable.consumers import DurableJob
 

@@ -16,7 +16,6 @@ from itertools import chain
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import (
     Completion,
-    KeyQueues,
     Requeue,
     RetryAfterDelay,
     SendToDeadLetters,
@@ -25,6 +24,7 @@ from meshq.core.delivery.decisions import (
     decide_before_work,
     get_retry_state,
 )
+from meshq.core.delivery.key_queues import KeyQueues
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.interop import celery
@@ -32,8 +32,9 @@ from meshq.core.interop.amqp_mapping import (
     MissingFieldError,
 )
 from meshq.core.protocol import dead_letters, topology
+from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.topology import DELIVERY_LIMIT, parse_subscription_name
+from meshq.core.protocol.topology import parse_subscription_name
 from meshq.core.selectors import Selector
 from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit
 from meshq.core.traffic.limits import response_too_large, shrink_to_fit

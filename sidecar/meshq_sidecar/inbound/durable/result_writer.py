@@ -10,7 +10,8 @@ from collections import deque
 from collections.abc import Callable
 
 from meshq.core.delivery.results import as_callback_request, as_result_response, get_serving_service, verify_call_id
-from meshq.core.protocol.message import ErrorReply, Request, Response, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Clock, Metrics, Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
 

@@ -11,7 +11,7 @@ from pika.spec import Basic, BasicProperties
 
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.frames import encode_publication
-from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.interfaces import Publication
 
 channels = st.integers(1, 2**16 - 1)

@@ -14,7 +14,8 @@ from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState, QueuedMes
 from meshq.adapters.embedded.log import EmbeddedStream, MemoryStreamStorage
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import DELAY_EXCHANGE, Queue
+from meshq.core.protocol.declarations import Queue, service_topology
+from meshq.core.protocol.topology import DELAY_EXCHANGE
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.topic_keys import topic_matches
@@ -309,7 +310,7 @@ def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, fl
         hub = EmbeddedHub(None, clock)
         broker = hub.connect("orders")
         await broker.open()
-        await broker.declare(topology.service_topology("orders.v1"))
+        await broker.declare(service_topology("orders.v1"))
         came: list[tuple[int, float]] = []
 
         def take(delivery: Delivery) -> None:

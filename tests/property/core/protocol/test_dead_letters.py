@@ -12,16 +12,8 @@ from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, summa
 from meshq.core.http import Headers
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import UNSENDABLE, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import (
-    CONTENT_TYPE,
-    DeadLetter,
-    Message,
-    Request,
-    decode,
-    encode_dead_letter,
-    encode_request,
-    is_valid_id,
-)
+from meshq.core.protocol.message import DeadLetter, Message, Request, is_valid_id
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode_dead_letter, encode_request
 
 QUEUE_NAMES = st.sampled_from(
     [

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from meshq.core.errors import ProblemError
 from meshq.core.names import EventAddress, InvalidNameError, parse_event
 from meshq.core.protocol.cloudevents import AttributeDefaults, from_binary, from_structured, parse_batch
-from meshq.core.protocol.message import Request, decode, encode_request
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.core.protocol.topology import event_routing_key
 from meshq.core.subscriptions.model import EventPattern, Subscription, SubscriptionMode
 from meshq.core.subscriptions.parser import parse_pattern, parse_subscription, parse_subscriptions

@@ -4,17 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.errors import Code
-from meshq.core.protocol.message import (
-    DeadLetter,
-    DecodeError,
-    ErrorReply,
-    Message,
-    NativeMessage,
-    Request,
-    Response,
-    decode,
-    encode,
-)
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response
+from meshq.core.protocol.message_codec import DecodeError, decode, encode
 from tests.data.vectors.write_message_v1 import INVALID, VALID, record
 
 ids = st.from_regex(r"[A-Za-z0-9_-]{1,64}", fullmatch=True)

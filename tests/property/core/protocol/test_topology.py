@@ -3,8 +3,15 @@
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from meshq.core.protocol import topology
-from meshq.core.protocol.topology import MAX_DELAY_SECONDS, PARTITIONS, RETURN_EXCHANGE, Topology
+from meshq.core.protocol import declarations, topology
+from meshq.core.protocol.declarations import (
+    Topology,
+    broadcast_topology,
+    log_topology,
+    results_topology,
+    service_topology,
+)
+from meshq.core.protocol.topology import MAX_DELAY_SECONDS, PARTITIONS, RETURN_EXCHANGE
 from meshq.core.subscriptions.model import SubscriptionMode
 from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import topic_matches
@@ -28,8 +35,8 @@ instances = st.from_regex(r"[a-z]{1,4}-[a-z0-9]{6}", fullmatch=True)
 subscription_queues = st.builds(topology.subscription_queue, services, labels, patterns)
 
 topologies = st.one_of(
-    st.builds(topology.service_topology, topics, st.booleans()),
-    st.builds(topology.results_topology, services),
+    st.builds(service_topology, topics, st.booleans()),
+    st.builds(results_topology, services),
     st.builds(
         subscription_topology,
         services,
@@ -37,11 +44,11 @@ topologies = st.one_of(
         patterns,
         st.sampled_from([SubscriptionMode.SHARED, SubscriptionMode.ORDERED, SubscriptionMode.REPLAY]),
     ),
-    st.builds(topology.broadcast_topology, topics, labels, patterns, instances),
+    st.builds(broadcast_topology, topics, labels, patterns, instances),
     st.builds(
-        topology.subscription_topology, st.builds(topology.version_queue, subscription_queues, st.integers(0, 30))
+        declarations.subscription_topology, st.builds(topology.version_queue, subscription_queues, st.integers(0, 30))
     ),
-    st.builds(topology.log_topology, events),
+    st.builds(log_topology, events),
 )
 
 

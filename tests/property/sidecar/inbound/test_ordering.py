@@ -5,7 +5,7 @@ from collections import defaultdict
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from meshq.core.delivery.decisions import KeyQueues
+from meshq.core.delivery.key_queues import KeyQueues
 
 keys = st.sampled_from(["", "a", "b", "customer 17"])
 

@@ -8,7 +8,7 @@ import uvloop
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol.declarations import Topology
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from tests.contract.broker.backends import Recorder, publish_all
 from tests.support.fakes.doubles import settle

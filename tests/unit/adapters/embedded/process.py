@@ -18,7 +18,7 @@ from pathlib import Path
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Binding, Topology
+from meshq.core.protocol.declarations import Binding, Topology
 from meshq.interfaces import Delivery, PublishOutcome
 from tests.contract.broker.backends import Recorder, message, publish_all, queue
 

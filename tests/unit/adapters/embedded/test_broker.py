@@ -14,7 +14,7 @@ from meshq.adapters.embedded.delivery import MESSAGE_OVERHEAD_BYTES
 from meshq.adapters.embedded.scheduler import MAX_MESSAGES_PER_DISPATCH
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology, shared_topology
 from meshq.interfaces import Delivery, Publication, PublishOutcome, QueueStats
 from tests.contract.broker.backends import Recorder, RecordingReplyHandler, message, publish_all, queue
 
@@ -246,7 +246,7 @@ def test_shared_topology_exists_at_startup() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
         broker = hub.connect("orders")
         await broker.open()
-        names = [q.name for q in topology.shared_topology().queues]
+        names = [q.name for q in shared_topology().queues]
         assert [s.queue for s in await broker.stats(names)] == names
         five_seconds = ".".join("00000000000000000101")
         outcomes = await publish_all(

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, Queue, Topology, dead_letter_topology, service_topology
+from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import BrokerUnavailableError, Delivery, PrioritySupport, Publication
 from tests.contract.broker.backends import Recorder, message, queue
 from tests.support.subscriptions import subscription_topology
@@ -138,10 +139,10 @@ def test_messages_of_cancelled_consumer_are_requeued_on_disconnect(file: Path | 
 
 def test_undeclared_queue_stays_deleted_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
-    left = subscription_topology("orders", "left", "a.b.v1") + topology.dead_letter_topology("orders.v1")
+    left = subscription_topology("orders", "left", "a.b.v1") + dead_letter_topology("orders.v1")
 
     async def first(harness: HubHarness) -> None:
-        await harness.broker.declare(topology.service_topology("orders.v1"))
+        await harness.broker.declare(service_topology("orders.v1"))
         await harness.broker.declare(left)
         await harness.broker.undeclare(left)
 

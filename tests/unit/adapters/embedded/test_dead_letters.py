@@ -12,7 +12,16 @@ from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.delivery import DeathRecord, build_x_death_header, pack_deaths, record_death, unpack_deaths
 from meshq.adapters.embedded.storage import MessageStore
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import CALLS_EXCHANGE, DELAY_EXCHANGE, Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import (
+    Binding,
+    ExchangeSpec,
+    Queue,
+    Topology,
+    broadcast_topology,
+    log_topology,
+    service_topology,
+)
+from meshq.core.protocol.topology import CALLS_EXCHANGE, DELAY_EXCHANGE
 from meshq.interfaces import Delivery, Publication
 from tests.contract.broker.backends import Recorder
 from tests.support.full_disk import file_size_limit
@@ -21,7 +30,7 @@ from tests.unit.adapters.embedded.hub import HubHarness, bodies, run_with_hub
 
 TOPIC = "orders.v1"
 WORK, DEAD = topology.work_queue(TOPIC), topology.dead_letter_queue(TOPIC)
-ORDERS = topology.service_topology(TOPIC)
+ORDERS = service_topology(TOPIC)
 START_MS = 1_700_000_000_000
 
 
@@ -296,8 +305,8 @@ def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
     large = [b"%d" % n + bytes(50_000) for n in range(6)]
     wanted = (
         ORDERS,
-        topology.log_topology(topic),
-        topology.broadcast_topology(TOPIC, "all", topic, "a"),
+        log_topology(topic),
+        broadcast_topology(TOPIC, "all", topic, "a"),
         *subscriptions(1),
     )
 

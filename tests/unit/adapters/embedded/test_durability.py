@@ -18,7 +18,7 @@ from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Queue, Topology
+from meshq.core.protocol.declarations import Queue, Topology
 from meshq.interfaces import BrokerState, Clock, Delivery, PublishOutcome
 from tests.contract.broker.backends import Recorder, eventually, message, publish_all, queue
 from tests.support import ROOT

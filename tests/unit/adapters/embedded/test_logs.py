@@ -9,7 +9,8 @@ from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import MAX_MEMORY_STREAM_BYTES
 from meshq.adapters.embedded.log import MAX_RECORDS_PER_READ
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import EVENTS_EXCHANGE, Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, Queue, Topology, log_topology
+from meshq.core.protocol.topology import EVENTS_EXCHANGE
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import Delivery, Publication, PublishOutcome, QueueStats
 from tests.contract.broker.backends import Recorder, publish_all
@@ -60,7 +61,7 @@ def test_stream_offsets_are_contiguous_across_restart(tmp_path: Path) -> None:
         assert (found[0].message_id, found[0].user_id, found[0].redelivered) == ("m1", "orders", False)
         assert found[0].properties()["type"] == "event"
 
-    run_with_hub(first, path, topology.log_topology(TOPIC))
+    run_with_hub(first, path, log_topology(TOPIC))
     run_with_hub(second, path)
 
 
@@ -75,7 +76,7 @@ def test_stream_consumer_receives_records_beyond_one_read_batch(file: Path | Non
         for inbox in (slow, quick):
             assert get_offsets(await inbox.wait_for_count(many)) == list(range(many))
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+    run_with_hub(scenario, file, log_topology(TOPIC))
 
 
 def test_message_sent_without_confirm_is_appended_to_stream(file: Path | None) -> None:
@@ -84,7 +85,7 @@ def test_message_sent_without_confirm_is_appended_to_stream(file: Path | None) -
         assert harness.broker.send(event(b"sent"))
         assert bodies(await inbox.wait_for_count(1)) == [b"sent"]
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+    run_with_hub(scenario, file, log_topology(TOPIC))
 
 
 def test_stream_drops_old_records_over_size_limit(file: Path | None) -> None:
@@ -130,7 +131,7 @@ def test_in_memory_stream_is_limited_in_size() -> None:
         assert MAX_MEMORY_STREAM_BYTES // 2**20 - 3 <= stats.ready <= MAX_MEMORY_STREAM_BYTES // 2**20
         assert len(await read_all(harness)) == stats.ready
 
-    run_with_hub(scenario, None, topology.log_topology(TOPIC))
+    run_with_hub(scenario, None, log_topology(TOPIC))
 
 
 def test_stream_is_readable_from_timestamp(file: Path | None) -> None:
@@ -152,7 +153,7 @@ def test_stream_is_readable_from_timestamp(file: Path | None) -> None:
         await harness.publish_confirmed(event(b"new"))
         assert get_offsets(await inbox.wait_for_count(1)) == [5]
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC), clock=ManualClock(mesh_ms=START_MS))
+    run_with_hub(scenario, file, log_topology(TOPIC), clock=ManualClock(mesh_ms=START_MS))
 
 
 def test_stream_offset_accepts_number_keyword_or_timestamp() -> None:
@@ -174,7 +175,7 @@ def test_consumer_waits_for_future_offset(file: Path | None) -> None:
         await harness.publish_confirmed(*(event(b"%d" % n) for n in range(1, 6)))
         assert get_offsets(await inbox.wait_for_count(3)) == [3, 4, 5]
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+    run_with_hub(scenario, file, log_topology(TOPIC))
 
 
 def test_ack_and_requeue_both_free_stream_prefetch_without_redelivery(file: Path | None) -> None:
@@ -195,7 +196,7 @@ def test_ack_and_requeue_both_free_stream_prefetch_without_redelivery(file: Path
             "on a new connection it begins where it was told"
         )
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+    run_with_hub(scenario, file, log_topology(TOPIC))
 
 
 def test_stream_consumer_cancelled_mid_batch_receives_no_more_records(file: Path | None) -> None:
@@ -212,7 +213,7 @@ def test_stream_consumer_cancelled_mid_batch_receives_no_more_records(file: Path
         await read_all(harness)
         assert get_offsets(seen.seen) == [0, 1, 2]
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+    run_with_hub(scenario, file, log_topology(TOPIC))
 
 
 def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
@@ -228,7 +229,7 @@ def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
         assert bodies(found) == [b"before", b"after"]
         assert get_offsets(found) == [0, 2], "its number stays out"
 
-    run_with_hub(scenario, path, topology.log_topology(TOPIC))
+    run_with_hub(scenario, path, log_topology(TOPIC))
 
 
 def test_stream_records_do_not_count_against_queue_limits(file: Path | None) -> None:
@@ -237,7 +238,7 @@ def test_stream_records_do_not_count_against_queue_limits(file: Path | None) -> 
             await harness.publish_confirmed(event(b"%d" % n))
         assert len(await read_all(harness)) == 10
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC), max_messages=2)
+    run_with_hub(scenario, file, log_topology(TOPIC), max_messages=2)
 
 
 def test_browsing_stream_returns_no_messages(file: Path | None) -> None:
@@ -247,4 +248,4 @@ def test_browsing_stream_returns_no_messages(file: Path | None) -> None:
         assert (held.deliveries, held.remaining) == ([], 0)
         await held.release()
 
-    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+    run_with_hub(scenario, file, log_topology(TOPIC))

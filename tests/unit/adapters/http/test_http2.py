@@ -20,7 +20,7 @@ from meshq.adapters.http.http2_session import FLOOD_BUDGET, MAX_FRAMES_PER_ITERA
 from meshq.adapters.http.request import parse_http2_headers
 from meshq.adapters.http.server import Limits
 from meshq.core.http import Headers, HttpRequest, HttpResponse
-from meshq.core.traffic.limits import MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryReservation
 from meshq.interfaces import HttpExchange
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.http2_client import (

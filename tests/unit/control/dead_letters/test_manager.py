@@ -16,7 +16,9 @@ from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.control.errors import UnavailableError
 from meshq.core.errors import Code, Problem
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import DeadLetter, Request, encode_dead_letter, encode_request
+from meshq.core.protocol.declarations import service_topology
+from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import BrokerUnavailableError, BrowseResult, Publication, QueueStats
 from meshq.messaging.durable_publisher import AcceptOutcome, OutcomeCallback
@@ -56,7 +58,7 @@ def run_scenario(
         hub = EmbeddedHub(None, SystemClock())
         client = hub.connect("meshq-control")
         await client.open()
-        await client.declare(topology.service_topology(ORDERS))
+        await client.declare(service_topology(ORDERS))
         for number in range(5):
             request = Request(f"m-{number}", "POST", b"/%d" % number, [], None, "shop", accepted_ms=1)
             record = DeadLetter(

@@ -7,15 +7,8 @@ from meshq.control.dead_letters.views import detail_row
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
-from meshq.core.protocol.message import (
-    ErrorReply,
-    Request,
-    Response,
-    decode,
-    encode_dead_letter,
-    encode_request,
-    encode_response,
-)
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode, encode_dead_letter, encode_request, encode_response
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.routing import Route
 from tests.support.dead_letters import DEAD_LETTERED_AT_MS, REQUEST, WORK_QUEUE, make_dead_letter, make_entry

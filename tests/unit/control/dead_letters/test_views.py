@@ -18,7 +18,8 @@ from meshq.control.dead_letters.views import (
 from meshq.core.delivery.results import make_call_id
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import Request, Response, encode_dead_letter
+from meshq.core.protocol.message import Request, Response
+from meshq.core.protocol.message_codec import encode_dead_letter
 from tests.support.dead_letters import (
     DEAD_LETTER_QUEUE,
     DEAD_LETTERED_AT_MS,

@@ -10,22 +10,29 @@ import pytest
 from meshq.core.acl.definitions import permission_definitions
 from meshq.core.acl.permissions import build_permissions, mesh_acl_rules, service_acl_rules
 from meshq.core.names import InvalidNameError
-from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Topology
+from meshq.core.protocol import declarations, topology
+from meshq.core.protocol.declarations import (
+    Topology,
+    broadcast_topology,
+    log_topology,
+    reply_queue_topology,
+    results_topology,
+    service_topology,
+)
 from meshq.core.subscriptions.model import ExternalSource, SubscriptionMode
 from tests.support.subscriptions import subscription_topology
 
 FULL_TOPOLOGY = (
-    topology.service_topology("orders.v1", ordered=True)
-    + topology.results_topology("orders")
-    + topology.reply_queue_topology("orders", "orders-7d9f-k3m2qa", "0f1e2d3c")
+    service_topology("orders.v1", ordered=True)
+    + results_topology("orders")
+    + reply_queue_topology("orders", "orders-7d9f-k3m2qa", "0f1e2d3c")
     + subscription_topology("orders", "paid", "payments.settled.v1")
     + subscription_topology("orders", "one", "payments.*.v1", SubscriptionMode.EXCLUSIVE)
     + subscription_topology("orders", "all", "#.v1")
     + subscription_topology("orders", "row", "payments.settled.v1", SubscriptionMode.ORDERED)
-    + topology.broadcast_topology("orders.v1", "cast", "payments.#.v1", "orders-1")
+    + broadcast_topology("orders.v1", "cast", "payments.#.v1", "orders-1")
     + subscription_topology("orders", "again", "payments.settled.v1", SubscriptionMode.REPLAY)
-    + topology.subscription_topology(
+    + declarations.subscription_topology(
         topology.version_queue(topology.subscription_queue("orders", "paid", "payments.settled.v1"), 2)
     )
 )
@@ -54,8 +61,8 @@ def find_forbidden(required: Topology, **limits: list[str]) -> list[str]:
 
 def test_service_permissions_cover_its_whole_topology() -> None:
     assert find_forbidden(FULL_TOPOLOGY) == []
-    assert find_forbidden(topology.log_topology("orders.placed.v1"), logs=["orders.placed"]) == []
-    assert find_forbidden(topology.log_topology("orders.placed.v1")) != []
+    assert find_forbidden(log_topology("orders.placed.v1"), logs=["orders.placed"]) == []
+    assert find_forbidden(log_topology("orders.placed.v1")) != []
 
 
 @pytest.mark.parametrize(
@@ -133,8 +140,8 @@ def test_permission_definitions_list_every_user_and_topic_exchange() -> None:
 
 def test_logs_extend_the_events_that_a_service_may_bind_but_not_those_that_it_may_publish() -> None:
     limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logs": ["orders.placed"]}
-    assert find_forbidden(topology.log_topology("orders.placed.v1"), **limits) == []
-    assert find_forbidden(topology.log_topology("orders.paid.v1"), **limits) != []
+    assert find_forbidden(log_topology("orders.placed.v1"), **limits) == []
+    assert find_forbidden(log_topology("orders.paid.v1"), **limits) != []
     granted = build_permissions("orders", may_publish=[], logs=["orders.placed"])
     events = {each.exchange: each for each in granted.topics}[topology.EVENTS_EXCHANGE]
     assert not regex_matches(events.write, "orders.placed.v1.0")

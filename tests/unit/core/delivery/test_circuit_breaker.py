@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.delivery.decisions import (
+from meshq.core.delivery.circuit_breaker import (
     BREAKER_FAILURE_THRESHOLD,
     INITIAL_OPEN_SECONDS,
     MAX_OPEN_SECONDS,

@@ -18,7 +18,8 @@ from meshq.core.delivery.idempotency import (
 )
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
-from meshq.core.protocol.message import DecodeError, ErrorReply, Request, Response, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import DecodeError, encode
 
 PAY = Request("m1", "POST", b"/pay", [(b"idempotency-key", b"k")], b"5 EUR", "shop")
 EVENT = PAY._replace(target=b"/", event="payments.settled.v1")

@@ -10,7 +10,8 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Request, Response, decode, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 
 REQUEST = Request("id-1", "POST", b"/", [], b"x", "checkout", attempt=3, accepted_ms=1, callback=b"/done")
 SERVED_BY = "orders/1.0.0/i"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.delivery.decisions import (
+from meshq.core.delivery.poison_requests import (
     INITIAL_BLOCK_SECONDS,
     MAX_BLOCK_SECONDS,
     MAX_SUSPECTS,

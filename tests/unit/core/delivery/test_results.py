@@ -7,7 +7,8 @@ from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters
-from meshq.core.protocol.message import ErrorReply, Request, Response, decode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode
 
 CALL = Request(
     "m1",

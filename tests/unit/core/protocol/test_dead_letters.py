@@ -6,13 +6,8 @@ import pytest
 
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import (
-    CONTENT_TYPE,
-    Response,
-    encode_dead_letter,
-    encode_request,
-    encode_response,
-)
+from meshq.core.protocol.message import Response
+from meshq.core.protocol.message_codec import CONTENT_TYPE, encode_dead_letter, encode_request, encode_response
 from meshq.core.protocol.topology import (
     delayed_event_topic,
     parse_delay_destination,

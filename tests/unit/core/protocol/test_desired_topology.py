@@ -1,25 +1,25 @@
 """What is left of a client's declarations when one of them is withdrawn."""
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import DesiredTopology, Topology, subtract
+from meshq.core.protocol.declarations import DesiredTopology, Topology, base_topology, dead_letter_topology, subtract
 from tests.support.subscriptions import subscription_topology
 
-DEAD = topology.dead_letter_topology("orders.v1")
+DEAD = dead_letter_topology("orders.v1")
 ONE = subscription_topology("orders", "one", "a.v1") + DEAD
 OTHER = subscription_topology("orders", "other", "a.v1") + DEAD
 ONE_QUEUE = topology.subscription_queue("orders", "one", "a.v1")
 
 
 def test_removal_keeps_parts_needed_by_other_declarations() -> None:
-    desired = DesiredTopology(topology.base_topology())
+    desired = DesiredTopology(base_topology())
     desired.add(ONE)
     desired.add(OTHER)
     removed = desired.remove(ONE)
     assert [queue.name for queue in removed.queues] == [ONE_QUEUE]
     assert {binding.destination for binding in removed.bindings} == {ONE_QUEUE}
-    assert desired.combined == topology.base_topology() + OTHER
+    assert desired.combined == base_topology() + OTHER
     assert desired.remove(OTHER) == OTHER
-    assert desired.combined == topology.base_topology()
+    assert desired.combined == base_topology()
 
 
 def test_adding_declaration_is_idempotent() -> None:

@@ -9,17 +9,9 @@ import msgpack
 import pytest
 
 from meshq.core.errors import Code, Problem
-from meshq.core.protocol import message
-from meshq.core.protocol.message import (
-    MAX_RECORD_HEADER_BYTES,
-    MAX_RECORDS,
-    DecodeError,
-    ErrorReply,
-    Request,
-    decode,
-    encode,
-    is_valid_id,
-)
+from meshq.core.protocol import message_codec
+from meshq.core.protocol.message import ErrorReply, Request, is_valid_id
+from meshq.core.protocol.message_codec import _PREFIX, MAX_RECORD_HEADER_BYTES, MAX_RECORDS, DecodeError, decode, encode
 from tests.data.vectors.write_message_v1 import (
     MINIMAL_HEADER,
     MINIMAL_REQUEST,
@@ -81,9 +73,7 @@ def test_batch_over_record_limit_is_rejected() -> None:
 
 def test_record_header_over_size_limit_is_rejected() -> None:
     spare_bytes = (
-        MAX_RECORD_HEADER_BYTES
-        - len(encode(MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * 70_000)])))
-        + message._PREFIX.size
+        MAX_RECORD_HEADER_BYTES - len(encode(MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * 70_000)]))) + _PREFIX.size
     )
     largest = MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * (70_000 + spare_bytes))])
     assert decode(encode(largest)) == [largest]
@@ -142,7 +132,7 @@ def test_msgpack_bomb_is_rejected_with_bounded_memory(name: str, monkeypatch: py
         seen.append(len(data))
         return unpackb(data, **options)
 
-    monkeypatch.setattr(message.msgpack, "unpackb", watched)
+    monkeypatch.setattr(message_codec.msgpack, "unpackb", watched)
     tracemalloc.start()
     try:
         with pytest.raises(DecodeError):

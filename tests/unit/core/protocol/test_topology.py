@@ -4,7 +4,20 @@ from collections import Counter
 
 import pytest
 
-from meshq.core.protocol import topology
+from meshq.core.protocol import declarations, topology
+from meshq.core.protocol.declarations import (
+    OVERFLOW_DROP_HEAD,
+    Queue,
+    Topology,
+    base_topology,
+    broadcast_topology,
+    call_topology,
+    log_topology,
+    reply_queue_topology,
+    results_topology,
+    service_topology,
+    shared_topology,
+)
 from meshq.core.protocol.topology import (
     DELAY_EXCHANGE,
     DELAY_LEVELS,
@@ -12,8 +25,6 @@ from meshq.core.protocol.topology import (
     LOST_QUEUE,
     MAX_DELAY_SECONDS,
     RETURN_EXCHANGE,
-    Queue,
-    Topology,
 )
 from meshq.core.subscriptions.model import SubscriptionMode
 from tests.support.subscriptions import subscription_topology
@@ -46,20 +57,18 @@ def binding_tuples(declared: Topology) -> set[tuple[str, str, str]]:
 
 def full_topology() -> Topology:
     """One of each kind of queue that a service may have."""
-    declared = topology.service_topology("orders.v2", ordered=True) + topology.results_topology("orders")
+    declared = service_topology("orders.v2", ordered=True) + results_topology("orders")
     declared += subscription_topology("orders", "settled", "payments.settled.v1")
     declared += subscription_topology("orders", "all", "payments.#.v1", SubscriptionMode.EXCLUSIVE)
     declared += subscription_topology("orders", "each", "payments.*.v1", SubscriptionMode.ORDERED)
-    declared += topology.broadcast_topology("orders.v2", "caches", "prices.changed.v1", "i-1")
+    declared += broadcast_topology("orders.v2", "caches", "prices.changed.v1", "i-1")
     declared += subscription_topology("orders", "audit", "payments.settled.v1", SubscriptionMode.REPLAY)
-    declared += topology.subscription_topology(topology.version_queue(SETTLED, 2))
-    return (
-        declared + topology.log_topology("payments.settled.v1") + topology.reply_queue_topology("orders", "i-1", "0a1b")
-    )
+    declared += declarations.subscription_topology(topology.version_queue(SETTLED, 2))
+    return declared + log_topology("payments.settled.v1") + reply_queue_topology("orders", "i-1", "0a1b")
 
 
 def test_service_topology_has_call_work_and_dead_letter_queues() -> None:
-    declared = topology.service_topology("orders.v2")
+    declared = service_topology("orders.v2")
     assert queue_arguments(declared) == {
         "meshq.orders.v2.call": {"x-queue-type": "quorum", "x-delivery-limit": 50, "x-overflow": "drop-head"},
         "meshq.orders.v2.dead": REJECT_PUBLISH_ARGUMENTS,
@@ -75,17 +84,17 @@ def test_service_topology_has_call_work_and_dead_letter_queues() -> None:
 
 
 def test_request_reply_only_service_has_one_queue() -> None:
-    declared = topology.call_topology("orders.v2")
+    declared = call_topology("orders.v2")
     assert queue_arguments(declared).keys() == {"meshq.orders.v2.call"}
     assert binding_tuples(declared) == {("meshq.calls", "orders.v2.call", "meshq.orders.v2.call")}
 
 
 def test_ordered_service_has_eight_partition_queues() -> None:
     names = [f"meshq.orders.v2.key.{p}" for p in range(8)]
-    more = queue_arguments(topology.service_topology("orders.v2", ordered=True))
+    more = queue_arguments(service_topology("orders.v2", ordered=True))
     assert {name: more.get(name) for name in names} == dict.fromkeys(names, SINGLE_CONSUMER_ARGUMENTS)
-    assert more.keys() - names == queue_arguments(topology.service_topology("orders.v2")).keys()
-    bindings = binding_tuples(topology.service_topology("orders.v2", ordered=True))
+    assert more.keys() - names == queue_arguments(service_topology("orders.v2")).keys()
+    bindings = binding_tuples(service_topology("orders.v2", ordered=True))
     for p, name in enumerate(names):
         assert {b for b in bindings if b[2] == name} == {
             ("meshq.calls", f"orders.v2.key.{p}", name),
@@ -94,7 +103,7 @@ def test_ordered_service_has_eight_partition_queues() -> None:
 
 
 def test_results_queue_belongs_to_service_not_version() -> None:
-    declared = topology.results_topology("orders")
+    declared = results_topology("orders")
     assert queue_arguments(declared) == {"meshq.orders.results": REJECT_PUBLISH_ARGUMENTS}
     assert binding_tuples(declared) == {
         ("meshq.replies", "orders.results", "meshq.orders.results"),
@@ -137,11 +146,11 @@ def test_ordered_subscription_has_one_queue_per_partition() -> None:
 
 
 def test_broadcast_queue_is_exclusive_and_transient() -> None:
-    declared = topology.broadcast_topology("orders.v2", "caches", "prices.changed.v1", "i-1")
+    declared = broadcast_topology("orders.v2", "caches", "prices.changed.v1", "i-1")
     (queue,) = [q for q in declared.queues if q.exclusive]
     assert (queue.name, queue.arguments, queue.durable) == (
         "meshq.orders.v2.on.caches.i-1",
-        (topology.OVERFLOW_DROP_HEAD,),
+        (OVERFLOW_DROP_HEAD,),
         False,
     )
     assert len([b for b in declared.bindings if b.destination == queue.name]) == 3
@@ -155,7 +164,7 @@ def test_replay_queue_has_no_event_binding() -> None:
 
 
 def test_event_log_is_bounded_by_age_and_size() -> None:
-    declared = topology.log_topology("payments.settled.v1")
+    declared = log_topology("payments.settled.v1")
     assert queue_arguments(declared) == {
         "meshq.log.payments.settled.v1": {
             "x-queue-type": "stream",
@@ -207,7 +216,7 @@ def test_keys_spread_over_the_partitions() -> None:
 
 
 def test_reply_queue_is_exclusive_and_transient() -> None:
-    declared = topology.reply_queue_topology("orders", "i-1", "0a1b")
+    declared = reply_queue_topology("orders", "i-1", "0a1b")
     (queue,) = declared.queues
     assert (queue.name, queue.durable, queue.exclusive) == ("meshq.orders.reply.i-1.0a1b", False, True)
     (binding,) = declared.bindings
@@ -215,17 +224,17 @@ def test_reply_queue_is_exclusive_and_transient() -> None:
 
 
 def test_all_shared_exchanges_except_lost_are_topic_exchanges() -> None:
-    kinds = {exchange.name: exchange.kind for exchange in topology.shared_topology().exchanges}
+    kinds = {exchange.name: exchange.kind for exchange in shared_topology().exchanges}
     assert {name for name, kind in kinds.items() if kind != "topic"} == {LOST_QUEUE}
-    internal = {exchange.name for exchange in topology.shared_topology().exchanges if exchange.internal}
+    internal = {exchange.name for exchange in shared_topology().exchanges if exchange.internal}
     assert internal == {f"meshq.delay.{i}" for i in range(DELAY_LEVELS - 1)} | {RETURN_EXCHANGE, LOST_QUEUE}
-    assert {e.name for e in topology.base_topology().exchanges} == {"meshq.calls", "meshq.replies", "meshq.dead"}
-    assert set(topology.base_topology().exchanges) <= set(topology.shared_topology().exchanges)
+    assert {e.name for e in base_topology().exchanges} == {"meshq.calls", "meshq.replies", "meshq.dead"}
+    assert set(base_topology().exchanges) <= set(shared_topology().exchanges)
 
 
 def test_every_quorum_queue_sets_delivery_limit() -> None:
     """The default differs between the broker's versions, and what exceeds it would be lost."""
-    for queue in (topology.shared_topology() + full_topology()).queues:
+    for queue in (shared_topology() + full_topology()).queues:
         arguments = dict(queue.arguments)
         if arguments.get("x-queue-type") == "quorum":
             assert "x-delivery-limit" in arguments
@@ -234,18 +243,14 @@ def test_every_quorum_queue_sets_delivery_limit() -> None:
 
 
 def test_adding_topologies_removes_duplicates() -> None:
-    both = (
-        topology.service_topology("orders.v1")
-        + topology.service_topology("orders.v2")
-        + topology.service_topology("orders.v1")
-    )
+    both = service_topology("orders.v1") + service_topology("orders.v2") + service_topology("orders.v1")
     assert (len(both.queues), len(both.bindings)) == (6, 8)
     assert both + Topology() == both
 
 
 def simulate_delay(routing_key: str) -> int:
     """Through the ladder as the broker would go: the sum of the waits, to the exchange that returns."""
-    shared = topology.shared_topology()
+    shared = shared_topology()
     ttl = {q.name: dict(q.arguments) for q in shared.queues}
     key = routing_key.split(".")
     exchange, total_ms = DELAY_EXCHANGE, 0
@@ -309,9 +314,9 @@ def test_maximum_delay_exceeds_12_days() -> None:
 
 
 def test_unroutable_delayed_message_goes_to_lost_queue() -> None:
-    (returning,) = [e for e in topology.shared_topology().exchanges if e.name == RETURN_EXCHANGE]
+    (returning,) = [e for e in shared_topology().exchanges if e.name == RETURN_EXCHANGE]
     assert returning.arguments == (("alternate-exchange", LOST_QUEUE),)
-    assert [b.destination for b in topology.shared_topology().bindings if b.source == LOST_QUEUE] == [LOST_QUEUE]
+    assert [b.destination for b in shared_topology().bindings if b.source == LOST_QUEUE] == [LOST_QUEUE]
 
 
 @pytest.mark.parametrize(

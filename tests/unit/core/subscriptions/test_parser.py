@@ -6,14 +6,9 @@ from typing import Any
 import pytest
 
 from meshq.core.names import EventAddress, InvalidNameError, parse_event
+from meshq.core.protocol.declarations import Binding, dead_letter_topology
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.topology import (
-    EVENTS_EXCHANGE,
-    RETURN_EXCHANGE,
-    Binding,
-    dead_letter_topology,
-    subscription_queue,
-)
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, RETURN_EXCHANGE, subscription_queue
 from meshq.core.subscriptions.model import (
     EventPattern,
     ExternalSource,

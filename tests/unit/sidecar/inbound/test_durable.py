@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, Request, Response, decode, encode
+from meshq.core.protocol.declarations import DELIVERY_LIMIT
+from meshq.core.protocol.message import DeadLetter, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from meshq_sidecar.inbound import version_skew
 from tests.support.harness import AppRequest, Harness, Pod
@@ -626,7 +628,7 @@ async def test_repeatedly_requeued_call_is_republished_before_broker_delivery_li
     running = await orders.app.next_requests(3)
     call_id = await checkout.send("orders", headers={"Meshq-Priority": "high"})
 
-    for _ in range(topology.DELIVERY_LIMIT + 2):
+    for _ in range(DELIVERY_LIMIT + 2):
         await harness.settle()
         await pause(orders)
         await resume(orders)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.traffic.limits import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from tests.support.harness import AppRequest, Harness, Pod
 
 CALLS, WORK = "meshq.orders.v1.call", "meshq.orders.v1.work"

@@ -9,7 +9,7 @@ import pytest
 
 from meshq import Problem
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.traffic.limits import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import Pong

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, encode
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 

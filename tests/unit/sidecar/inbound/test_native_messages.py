@@ -9,8 +9,10 @@ import pytest
 
 from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.core.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
-from meshq.core.protocol.message import CONTENT_TYPE, NativeMessage, Request, encode
-from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.message import NativeMessage, Request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
+from meshq.core.protocol.topology import subscription_queue
 from meshq.interfaces import Publication, PublishOutcome
 from meshq_sidecar.inbound.message_parser import as_request, stable_id
 from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays

@@ -6,7 +6,8 @@ from collections import defaultdict
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, encode
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import AppRequest, Harness, Pod, Response
 

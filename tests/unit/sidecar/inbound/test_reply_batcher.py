@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import decode
+from meshq.core.protocol.message_codec import decode
 from meshq_sidecar.inbound import reply_batcher
 from tests.support.harness import Harness, Pod
 

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, Request, Response, decode, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 

@@ -7,7 +7,8 @@ import pytest
 
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, Message, Request, Response, encode
+from meshq.core.protocol.message import ErrorReply, Message, Request, Response
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 

@@ -7,7 +7,8 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, decode, encode
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication, PublishOutcome
 from meshq_sidecar.inbound.recent_messages import RecentMessages
 from tests.support.harness import AppRequest, Harness, Pod

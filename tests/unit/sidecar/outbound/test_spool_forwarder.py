@@ -10,7 +10,8 @@ import pytest
 
 from meshq.adapters.spool.disk import DiskSpool
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, Request, decode
+from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import Publication, PublishOutcome
 from meshq_sidecar.outbound import spool_forwarder
 from tests.support.harness import Harness, Pod

@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, DecodeError, Request, encode, encode_request
+from meshq.core.protocol.declarations import Topology, log_topology
+from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message_codec import DecodeError, encode, encode_request
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq_sidecar.inbound import version_skew
 from tests.support.amqp_fields import encode_header_properties, nested_arrays
@@ -97,8 +99,8 @@ async def test_replay_does_not_unwrap_a_forged_envelope(harness: Harness) -> Non
 
 async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
     client = await harness.broker_client()
-    (log,) = topology.log_topology(TOPIC).queues
-    await client.declare(topology.Topology(queues=(replace(log, name="audit"),)))
+    (log,) = log_topology(TOPIC).queues
+    await client.declare(Topology(queues=(replace(log, name="audit"),)))
     await harness.publish_raw(Publication("", "audit", event("payments"), "raw", "event"), "payments")
     shop = await harness.start("shop")
     await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
@@ -108,8 +110,8 @@ async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(ha
 
 async def test_stream_message_with_undecodable_properties_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
     client = await harness.broker_client()
-    (log,) = topology.log_topology(TOPIC).queues
-    await client.declare(topology.Topology(queues=(replace(log, name="audit"),)))
+    (log,) = log_topology(TOPIC).queues
+    await client.declare(Topology(queues=(replace(log, name="audit"),)))
     properties = encode_header_properties({b"deep": nested_arrays(100)})
     record = encode_request(Request("raw", "POST", b"/", [(b"Host", b"mesh")], b"forged", "payments", accepted_ms=1))
     await harness.publish_raw(

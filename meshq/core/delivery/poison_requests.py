@@ -1,0 +1,122 @@
+"""Detection of poison requests, which crash the app every time they are delivered."""
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from dataclasses import dataclass
+
+from meshq.core.protocol.message import Request
+
+BLOCK_THRESHOLD = 2.0
+"""The blame score at which a request is blocked. A crash adds 1, divided by the number of requests in flight."""
+MIN_BLAME_PER_CRASH = 0.25
+"""The minimum score that a crash adds, however many requests were in flight."""
+INITIAL_BLOCK_SECONDS, MAX_BLOCK_SECONDS = 5.0, 60.0
+SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
+"""How long a suspect request is remembered after its last crash."""
+MAX_SUSPECTS = 1000
+
+
+@dataclass(slots=True)
+class _Suspect:
+    crash_count: int = 0
+    blame: float = 0.0
+    responses_at_crash: int = -1
+    """The detector's `_response_count` when this request last crashed the app."""
+    block_seconds: float = INITIAL_BLOCK_SECONDS
+    blocked_until: float = 0.0
+    last_crash_at: float = 0.0
+
+
+class PoisonRequestDetector:
+    """Detects and blocks poison requests: requests that always crash an app that serves others normally.
+
+    A URL that crashes its app, requested once a second, would take down one instance after another. So a request that
+    has crashed the app twice is blocked, and admitted again after a pause. If the app responds to no request at all,
+    the app itself is broken, and nothing is blocked.
+
+    A crash is a connection that the app resets or closes without a response. `now` is monotonic time in seconds.
+    """
+
+    def __init__(self) -> None:
+        self._suspects: OrderedDict[Hashable, _Suspect] = OrderedDict()
+        self._response_count = 0
+        self._responses_at_last_crash = -1
+        """`_response_count` at the most recent crash."""
+
+    def has_recent_crash(self, now: float) -> bool:
+        """Return whether the app crashed within the last `SUSPECT_TTL_SECONDS`."""
+        while self._suspects and next(iter(self._suspects.values())).last_crash_at < now - SUSPECT_TTL_SECONDS:
+            self._suspects.popitem(last=False)
+        return bool(self._suspects)
+
+    def record_response(self, request: Request) -> None:
+        self._response_count += 1
+        if self._suspects:
+            for fingerprint in _fingerprints(request):
+                self._suspects.pop(fingerprint, None)
+
+    def get_crash_count(self, request: Request) -> int:
+        """Return how often this request has crashed the app since it last got a response."""
+        return max(
+            (suspect.crash_count for suspect in map(self._suspects.get, _fingerprints(request)) if suspect), default=0
+        )
+
+    @property
+    def is_app_suspect(self) -> bool:
+        """Whether the app has sent no response since the last crash, so that the app itself may be broken."""
+        return self._response_count == self._responses_at_last_crash
+
+    def record_crash(self, request: Request, in_flight: int, now: float) -> float | None:
+        """Record that the app crashed while handling `in_flight` requests, including this one.
+
+        Returns:
+            The seconds for which this request is blocked, or None if it is not.
+        """
+        self._responses_at_last_crash = self._response_count
+        for fingerprint in _fingerprints(request):
+            suspect = self._suspects.setdefault(fingerprint, _Suspect())
+            suspect.crash_count += 1
+            suspect.last_crash_at = now
+            self._suspects.move_to_end(fingerprint)
+            if suspect.responses_at_crash != self._response_count:
+                suspect.responses_at_crash = self._response_count
+                suspect.blame += max(1 / in_flight, MIN_BLAME_PER_CRASH)
+            if suspect.blame >= BLOCK_THRESHOLD:
+                suspect.block_seconds, suspect.blocked_until = (
+                    min(2 * suspect.block_seconds, MAX_BLOCK_SECONDS),
+                    now + suspect.block_seconds,
+                )
+        while len(self._suspects) > MAX_SUSPECTS:
+            self._suspects.popitem(last=False)
+        return max(
+            (
+                suspect.blocked_until - now
+                for suspect in map(self._suspects.get, _fingerprints(request))
+                if suspect and suspect.blocked_until
+            ),
+            default=None,
+        )
+
+    def get_block_reason(self, request: Request, now: float) -> str:
+        """Return why the request is blocked, or "" if it may be delivered.
+
+        After the block expires, a request is admitted only if it has not already crashed another instance.
+        """
+        for suspect in map(self._suspects.get, _fingerprints(request)):
+            if (
+                suspect is not None
+                and suspect.blame >= BLOCK_THRESHOLD
+                and (now < suspect.blocked_until or request.crash_count)
+            ):
+                return (
+                    f"this {request.method} crashed the app all {suspect.crash_count} times that it was delivered, "
+                    "while other requests succeed; "
+                    f"the sidecar blocks it for another {max(1, round(suspect.blocked_until - now))} s"
+                )
+        return ""
+
+
+def _fingerprints(request: Request) -> tuple[Hashable, ...]:
+    """Return one key for the path and one for the exact request, since the query or body may cause the crash."""
+    path = request.target.partition(b"?")[0]
+    return (request.method, path), (request.method, request.target, hash(request.body))

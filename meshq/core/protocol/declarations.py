@@ -1,0 +1,329 @@
+"""The declarations of meshq's exchanges, queues and bindings (docs/architecture.md, "The broker").
+
+Both broker adapters declare them from here, and a test compares broker-config/definitions.json with
+`shared_topology()`.
+
+A queue's arguments cannot be changed without deleting the queue. So all arguments are explicit, because defaults differ
+between RabbitMQ versions (the delivery limit is 20 since 4.0, and was unlimited before).
+
+No queue here has a maximum length, but managed brokers set one by policy. So each queue declares its overflow
+behaviour, `OVERFLOW_REJECT_PUBLISH` or `OVERFLOW_DROP_HEAD`, which takes precedence over a policy.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from meshq.core.protocol.topology import (
+    CALLS_EXCHANGE,
+    DEAD_LETTER_EXCHANGE,
+    DELAY_EXCHANGE,
+    DELAY_LEVELS,
+    DELAY_QUEUES,
+    EVENTS_EXCHANGE,
+    LOST_QUEUE,
+    PARTITIONS,
+    REPLIES_EXCHANGE,
+    RETURN_EXCHANGE,
+    broadcast_queue,
+    call_queue,
+    call_routing_key,
+    dead_letter_queue,
+    delayed_event_destination,
+    key_queue,
+    log_queue,
+    partition_routing_key,
+    reply_queue,
+    reply_routing_key,
+    results_queue,
+    results_routing_key,
+    work_queue,
+    work_routing_key,
+)
+
+DELIVERY_LIMIT = 50
+"""The delivery limit of work queues and subscriptions.
+
+The attempt counter in the message ends retries much sooner, but it does not count sidecars that crash while holding the
+message.
+"""
+UNLIMITED_DELIVERIES = 1_000_000
+
+Arguments = tuple[tuple[str, str | int], ...]
+"""Names and values, in a hashable form."""
+
+OVERFLOW_REJECT_PUBLISH = ("x-overflow", "reject-publish")
+"""For messages that must not be lost: a full queue rejects new messages, and the publisher retries."""
+OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
+"""A full queue drops its oldest message.
+
+For messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block others.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ExchangeSpec:
+    """The declaration of an exchange."""
+
+    name: str
+    kind: str = "topic"
+    internal: bool = False
+    arguments: Arguments = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Queue:
+    """The declaration of a queue."""
+
+    name: str
+    arguments: Arguments
+    durable: bool = True
+    exclusive: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Binding:
+    """A binding from the exchange `source` to a queue or, if `to_exchange` is set, to another exchange."""
+
+    source: str
+    destination: str
+    key: str
+    to_exchange: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Topology:
+    """A set of exchanges, queues and bindings to declare. `+` forms the union and preserves the order."""
+
+    exchanges: tuple[ExchangeSpec, ...] = ()
+    queues: tuple[Queue, ...] = ()
+    bindings: tuple[Binding, ...] = ()
+
+    def __add__(self, other: "Topology") -> "Topology":
+        return Topology(
+            tuple(dict.fromkeys(self.exchanges + other.exchanges)),
+            tuple(dict.fromkeys(self.queues + other.queues)),
+            tuple(dict.fromkeys(self.bindings + other.bindings)),
+        )
+
+
+def _quorum_queue(name: str, delivery_limit: int, *arguments: tuple[str, str | int]) -> Queue:
+    return Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", delivery_limit), *arguments))
+
+
+def _at_least_once_dead_lettering(exchange: str) -> tuple[tuple[str, str | int], ...]:
+    # At-least-once dead-lettering silently falls back to at-most-once without reject-publish.
+    return (
+        ("x-dead-letter-exchange", exchange),
+        ("x-dead-letter-strategy", "at-least-once"),
+        OVERFLOW_REJECT_PUBLISH,
+    )
+
+
+def _delay_exchange(level: int) -> str:
+    return DELAY_EXCHANGE if level == DELAY_LEVELS - 1 else f"{DELAY_EXCHANGE}.{level}"
+
+
+def _next_delay_exchange(level: int) -> str:
+    return _delay_exchange(level - 1) if level else RETURN_EXCHANGE
+
+
+def base_topology() -> Topology:
+    """Return the exchanges for calls, replies and dead letters, which every client checks first."""
+    return Topology(tuple(ExchangeSpec(name) for name in (CALLS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE)))
+
+
+def shared_topology() -> Topology:
+    """Return the topology that the whole mesh shares, as in broker-config/definitions.json."""
+    exchanges = [
+        ExchangeSpec(name)
+        for name in (CALLS_EXCHANGE, EVENTS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE, DELAY_EXCHANGE)
+    ]
+    exchanges += [ExchangeSpec(_delay_exchange(i), internal=True) for i in range(DELAY_LEVELS - 2, -1, -1)]
+    exchanges.append(ExchangeSpec(RETURN_EXCHANGE, internal=True, arguments=(("alternate-exchange", LOST_QUEUE),)))
+    exchanges.append(ExchangeSpec(LOST_QUEUE, kind="fanout", internal=True))
+    queues = [_delay_queue(i) for i in range(DELAY_LEVELS - 1, -1, -1)]
+    # If this queue rejected messages, the delay queues would stall for all services.
+    queues.append(_quorum_queue(LOST_QUEUE, UNLIMITED_DELIVERIES, OVERFLOW_DROP_HEAD))
+    return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, "")))
+
+
+def _delay_queue(level: int) -> Queue:
+    ttl = ("x-message-ttl", 2**level * 1000)
+    return _quorum_queue(
+        DELAY_QUEUES[level], UNLIMITED_DELIVERIES, ttl, *_at_least_once_dead_lettering(_next_delay_exchange(level))
+    )
+
+
+def _delay_bindings() -> Iterator[Binding]:
+    """Yield the bindings that route a message through the delay levels.
+
+    The routing key is the delay in seconds as 20 dot-separated bits, most significant first, followed by the
+    destination. Each level tests its own bit: on 1 the message waits in that level's queue, and on 0 it passes straight
+    to the next level.
+    """
+    for level in range(DELAY_LEVELS - 1, -1, -1):
+        higher_bits = "*." * (DELAY_LEVELS - 1 - level)
+        yield Binding(_delay_exchange(level), DELAY_QUEUES[level], f"{higher_bits}1.#")
+        yield Binding(_delay_exchange(level), _next_delay_exchange(level), f"{higher_bits}0.#", to_exchange=True)
+
+
+def dead_letter_topology(topic: str) -> Topology:
+    """Return a topic's dead-letter queue.
+
+    An app that only sends needs one too, for messages that the broker permanently rejects.
+    """
+    queue = _quorum_queue(dead_letter_queue(topic), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
+    return Topology(queues=(queue,), bindings=(Binding(DEAD_LETTER_EXCHANGE, queue.name, queue.name),))
+
+
+def call_topology(topic: str) -> Topology:
+    """Return a topic's queue for request-reply calls."""
+    # Request-reply calls are published without confirms, so their senders would not notice a rejection.
+    queue = _quorum_queue(call_queue(topic), DELIVERY_LIMIT, OVERFLOW_DROP_HEAD)
+    return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, queue.name, call_routing_key(topic)),))
+
+
+def service_topology(topic: str, ordered: bool = False) -> Topology:
+    """Return a topic's queues for request-reply calls, durable messages and dead letters.
+
+    If `ordered` is set, the partition queues for messages with an ordering key are included.
+    """
+    topology = dead_letter_topology(topic)
+    work, dead_letters = work_queue(topic), ("x-dead-letter-routing-key", dead_letter_queue(topic))
+    topology += Topology(
+        queues=(
+            _quorum_queue(work, DELIVERY_LIMIT, *_at_least_once_dead_lettering(DEAD_LETTER_EXCHANGE), dead_letters),
+        ),
+        bindings=(Binding(CALLS_EXCHANGE, work, work_routing_key(topic)), _return_binding(work, work)),
+    )
+    for partition in range(PARTITIONS if ordered else 0):
+        topology += _key_queue_topology(key_queue(topic, partition), partition_routing_key(topic, partition))
+    return topology + call_topology(topic)  # last, so that the call queue's existence implies the others'
+
+
+def _key_queue_topology(name: str, key: str) -> Topology:
+    """Return one partition queue for messages with an ordering key.
+
+    The queue has no dead-letter exchange, because expired request-reply calls must be discarded as in the call queue.
+    The sidecar dead-letters failed messages itself. Durable messages do not expire in this queue.
+    """
+    queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, SINGLE_ACTIVE_CONSUMER)
+    return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _return_binding(name, name)))
+
+
+def results_topology(service: str) -> Topology:
+    """Return the queue for the results of a service's durable calls, shared by all its versions."""
+    queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
+    binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
+    return Topology(queues=(queue,), bindings=(binding, _return_binding(queue.name, queue.name)))
+
+
+SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
+
+
+def _return_binding(queue: str, destination: str) -> Binding:
+    """Return the binding that delivers a message to `queue` after its delay.
+
+    The pattern has one `*` per delay bit instead of `#`, so that another destination with the same suffix cannot match.
+    """
+    return Binding(RETURN_EXCHANGE, queue, f"{'*.' * DELAY_LEVELS}{destination}")
+
+
+def subscription_topology(
+    queue: str, bindings: Sequence[Binding] = (), *, single_active_consumer: bool = False
+) -> Topology:
+    """Return a durable subscription queue, and the binding through which retries return to it.
+
+    The broker dead-letters nothing from this queue, because dead-letter queues belong to major versions and this queue
+    does not. The sidecar enforces `DELIVERY_LIMIT` instead.
+
+    Args:
+        queue: The queue name.
+        bindings: The bindings through which new messages arrive.
+        single_active_consumer: Whether the queue has a single active consumer.
+    """
+    spec = _quorum_queue(
+        queue,
+        UNLIMITED_DELIVERIES,
+        OVERFLOW_REJECT_PUBLISH,
+        *([SINGLE_ACTIVE_CONSUMER] if single_active_consumer else []),
+    )
+    return Topology(queues=(spec,), bindings=(*bindings, _return_binding(queue, queue)))
+
+
+def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> Topology:
+    """Return one instance's exclusive queue for a `broadcast` subscription.
+
+    The queue is deleted when its connection closes, and retries that are still delayed then go to `LOST_QUEUE`. A full
+    queue drops its oldest message, so that a slow instance does not block the others.
+    """
+    queue = Queue(broadcast_queue(topic, name, instance), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    bindings = [*event_bindings(queue.name, pattern), _return_binding(queue.name, queue.name)]
+    return Topology(queues=(queue,), bindings=tuple(bindings))
+
+
+def event_bindings(queue: str, pattern: str, partition: int | str = "*") -> list[Binding]:
+    """Bind `queue` to the events, immediate and delayed, whose topic matches `pattern`, such as `payments.*.v1`."""
+    key = f"{pattern}.{partition}"
+    return [Binding(EVENTS_EXCHANGE, queue, key), _return_binding(queue, delayed_event_destination(key))]
+
+
+MAX_LOG_AGE = "7D"
+MAX_LOG_BYTES = 2**30
+
+
+def log_topology(event_topic: str) -> Topology:
+    """Return the event log used for replays: a stream that is bounded by age and size."""
+    arguments = (("x-queue-type", "stream"), ("x-max-age", MAX_LOG_AGE), ("x-max-length-bytes", MAX_LOG_BYTES))
+    queue = Queue(log_queue(event_topic), arguments)
+    return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
+
+
+def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
+    """Return an instance's reply queue: an exclusive classic queue that is deleted when its connection closes.
+
+    It stays nearly empty, because its consumer receives all messages immediately.
+    """
+    queue = Queue(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    return Topology(
+        queues=(queue,), bindings=(Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch)),)
+    )
+
+
+T = TypeVar("T")
+
+
+class DesiredTopology:
+    """The topologies that a client currently needs declared."""
+
+    def __init__(self, initial: Topology) -> None:
+        self._declared = [initial]
+        self.combined = initial
+        """The union of all added topologies."""
+
+    def add(self, topology: Topology) -> None:
+        if topology not in self._declared:
+            self._declared.append(topology)
+            self.combined += topology
+
+    def remove(self, topology: Topology) -> Topology:
+        """Remove a topology, and return its parts that no remaining topology needs."""
+        if topology in self._declared:
+            self._declared.remove(topology)
+            self.combined = sum(self._declared, Topology())
+        return subtract(topology, self.combined)
+
+
+def subtract(topology: Topology, excluded: Topology) -> Topology:
+    """Return `topology` without the parts of `excluded`."""
+    return Topology(
+        _difference(topology.exchanges, excluded.exchanges),
+        _difference(topology.queues, excluded.queues),
+        _difference(topology.bindings, excluded.bindings),
+    )
+
+
+def _difference(items: Sequence[T], excluded: Sequence[T]) -> tuple[T, ...]:
+    excluded_set = set(excluded)
+    return tuple(item for item in items if item not in excluded_set)

@@ -1,0 +1,487 @@
+"""Encodes and decodes the body of a broker message: wire version 1.
+
+A body is a sequence of one or more records. A reader accepts up to MAX_RECORDS. Each record is:
+
+    u8   wire version, 1
+    u32  length of the header, big-endian
+    u32  length of the payload, big-endian
+    header   a msgpack map with short string keys, listed below
+    payload  the raw HTTP body; empty if there is none
+
+The payload is outside the map, so a large one is neither scanned nor copied twice, and msgpack never parses more than
+MAX_RECORD_HEADER_BYTES. Strings are msgpack str (UTF-8) and bytes are bin. A `word` is a str of visible ASCII, because
+it becomes an HTTP header value. A reader ignores unknown keys, and a missing key has its default value. Test vectors
+are in tests/data/vectors/message-v1.json.
+
+A release may therefore add keys and error codes without breaking older releases. Any other change needs wire version
+2, rolled out in two steps: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE have
+the same meaning in every version.
+
+    every record
+      k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter
+      i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; a reply has the id of its request
+    request
+      m   str   method
+      p   bin   origin-form target: path and query as the caller wrote them
+      h   array alternating header names and values, all bin
+      e   bool  the request had a body (possibly empty); default: payload is not empty
+      f   word  the calling service, unverified
+      s   str   selector that the receiver must satisfy; absent if any instance of the topic will do
+      d   uint  deadline, mesh time in Unix milliseconds; absent if there is none
+      w   uint  milliseconds left until the deadline when the message was sent
+      n   uint  attempt, default 1
+      o   uint  how often receivers that do not satisfy the selector republished the message, default 0
+      c   word  the authenticated caller; trusted only if the receiving service or an operator published the message
+      a   uint  durable message: when it was accepted, mesh time in Unix milliseconds. A durable message is retried
+                and finally dead-lettered. Absent in a request-reply call, which also has no v, b, r, j or y
+      x   str   ordering key, 1 to 200 characters without control characters
+      z   bool  mirrored by a route policy's `mirror`, so the response is discarded; default false
+      l   uint  event copied from an event log: when the replay began, mesh time in Unix milliseconds; default 0
+      g   bool  the caller forwarded an Idempotency-Key that it received with another request; default false
+      gk  bool  the caller's SDK generated the Idempotency-Key; default false
+      v   word  an event's topic; the path comes from the receiver's subscription, and p is ignored
+      b   bin   the callback path in the caller's app that receives the result
+      r   word  routing key on the replies exchange for a copy of the result, if the caller set `wait`
+      j   uint  how often the message was replayed from the dead-letter queue, default 0
+      u   bin   the path prefix under which the caller sees the app, if any; the app sees only the rest of the path
+      t   uint  how often an instance crashed or was lost, possibly because of this message; default 0
+      q   bool  the caller named no version, so the topic is the current major version or its fallback; default false
+      y   word  durable message: the `Meshq-Retry-State` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
+      am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
+                decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
+                That body is then the end of the payload
+    response
+      s   uint  status
+      h   array as above
+      y   word  <service>/<version>/<instance> that responded
+      n   uint  attempt, default 1
+      f   word  result: the request's dead-letter reason; absent if there is none
+      b   bin   result: the request's callback path, authenticated by the id (meshq.core.delivery.results)
+      p   word  result: the request's `traceparent`
+      g   str   result with a callback: the request's `tracestate`, at most MAX_TRACE_LIST_LENGTH printable characters
+      a   str   result with a callback: the request's `baggage`, with the same limit
+    error reply
+      c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
+      t   str   human-readable detail
+      r   bool  whether a retry may succeed
+      y   word  the instance that reported the error
+      f, b, p, g, a   as in a response
+    dead letter; its payload is the unchanged body of the broker message that failed
+      c   word  reason, as in meshq.core.protocol.dead_letters
+      t   str   human-readable detail
+      q   str   the message's queue
+      a   uint  when the message was dead-lettered, mesh time in Unix milliseconds
+      y   word  <service>/<version>/<instance> that dead-lettered it
+      s   uint  status of the app's last response, absent if there was none
+      e   bin   the beginning of that response's body, at most MAX_EXCERPT_BYTES bytes
+      n   uint  attempts made, default 0
+      u   word  the sender, if the broker or the receiving service authenticated it
+      g   uint  the size of the broker message, if the payload is truncated; default 0, meaning complete
+
+AMQP properties duplicate the values that brokers and operators need (message_id, type, reply_to, expiration, user_id).
+An AMQP header table would cost more to encode than this whole format. Every message in this format has the content
+type CONTENT_TYPE.
+"""
+
+import struct
+from itertools import chain
+from typing import Any
+
+import msgpack
+
+from meshq.core.errors import CODE_INFO, Code
+from meshq.core.http import (
+    Headers,
+    are_valid_header_names,
+    has_control_chars,
+    is_valid_method,
+    is_valid_path,
+    is_valid_target,
+)
+from meshq.core.protocol.message import (
+    MAX_EXCERPT_BYTES,
+    MAX_ORDERING_KEY_LENGTH,
+    MAX_RETRY_STATE_LENGTH,
+    MAX_TRACE_LIST_LENGTH,
+    MESSAGE_ID_REGEX,
+    DeadLetter,
+    ErrorReply,
+    Message,
+    NativeMessage,
+    Request,
+    Response,
+    is_valid_trace_list,
+)
+
+CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
+WIRE_VERSION = 1
+NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
+"""First bytes that indicate a newer release. From 9 (a tab) on, the byte may be the start of plain text."""
+MAX_RECORD_HEADER_BYTES = 256 * 1024
+"""The size limit of a record's header. HTTP headers take at most 64 KiB, which leaves space for future keys."""
+MAX_HTTP_HEADERS = 512
+MAX_RECORDS = 1000
+
+_PREFIX = struct.Struct(">BII")
+_pack = msgpack.Packer().pack
+"""One shared packer: msgpack.packb allocates a buffer of 256 KiB for every call, often from the operating system."""
+
+
+class DecodeError(ValueError):
+    """The data is not valid in wire version 1. The message gives the position and the reason."""
+
+
+class UnsupportedWireVersionError(DecodeError):
+    """A newer release wrote this message. Another instance may be able to read it."""
+
+
+def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
+    """Return (wire key, tuple index, default) for fields that are written only if they differ from the default."""
+    return [(key, record._fields.index(name), record._field_defaults[name]) for key, name in keys.items()]
+
+
+_REQUEST_FIELDS = _optional_fields(
+    Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
+    x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
+    gk="key_generated",
+)  # fmt: skip
+_DURABLE_FIELDS = _optional_fields(
+    Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state"
+)
+_RESPONSE_FIELDS = _optional_fields(
+    Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
+)
+_ERROR_REPLY_FIELDS = _optional_fields(
+    ErrorReply, y="served_by", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
+)
+_DEAD_LETTER_FIELDS = _optional_fields(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size")
+
+
+def _add_optional_fields(
+    header: dict[str, Any], message: Message, optional_fields: list[tuple[str, int, Any]]
+) -> dict[str, Any]:
+    for key, index, default in optional_fields:
+        value = message[index]
+        if value is not default and value != default:  # the identity test is faster and usually sufficient
+            header[key] = value
+    return header
+
+
+def encode_request(message: Request) -> bytes:
+    headers, body = _flatten_headers(message.headers), message.body
+    header: dict[str, Any] = {
+        "k": "q",
+        "i": message.id,
+        "m": message.method,
+        "p": message.target,
+        "h": headers,
+        "f": message.caller,
+    }
+    if body == b"":
+        header["e"] = True
+    _add_optional_fields(header, message, _REQUEST_FIELDS)
+    if message.accepted_ms is not None:
+        _add_optional_fields(header, message, _DURABLE_FIELDS)
+    if (native := message.native) is not None:
+        header["am"] = [
+            native.queue,
+            native.properties,
+            native.error,
+            None if native.body is None else len(native.body),
+        ]
+        body = (body or b"") + (native.body or b"")
+    return _encode_record(header, body or b"")
+
+
+def encode_response(message: Response) -> bytes:
+    headers = _flatten_headers(message.headers)
+    header = {"k": "r", "i": message.id, "s": message.status, "h": headers, "y": message.served_by}
+    return _encode_record(_add_optional_fields(header, message, _RESPONSE_FIELDS), message.body)
+
+
+def encode_error_reply(message: ErrorReply) -> bytes:
+    header = {"k": "f", "i": message.id, "c": message.code.value, "t": message.detail, "r": message.retryable}
+    return _encode_record(_add_optional_fields(header, message, _ERROR_REPLY_FIELDS), b"")
+
+
+def encode_dead_letter(message: DeadLetter) -> bytes:
+    message_id, reason, detail, queue, at_ms, instance, body, *_ = message
+    header = {"k": "x", "i": message_id, "c": reason, "t": detail, "q": queue, "a": at_ms, "y": instance}
+    return _encode_record(_add_optional_fields(header, message, _DEAD_LETTER_FIELDS), body)
+
+
+def encode(message: Message) -> bytes:
+    match message:
+        case Request():
+            return encode_request(message)
+        case Response():
+            return encode_response(message)
+        case ErrorReply():
+            return encode_error_reply(message)
+        case DeadLetter():
+            return encode_dead_letter(message)
+
+
+def decode(data: bytes) -> list[Message]:
+    """Decode the records in a message body. There is always at least one.
+
+    Time and memory are linear in the input size: lengths are checked before anything is read, and msgpack parses at
+    most `MAX_RECORD_HEADER_BYTES` at a time.
+
+    Raises:
+        DecodeError: The body is malformed or has an unsupported wire version.
+    """
+    end = len(data)
+    messages: list[Message] = []
+    offset = 0
+    while True:
+        if end - offset < _PREFIX.size:
+            raise DecodeError(
+                f"truncated record: {end - offset} bytes at offset {offset}, expected at least {_PREFIX.size}"
+            )
+        version, header_size, payload_size = _PREFIX.unpack_from(data, offset)
+        if version != WIRE_VERSION:
+            error_type = UnsupportedWireVersionError if version in NEWER_WIRE_VERSIONS else DecodeError
+            raise error_type(
+                f"wire version {version} at offset {offset}; this release reads only version {WIRE_VERSION}"
+            )
+        start = offset + _PREFIX.size
+        if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
+            raise DecodeError(
+                f"record at offset {offset} claims {header_size} + {payload_size} bytes, but only {end - start} remain"
+            )
+        payload_offset = start + header_size
+        offset = payload_offset + payload_size
+        messages.append(_decode_record(data[start:payload_offset], data[payload_offset:offset]))
+        if offset == end:
+            return messages
+        if len(messages) == MAX_RECORDS:
+            raise DecodeError(f"more than {MAX_RECORDS} records in one body")
+
+
+def _encode_record(header: dict[str, Any], payload: bytes) -> bytes:
+    packed: bytes = _pack(header)
+    return _PREFIX.pack(WIRE_VERSION, len(packed), len(payload)) + packed + payload
+
+
+def _flatten_headers(headers: Headers) -> list[bytes]:
+    return list(chain.from_iterable(headers))
+
+
+def _reject_extension(code: int, data: bytes) -> Any:
+    raise DecodeError(f"msgpack extension type {code}, which wire version 1 does not use")
+
+
+def _decode_record(header: bytes, payload: bytes) -> Message:
+    try:
+        fields = msgpack.unpackb(header, ext_hook=_reject_extension, max_map_len=64, max_array_len=2 * MAX_HTTP_HEADERS)
+    except DecodeError:
+        raise
+    except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
+        raise DecodeError(f"the header is not msgpack: {str(error)[:200]}") from error
+    if not isinstance(fields, dict):
+        raise DecodeError(f"the header is a {type(fields).__name__}, not a map")
+    get = fields.get
+    message_id = get("i")
+    if not isinstance(message_id, str) or MESSAGE_ID_REGEX.fullmatch(message_id) is None:
+        raise DecodeError("field i is not a message id")
+    kind = get("k")
+    if kind == "q":
+        return _decode_request(message_id, fields, payload)
+    if kind == "r":
+        return _decode_response(message_id, fields, payload)
+    if kind == "f":
+        return _decode_error_reply(message_id, fields)
+    if kind == "x":
+        return _decode_dead_letter(message_id, fields, payload)
+    raise DecodeError(
+        f"field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "field k is not a str"
+    )
+
+
+def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> Request:
+    get = fields.get
+    method, target = get("m"), get("p")
+    if not isinstance(method, str) or not method.isascii() or not is_valid_method(method_bytes := method.encode()):
+        raise DecodeError("field m is not a method")
+    if not isinstance(target, bytes) or not is_valid_target(target, method_bytes):
+        raise DecodeError("field p is not the path of a request")
+    accepted_ms = _decode_uint(fields["a"], "a") if "a" in fields else None
+    native = None
+    if "am" in fields:
+        native, payload = _decode_native(fields["am"], payload)
+    return Request(
+        message_id,
+        method,
+        target,
+        decode_headers(get("h")),
+        payload if payload or get("e") is True else None,
+        _decode_token(get("f", ""), "f", 63),
+        # Most messages have none of these keys. Looking for a key costs less than checking its default.
+        _decode_text(fields["s"], "s", 100) if "s" in fields else "",
+        _decode_uint(fields["d"], "d") if "d" in fields else None,
+        _decode_uint(fields["w"], "w") if "w" in fields else None,
+        _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1,
+        _decode_uint(fields["o"], "o") or 0 if "o" in fields else 0,
+        _decode_token(fields["c"], "c", 63) if "c" in fields else "",
+        accepted_ms,
+        _decode_ordering_key(fields["x"]) if "x" in fields else "",
+        *(_NO_DURABLE_FIELDS if accepted_ms is None else _decode_durable_fields(fields)),
+        "z" in fields and _decode_flag(fields["z"], "z"),
+        _decode_uint(fields["l"], "l") or 0 if "l" in fields else 0,
+        "g" in fields and _decode_flag(fields["g"], "g"),
+        _decode_path(fields["u"], "u") if "u" in fields else b"",
+        _decode_uint(fields["t"], "t") or 0 if "t" in fields else 0,
+        "q" in fields and _decode_flag(fields["q"], "q"),
+        _decode_token(fields["y"], "y", MAX_RETRY_STATE_LENGTH) if accepted_ms is not None and "y" in fields else "",
+        "gk" in fields and _decode_flag(fields["gk"], "gk"),
+        native,
+    )
+
+
+def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
+    """Return the native message, and the part of the payload that is the HTTP body."""
+    if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
+        raise DecodeError("field am is not a native AMQP message")
+    native = NativeMessage(
+        _decode_text(value[0], "am", 255), value[1], _decode_text(value[2], "am", MAX_RECORD_HEADER_BYTES)
+    )
+    size = _decode_uint(value[3], "am")
+    if size is None:
+        return native, payload
+    if size > len(payload):
+        raise DecodeError(f"field am claims a body of {size} bytes, but the payload has only {len(payload)}")
+    start = len(payload) - size
+    return native._replace(body=payload[start:]), payload[:start]
+
+
+_NO_DURABLE_FIELDS = ("", b"", "", 0)
+
+
+def _decode_durable_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, int]:
+    return (
+        _decode_token(fields["v"], "v", 160) if "v" in fields else "",
+        _decode_path(fields["b"], "b") if "b" in fields else b"",
+        _decode_token(fields["r"], "r", 255) if "r" in fields else "",
+        _decode_uint(fields["j"], "j") or 0 if "j" in fields else 0,
+    )
+
+
+def _decode_flag(value: Any, name: str) -> bool:
+    if type(value) is not bool:
+        raise DecodeError(f"field {name} is not a boolean")
+    return value
+
+
+def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) -> Response:
+    get = fields.get
+    status = get("s")
+    if type(status) is not int or not 200 <= status <= 999:
+        raise DecodeError("field s is not the status of a response")
+    attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
+    served_by = _decode_token(get("y", ""), "y", 300)
+    return Response(
+        message_id, status, decode_headers(get("h")), payload, served_by, attempt, *_decode_result_fields(fields)
+    )
+
+
+def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
+    return (
+        _decode_token(fields["f"], "f", 63) if "f" in fields else "",
+        _decode_path(fields["b"], "b") if "b" in fields else b"",
+        _decode_token(fields["p"], "p", 200) if "p" in fields else "",
+        _decode_trace_list(fields["g"], "g") if "g" in fields else "",
+        _decode_trace_list(fields["a"], "a") if "a" in fields else "",
+    )
+
+
+def _decode_trace_list(value: Any, name: str) -> str:
+    if not isinstance(value, str) or not is_valid_trace_list(value):
+        raise DecodeError(f"field {name} is not printable ASCII of at most {MAX_TRACE_LIST_LENGTH} characters")
+    return value
+
+
+_CODES = {code.value: code for code in Code}
+
+
+def _decode_error_reply(message_id: str, fields: dict[str, Any]) -> ErrorReply:
+    get = fields.get
+    code = _CODES.get(_decode_token(get("c"), "c", 63), Code.BAD_GATEWAY)
+    retryable = _decode_flag(get("r", CODE_INFO[code].retryable), "r")
+    detail, served_by = _decode_text(get("t", ""), "t", MAX_RECORD_HEADER_BYTES), _decode_token(get("y", ""), "y", 300)
+    return ErrorReply(message_id, code, detail, retryable, served_by, *_decode_result_fields(fields))
+
+
+def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes) -> DeadLetter:
+    get = fields.get
+    return DeadLetter(
+        message_id,
+        _decode_token(get("c"), "c", 63),
+        _decode_text(get("t", ""), "t", MAX_RECORD_HEADER_BYTES),
+        _decode_text(get("q", ""), "q", 255),
+        _decode_uint(get("a", 0), "a") or 0,
+        _decode_token(get("y", ""), "y", 300),
+        payload,
+        _decode_uint(fields["s"], "s") if "s" in fields else None,
+        _decode_excerpt(get("e", b"")),
+        _decode_uint(get("n", 0), "n") or 0,
+        _decode_token(get("u", ""), "u", 63),
+        _decode_uint(get("g", 0), "g") or 0,
+    )
+
+
+def _decode_excerpt(value: Any) -> bytes:
+    if not isinstance(value, bytes) or len(value) > MAX_EXCERPT_BYTES:
+        raise DecodeError(f"field e is not an excerpt of at most {MAX_EXCERPT_BYTES} bytes")
+    return value
+
+
+def _decode_ordering_key(value: Any) -> str:
+    text = _decode_text(value, "x", MAX_ORDERING_KEY_LENGTH)
+    if not text or not text.isprintable():
+        raise DecodeError("field x is not an ordering key")
+    return text
+
+
+def _decode_path(value: Any, name: str) -> bytes:
+    if not isinstance(value, bytes) or not is_valid_path(value):
+        raise DecodeError(f"field {name} is not a path")
+    return value
+
+
+def decode_headers(flat: Any) -> Headers:
+    if not isinstance(flat, list) or len(flat) % 2:
+        raise DecodeError("field h is not an array of names and values")
+    if not flat:
+        return []
+    names, values = flat[::2], flat[1::2]
+    try:
+        if has_control_chars(b"".join(values)):
+            raise DecodeError("field h contains a control character")
+        if not are_valid_header_names(names):
+            raise DecodeError("field h contains an invalid header name")
+    except TypeError:  # join accepts no msgpack type but bytes
+        raise DecodeError("field h contains an item that is not bytes") from None
+    return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time
+
+
+def _decode_text(value: Any, name: str, max_length: int) -> str:
+    if not isinstance(value, str) or len(value) > max_length:
+        raise DecodeError(f"field {name} is not a string of at most {max_length} characters")
+    return value
+
+
+def _decode_token(value: Any, name: str, max_length: int) -> str:
+    """Decode a string that becomes an HTTP header value, where a line break would allow header injection."""
+    text = _decode_text(value, name, max_length)
+    if not text.isascii() or not text.isprintable() or " " in text:
+        raise DecodeError(f"field {name} contains a character that is not visible ASCII")
+    return text
+
+
+def _decode_uint(value: Any, name: str) -> int | None:
+    if value is None:
+        return None
+    if type(value) is not int or not 0 <= value < 2**53:
+        raise DecodeError(f"field {name} is not a number from 0 to 2^53")
+    return value
