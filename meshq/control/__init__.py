@@ -1,4 +1,4 @@
-"""The control API on port 3590, which serves the command line and the dashboard."""
+"""The control API (port 3590), which serves the CLI and the dashboard."""
 
 from meshq.core.names import OPERATOR_NAME
 
@@ -6,4 +6,4 @@ SERVICE = OPERATOR_NAME
 DOMAIN = "mesh"
 PORT = 3590
 DEFAULT_URL = f"http://127.0.0.1:{PORT}"
-"""The URL of a control API with the default port."""
+"""The URL of a local control API on the default port."""

@@ -1,4 +1,4 @@
-"""Assembles the control API: chooses the adapters by URL, and runs the server. `run` is the program `meshq control`."""
+"""Composition root of `meshq control`: builds the adapters from their URLs and runs the server."""
 
 import ipaddress
 import logging
@@ -34,8 +34,18 @@ DEFAULT_HOST = "127.0.0.1"
 def build_mesh_from_urls(
     broker_url: str, registry_url: str, name: str, environment: Mapping[str, str], clock: Clock
 ) -> ControlledMesh:
-    """A mesh on real servers; a URL is "" if that server is not configured. `environment` may name the management API
-    and TLS files. Raises InvalidSettingsError with every fault."""
+    """Build a mesh that connects to RabbitMQ and Redis.
+
+    Args:
+        broker_url: The broker's URL, or "" if none is configured.
+        registry_url: The registry's URL, or "" if none is configured.
+        name: The name of the mesh.
+        environment: Environment variables, read for MESHQ_MANAGEMENT_URL and the TLS files.
+        clock: The time source.
+
+    Raises:
+        InvalidSettingsError: Lists every invalid setting.
+    """
     tls = tls_files(environment)
     errors: list[SettingError] = []
     broker: Broker | None = None
@@ -62,7 +72,15 @@ def build_mesh(
     clock: Clock,
     sample_interval: float = SAMPLE_INTERVAL_SECONDS,
 ) -> ControlledMesh:
-    """`every`: seconds between two updates of the queue statistics."""
+    """Build a mesh from existing adapters.
+
+    Args:
+        broker: The broker, or None if none is configured.
+        registry: The registry, or None if none is configured.
+        list_queues: Lists the broker's queues with their statistics, or None if that is not possible.
+        clock: The time source.
+        sample_interval: Time between the autoscaler's samples of the queue statistics, in seconds.
+    """
     scaler = None
     if list_queues is not None and registry is not None:
         scaler = OnDemandSampler(
@@ -84,7 +102,15 @@ def build_queue_lister(broker_url: str, management_url: str, clock: Clock) -> Li
 
 
 class ControlServer:
-    """The server of the control API for `mesh`. `get_extra_status` returns further fields for `/v1/status`."""
+    """The HTTP server of the control API.
+
+    Args:
+        mesh: The mesh to control. The server opens and closes it.
+        get_extra_status: Returns additional fields for `/v1/status`.
+        tokens: Validates registration tokens. If None, containers without a sidecar cannot register.
+        access: The authorisation rules. Default: loopback only, without tokens.
+        overview_interval: Time between updates of the overview, in seconds.
+    """
 
     def __init__(
         self,
@@ -95,8 +121,7 @@ class ControlServer:
         access: ApiAccessRules | None = None,
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
     ) -> None:
-        """`overview_interval`: seconds between two updates of the overview."""
-        # Imported here, because commands that connect directly use this module and need no server.
+        # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
         from meshq.adapters.http.asgi import AsgiServer
         from meshq.control.api.application import ControlApplication
 
@@ -111,7 +136,11 @@ class ControlServer:
         self._server = AsgiServer()
 
     async def start(self, port: int, host: str = DEFAULT_HOST) -> int:
-        """Returns the port; 0 asks for a free one. Raises OSError if the port is taken."""
+        """Start listening, connect to the mesh, and return the bound port. Port 0 selects a free port.
+
+        Raises:
+            OSError: The port is in use.
+        """
         port = await self._server.listen(host, port, self._api)
         self._mesh.set_tracer(factory.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open()
@@ -128,15 +157,22 @@ class ControlServer:
 
 @dataclass(frozen=True, slots=True)
 class ControlSettings:
+    """The settings of `meshq control`."""
+
     server: ServerSettings
     secrets: tuple[str, ...]
-    """For the tokens with which containers register. Without a secret no container can register."""
+    """The secrets from which registration tokens are derived. If empty, containers without a sidecar cannot register.
+    """
     read_token: str
-    """The read-only token; with "" everybody may read."""
+    """The read-only token. If empty, reading needs no token."""
 
 
 def load_settings(environment: Mapping[str, str]) -> ControlSettings:
-    """Raises InvalidSettingsError with every fault in the settings themselves."""
+    """Parse the control API's settings from environment variables.
+
+    Raises:
+        InvalidSettingsError: Lists every invalid setting.
+    """
     errors: list[SettingError] = []
     secrets: tuple[str, ...] = ()
     with collect_errors(errors, "MESHQ_CONTROL_SECRET"):
@@ -147,7 +183,17 @@ def load_settings(environment: Mapping[str, str]) -> ControlSettings:
 
 
 async def run(control_settings: ControlSettings, listen: str, port: int, hosts: Sequence[str]) -> None:
-    """Serve on `listen` and `port` until SIGTERM. `hosts` are further names of this machine. Raises InvalidSettingsError."""
+    """Serve the control API until SIGTERM.
+
+    Args:
+        control_settings: The result of `load_settings`.
+        listen: The IP address to listen on, or `localhost`.
+        port: The port to listen on.
+        hosts: Additional host names to accept in the Host header.
+
+    Raises:
+        InvalidSettingsError: A server URL is invalid, or the port cannot be opened.
+    """
     settings = control_settings.server
     logs.configure_logging(settings.log_level, settings.log_format)
     servers.warn_about_unused(os.environ, "meshq control")
@@ -171,7 +217,7 @@ async def run(control_settings: ControlSettings, listen: str, port: int, hosts: 
     logger.info("control API of mesh %s on http://%s", settings.mesh, format_host_port(listen, bound_port))
     if beyond_loopback and not settings.api_token:
         logger.warning(
-            "the control API listens on other addresses than loopback and has no MESHQ_API_TOKEN, so it refuses every change"
+            "the control API listens on a non-loopback address without MESHQ_API_TOKEN; all changes will be rejected"
         )
     if not tokens.secrets:
         logger.info("MESHQ_CONTROL_SECRET is not set, so containers without a sidecar cannot register")

@@ -1,13 +1,13 @@
-"""Which requests a control API allows.
+"""Authorisation rules of the control API.
 
-On loopback every program of this machine may do everything, and web pages may do nothing: a request must name localhost
-in its Host, and a change needs the header `Meshq-Api: 1` or is a PUT of JSON or YAML. Where an operators' token
-(MESHQ_API_TOKEN) is set, a change needs the token instead.
+On loopback, every local process has full access and web pages have none: the Host header must name localhost, and a
+change needs the CSRF header `Meshq-Api: 1` unless it is a PUT of JSON or YAML. If an operator token (MESHQ_API_TOKEN)
+is set, a change needs that token instead.
 
-From other machines anybody may read services, instances, routes, queues and the state of the mesh, unless there is a
-readers' token (MESHQ_API_READ_TOKEN): then reading needs that token or the operators', on loopback too. Calls, events,
-dead letters (which hold bodies of messages), taps, traces and every change need the operators' token; without one they
-are refused to everybody. Registrations always need the token of their service.
+Remote clients may read services, instances, routes, queues and the mesh status without a token. If a read token
+(MESHQ_API_READ_TOKEN) is set, reading needs either token, even on loopback. Calls, events, dead letters (which contain
+message bodies), taps, traces and all changes need the operator token; if none is set, an API that is reachable remotely
+rejects them for all clients. A registration always needs the token of its service.
 """
 
 import hmac
@@ -22,41 +22,43 @@ from meshq.core.names import bare_host
 
 @dataclass(frozen=True, slots=True)
 class ApiAccessRules:
+    """The access checks of one control API. Each `check_*` method raises `ProblemError` to reject a request."""
+
     domain: str
     beyond_loopback: bool = False
     """Whether other machines can reach the API."""
     hosts: frozenset[str] = frozenset()
-    """Further names of this machine, besides localhost."""
+    """Host names that are accepted in addition to localhost."""
     operator_token: str = ""
     read_token: str = ""
-    """The token for reading; with "" everybody may read."""
+    """The read-only token. If empty, reading needs no token."""
 
     def check_reader(self, request: HttpRequest) -> None:
-        """Raise Refused unless the request may read the state of the mesh."""
+        """Check that the request may read the state of the mesh."""
         if self.read_token and not _has_token(request, self.read_token, self.operator_token):
-            raise problem_error(Code.DENIED, "send a token in Meshq-Token: MESHQ_API_READ_TOKEN, or the operators'")
+            raise problem_error(Code.DENIED, "send MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN in Meshq-Token")
 
     def check_operator(self, request: HttpRequest) -> None:
-        """Raise Refused unless the request may send and read messages."""
+        """Check that the request may send and read messages."""
         _check_same_site(request)
         if self.operator_token:
             if not _has_token(request, self.operator_token):
-                raise problem_error(Code.DENIED, "send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
+                raise problem_error(Code.DENIED, "send the operator token (MESHQ_API_TOKEN) in Meshq-Token")
         elif self.beyond_loopback:
             raise problem_error(
                 Code.DENIED,
-                "this control API listens on more than loopback and has no MESHQ_API_TOKEN, so it refuses every "
-                "change: set a token, and send it in Meshq-Token",
+                "this control API listens on a non-loopback address without MESHQ_API_TOKEN, so it rejects all "
+                "changes: set a token and send it in Meshq-Token",
             )
 
     def check_change(self, request: HttpRequest) -> None:
-        """Raise Refused unless the request may change the mesh."""
+        """Check that the request may change the mesh."""
         self.check_operator(request)
         if not self.operator_token and not _is_csrf_safe(request):
-            raise problem_error(Code.DENIED, "a request that changes something needs the header Meshq-Api: 1")
+            raise problem_error(Code.DENIED, "a state-changing request needs the header Meshq-Api: 1")
 
     def check_registration(self, request: HttpRequest, tokens: RegistrationTokens, service: str) -> None:
-        """Raise Refused unless the request may register or deregister an instance of `service`."""
+        """Check that the request may register or deregister an instance of `service`."""
         _check_same_site(request)
         if not tokens.secrets:
             raise problem_error(
@@ -70,25 +72,25 @@ class ApiAccessRules:
             raise problem_error(
                 Code.DENIED,
                 f"registering an instance of {service} needs its token in Meshq-Token or Authorization: Bearer; "
-                f"`meshq control token {service}` makes it",
+                f"`meshq control token {service}` prints the token",
             )
 
     def is_operator(self, request: HttpRequest) -> bool:
-        """True for every request if no operators' token is set."""
+        """Return whether the request has the operator token. True for every request if no such token is set."""
         return not self.operator_token or _has_token(request, self.operator_token)
 
     def check_host(self, request: HttpRequest) -> None:
-        """As on a sidecar's port: the Host must name this machine, and pages of other origins are refused."""
+        """Check the Host and Origin headers, as a sidecar does: Host must name this machine, Origin must be trusted."""
         host = (get_header(request.headers, b"host") or b"localhost").decode("latin-1")
         if not request.target.startswith(b"/") or not self._is_allowed_host(host):
             names = ", ".join(["localhost", *sorted(self.hosts)])
             raise problem_error(
                 Code.MISDIRECTED,
-                f"the control API is not called {host[:100]!r}: use {names}, or add the name with --allow-host",
+                f"host {host[:100]!r} is not allowed: use {names}, or add the name with --allow-host",
             )
         origin = get_header(request.headers, b"origin")
         if origin is not None and self._is_foreign_origin(origin.decode("latin-1"), host):
-            raise problem_error(Code.DENIED, f"pages of {origin[:100].decode('latin-1')!r} may not use the control API")
+            raise problem_error(Code.DENIED, f"origin {origin[:100].decode('latin-1')!r} may not use the control API")
 
     def _is_allowed_host(self, host: str) -> bool:
         name = bare_host(host)
@@ -97,7 +99,7 @@ class ApiAccessRules:
         return classify_host(host, self.domain) is HostKind.LOCAL
 
     def _is_foreign_origin(self, origin: str, request_host: str) -> bool:
-        """`request_host` is the Host, already known to name this machine, so a page from that origin is the dashboard."""
+        """Return whether `origin` is untrusted. An origin equal to the validated `request_host` is the dashboard."""
         scheme, _, host = origin.partition("://")
         is_same_origin = scheme in ("http", "https") and (host == request_host.lower() or bare_host(host) in self.hosts)
         return not is_same_origin and is_foreign_origin(origin, self.domain)
@@ -105,7 +107,7 @@ class ApiAccessRules:
 
 def _check_same_site(request: HttpRequest) -> None:
     if is_cross_site(request.headers):
-        raise problem_error(Code.DENIED, "a page of another website may only read from the control API")
+        raise problem_error(Code.DENIED, "cross-site requests may only read from the control API")
 
 
 def _has_token(request: HttpRequest, *tokens: str) -> bool:
@@ -114,8 +116,10 @@ def _has_token(request: HttpRequest, *tokens: str) -> bool:
 
 
 def _is_csrf_safe(request: HttpRequest) -> bool:
-    """Whether the request is one that no web page can forge. A PUT of JSON or YAML needs a CORS preflight, which is
-    refused."""
+    """Return whether a web page cannot forge the request.
+
+    A PUT of JSON or YAML and a request with `Meshq-Api` both need a CORS preflight, which the API rejects.
+    """
     content_type = (get_header(request.headers, b"content-type") or b"").partition(b";")[0].strip().lower()
     is_put = request.method == b"PUT" and content_type.endswith((b"json", b"yaml"))
     return is_put or get_header(request.headers, b"meshq-api") == b"1"

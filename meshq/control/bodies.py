@@ -1,4 +1,4 @@
-"""Reads the bodies of requests to the control API: JSON, or YAML for policies."""
+"""Parses the control API's request bodies: JSON, and also YAML for route policies."""
 
 import json
 from collections.abc import Iterable
@@ -14,7 +14,11 @@ MAX_YAML_DEPTH = 20
 
 
 def parse_json(request: HttpRequest) -> Any:
-    """Parse the body as JSON, whatever its content type. An empty body is an empty object. Raises Refused."""
+    """Parse the body as JSON, regardless of its content type. An empty body is an empty object.
+
+    Raises:
+        ProblemError: The body is too large, invalid or null.
+    """
     document = _load_json(_get_limited_body(request).strip() or b"{}")
     if document is None:  # FastAPI would treat it as an omitted body, and apply the defaults
         raise problem_error(Code.BAD_REQUEST, "body: give a map, not null")
@@ -22,7 +26,11 @@ def parse_json(request: HttpRequest) -> Any:
 
 
 def parse_json_or_yaml(request: HttpRequest) -> Any:
-    """The content type decides between JSON and YAML. If it names neither, both are tried. Raises Refused."""
+    """Parse the body as JSON or YAML, according to its content type. If that names neither, try both.
+
+    Raises:
+        ProblemError: The body is too large or invalid.
+    """
     body = _get_limited_body(request)
     content_type = (get_header(request.headers, b"content-type") or b"").lower()
     if b"json" in content_type:
@@ -64,7 +72,7 @@ def _load_yaml(body: bytes) -> Any:
 
 
 def _check_unicode(document: Any) -> Any:
-    """Refuses strings with a lone surrogate, which an escape can produce but UTF-8 cannot encode."""
+    """Reject strings with a lone surrogate, which an escape sequence can produce but UTF-8 cannot encode."""
     pending = [document]
     while pending:
         node = pending.pop()
@@ -73,15 +81,15 @@ def _check_unicode(document: Any) -> Any:
         elif isinstance(node, list | tuple | set):
             pending += node
         elif isinstance(node, str) and not is_valid_unicode(node):
-            raise problem_error(
-                Code.BAD_REQUEST, f"{node[:40]!r} is not valid Unicode: it has half of a surrogate pair"
-            )
+            raise problem_error(Code.BAD_REQUEST, f"{node[:40]!r} is not valid Unicode: it contains a lone surrogate")
     return document
 
 
 def _check_yaml_structure(events: Iterable[object]) -> None:
-    """Checks the YAML before its values are built: aliases can expand a short text without bound, and deep nesting
-    slows the parser down."""
+    """Reject aliases and deep nesting before the YAML values are constructed.
+
+    Aliases can expand a short document without bound, and deep nesting slows the parser down.
+    """
     from ruamel.yaml.events import AliasEvent, CollectionEndEvent, CollectionStartEvent
 
     depth = 0
@@ -90,4 +98,4 @@ def _check_yaml_structure(events: Iterable[object]) -> None:
         if isinstance(event, AliasEvent):
             raise problem_error(Code.BAD_REQUEST, "the YAML has an alias (*name): write out its value")
         if depth > MAX_YAML_DEPTH:
-            raise problem_error(Code.BAD_REQUEST, f"the YAML is nested more than {MAX_YAML_DEPTH} deep")
+            raise problem_error(Code.BAD_REQUEST, f"the YAML is nested more than {MAX_YAML_DEPTH} levels deep")

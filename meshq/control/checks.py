@@ -1,5 +1,4 @@
-"""Judges whether a mesh is healthy and its servers are fit for it. Turns their statistics into findings, without
-I/O."""
+"""The broker, Redis and mesh checks of `meshq check`. They turn statistics into findings, without I/O."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,15 +23,16 @@ from meshq.core.protocol.declarations import results_topology, shared_topology
 from meshq.core.units import pluralize
 
 DESTRUCTIVE_POLICY_KEYS = {"expires": "deletes queues", "message-ttl": "deletes messages"}
-"""Settings of a policy that lose queues or messages."""
+"""RabbitMQ policy keys that cause data loss, mapped to their effect."""
 LENGTH_LIMIT_KEYS = ("max-length", "max-length-bytes")
 REDIS_CONNECTIONS_PER_SIDECAR = 5
-"""Per sidecar."""
 MAX_CLOCK_SKEW_SECONDS = 30
-"""The most seconds that the clock of Redis may differ from this machine's."""
+"""The maximum difference between the clocks of Redis and this machine."""
 
 
 class MeshSize(NamedTuple):
+    """The number of services and instances, from which the required server resources are estimated."""
+
     services: int
     pods: int
 
@@ -58,19 +58,21 @@ class ServerCertificate(NamedTuple):
 def check_certificates(certificates: Iterable[ServerCertificate], now: datetime) -> Iterator[Finding]:
     for server, expires_at, error in certificates:
         if expires_at is None:
-            hint = f"{error}: renew it for the name in the URL, or name its authority in MESHQ_TLS_CA"
-            yield Finding(CheckStatus.BAD, f"the certificate of {server} is not good", hint)
+            hint = f"{error}: reissue it for the host name in the URL, or add its CA to MESHQ_TLS_CA"
+            yield Finding(CheckStatus.BAD, f"the certificate of {server} is invalid", hint)
         else:
             subject = f"the certificate of {server}"
-            yield check_expiry(f"{subject} is", subject, expires_at, now, "renew it: from then on nobody can connect")
+            yield check_expiry(f"{subject} is", subject, expires_at, now, "renew it: connections fail after that")
 
 
 class BrokerInfo(NamedTuple):
+    """The responses of RabbitMQ's management API that `check_broker` evaluates."""
+
     overview: Mapping[str, Any]
     nodes: list[dict[str, Any]]
     vhosts: list[dict[str, Any]]
     policies: list[dict[str, Any]]
-    """Including operator policies."""
+    """User policies and operator policies."""
     limits: list[dict[str, Any]]
     queues: list[dict[str, Any]]
 
@@ -82,22 +84,22 @@ def check_broker(info: BrokerInfo, vhost: str, size: MeshSize) -> Iterator[Findi
         yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
     yield from _check_nodes(info.nodes)
     if vhost not in {entry["name"] for entry in info.vhosts}:
-        hint = "`meshq policy apply` makes it, or `rabbitmqctl add_vhost`"
-        yield Finding(CheckStatus.BAD, f"there is no virtual host {vhost}", hint)
+        hint = "`meshq policy apply` or `rabbitmqctl add_vhost` creates it"
+        yield Finding(CheckStatus.BAD, f"virtual host {vhost} does not exist", hint)
         return
-    yield good_finding(f"the virtual host {vhost} is there")
-    yield from list(_check_policies(info.policies, vhost)) or [good_finding("no policy limits the queues of the mesh")]
+    yield good_finding(f"virtual host {vhost} exists")
+    yield from list(_check_policies(info.policies, vhost)) or [good_finding("no policy limits the mesh's queues")]
     yield from _check_vhost_limits(info.limits, vhost, size)
     without_quorum = [
         queue["name"]
         for queue in info.queues
         if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
     ]
-    hint = f"start the nodes that are down; it concerns {abbreviate_list(without_quorum)}"
+    hint = f"start the nodes that are down; affected queues: {abbreviate_list(without_quorum)}"
     yield check_that(
         without_quorum,
-        "every queue has a majority",
-        Finding(CheckStatus.BAD, f"{pluralize(len(without_quorum), 'queue')} without a majority", hint),
+        "every queue has a quorum",
+        Finding(CheckStatus.BAD, f"{pluralize(len(without_quorum), 'queue')} without a quorum", hint),
     )
 
 
@@ -105,9 +107,11 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     down = [node["name"] for node in nodes if not node.get("running")]
     yield check_that(
         down,
-        f"{len(nodes)} of {len(nodes)} nodes run",
+        f"{len(nodes)} of {len(nodes)} nodes are running",
         Finding(
-            CheckStatus.BAD, f"{len(nodes) - len(down)} of {len(nodes)} nodes run", f"start {abbreviate_list(down)}"
+            CheckStatus.BAD,
+            f"{len(nodes) - len(down)} of {len(nodes)} nodes are running",
+            f"start {abbreviate_list(down)}",
         ),
     )
     if len(nodes) < 3:
@@ -118,19 +122,21 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         if not any(alarm in node for node in nodes):  # statistics are disabled
             continue
         alarmed = [node["name"] for node in nodes if node.get(alarm)]
-        hint = f"the broker takes no message until {abbreviate_list(alarmed)} has more of it"
-        yield check_that(alarmed, f"there is enough {resource}", Finding(CheckStatus.BAD, f"{resource} runs out", hint))
+        hint = f"the broker blocks publishers until the alarm clears: free {resource} on {abbreviate_list(alarmed)}"
+        yield check_that(
+            alarmed, f"there is enough {resource}", Finding(CheckStatus.BAD, f"a {resource} alarm is active", hint)
+        )
     partitioned = [node["name"] for node in nodes if node.get("partitions")]
     if partitioned:
         yield Finding(
             CheckStatus.BAD,
             "the cluster is partitioned",
-            f"restart the smaller part; it concerns {abbreviate_list(partitioned)}",
+            f"restart the nodes of the smaller partition; affected nodes: {abbreviate_list(partitioned)}",
         )
 
 
 def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
-    """RabbitMQ applies one user policy and one operator policy: the matching one with the highest priority."""
+    """Check the policies that RabbitMQ applies: the matching user and operator policy of highest priority."""
     hint = 'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
     for is_operator_policy in (False, True):
         matching = [
@@ -172,70 +178,77 @@ def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, size: MeshSize
         text = f"the mesh needs about {required} {resource} for {size.description}"
         hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required}}}'"
         yield check_that(
-            0 <= limit < required, text, Finding(CheckStatus.BAD, f"{text}, and {vhost} may have {limit}", hint)
+            0 <= limit < required, text, Finding(CheckStatus.BAD, f"{text}, but {vhost} is limited to {limit}", hint)
         )
     # A virtual host cannot limit channels.
     yield good_finding(f"the mesh needs about {BROKER_CHANNELS * size.pods} channels for {size.description}")
 
 
 def check_redis(info: Mapping[str, Any], is_passwordless: bool, size: MeshSize, now: datetime) -> Iterator[Finding]:
-    """`info`: the INFO of a master. `is_passwordless`: Redis needs no password. `now`: by this machine's clock."""
+    """Check that Redis is configured suitably for the mesh.
+
+    Args:
+        info: The output of INFO on a master.
+        is_passwordless: Whether Redis accepts clients without a password.
+        size: The size of the mesh, which determines the number of connections.
+        now: The current time on this machine, to detect clock skew.
+    """
     # Valkey also reports a redis_version, which is always 7.2.4.
     yield good_finding(
         f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}"
     )
     policy, max_memory = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
-    hint = "set maxmemory-policy noeviction: the mesh forgets a deleted instance"
+    hint = "set maxmemory-policy noeviction: an evicted key removes an instance from the registry"
     yield check_that(
         max_memory and policy != "noeviction",
-        "it keeps every key",
-        Finding(CheckStatus.BAD, f"it deletes keys when it is full ({policy})", hint),
+        "key eviction is off",
+        Finding(CheckStatus.BAD, f"keys are evicted when memory is full ({policy})", hint),
     )
     yield check_that(
         not info.get("aof_enabled"),
-        "it saves every change",
-        Finding(CheckStatus.WARNING, "it forgets the latest changes when it restarts", "set appendonly yes"),
+        "AOF persistence is on",
+        Finding(CheckStatus.WARNING, "AOF persistence is off: a restart loses recent changes", "set appendonly yes"),
     )
     hint = "give the default user a password: ACL SETUSER default resetpass >PASSWORD"
     yield check_that(
         is_passwordless,
-        "it asks for a password",
-        Finding(CheckStatus.WARNING, "it accepts clients without a password", hint),
+        "a password is required",
+        Finding(CheckStatus.WARNING, "clients can connect without a password", hint),
     )
     required, max_clients = REDIS_CONNECTIONS_PER_SIDECAR * size.pods, int(info.get("maxclients", 10_000))
     text = f"{size.pods} pods need up to {required} connections"
     yield check_that(
         max_clients < required,
         text,
-        Finding(CheckStatus.BAD, f"{text}, and it takes {max_clients}", f"set maxclients {2 * required}"),
+        Finding(CheckStatus.BAD, f"{text}, but maxclients is {max_clients}", f"set maxclients {2 * required}"),
     )
     skew = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
     direction = "ahead of" if skew > 0 else "behind"
-    hint = "set both by NTP: all times that the mesh shows are those of Redis"
+    hint = "synchronise both with NTP: all times that the mesh shows come from Redis's clock"
     yield check_that(
         abs(skew) > MAX_CLOCK_SKEW_SECONDS,
-        "its clock is right",
+        "its clock is in sync with this machine's",
         Finding(CheckStatus.WARNING, f"its clock is {abs(skew):.0f} s {direction} this machine's", hint),
     )
 
 
 def check_mesh(overview: Overview) -> Iterator[Finding]:
-    """The problems that the dashboard shows, as findings."""
+    """Yield the problems that the dashboard shows, as findings."""
     mesh_problems = sorted(problems.find_problems(overview), key=lambda problem: problem.severity)
     for problem in mesh_problems:
         status = CheckStatus.BAD if problem.severity == problems.CRITICAL else CheckStatus.WARNING
         yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
     if without_rate := _find_versions_without_rate(overview):
-        hint = "a control API knows it half a minute after their start: ask again then, or name one with --control"
+        hint = "a control API has rates 30 s after the instances start: retry then, or select one with --control"
         yield Finding(
-            CheckStatus.WARNING, f"it is not known yet how many messages of {abbreviate_list(without_rate)} fail", hint
+            CheckStatus.WARNING, f"the failure rate of {abbreviate_list(without_rate)} is not known yet", hint
         )
     elif not mesh_problems:
-        yield good_finding(f"nothing is wrong with {get_mesh_size(overview).description}")
+        yield good_finding(f"no problems found in {get_mesh_size(overview).description}")
 
 
 def _find_versions_without_rate(overview: Overview) -> list[str]:
-    """The versions that have no rate yet, because a rate takes two reports."""
+    """Return the ready versions that have no rate yet, because computing a rate takes two reports."""
     return [
         f"{name} {version['version']}"
         for name, service in overview["services"].items()

@@ -1,18 +1,18 @@
-"""The control API's errors besides core.errors.ProblemError. api/application.py turns them into responses."""
+"""The control API's exceptions, in addition to `ProblemError`. api/application.py maps them to responses."""
 
 from meshq.interfaces import BrokerState
 
 
 class NotFoundError(Exception):
-    """404: the requested object does not exist. The message names it, and those that do exist."""
+    """The requested object does not exist (404). The message names it and lists the objects that do exist."""
 
 
 class ConflictError(Exception):
-    """409: the present state forbids the request. The message says what to do."""
+    """The current state of the mesh prevents the request (409). The message gives the remedy."""
 
 
 class UnavailableError(Exception):
-    """503: a server that the request needs does not answer. The message says which one, and what to do."""
+    """A server that the request needs is unavailable (503). The message names the server and gives the remedy."""
 
 
 def broker_not_ready_error(broker: BrokerState) -> UnavailableError:

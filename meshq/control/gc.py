@@ -1,11 +1,11 @@
-"""Queues of services that are gone: the registry does not know their version any more.
+"""Garbage collection of orphaned queues, whose version is no longer in the registry.
 
-A version that the registry knows may just be scaled to zero; only `meshq retire` removes it. So nothing is deleted
-while the registry may be missing services.
+A registered version may just be scaled to zero, and only `meshq retire` removes it. Nothing is deleted while the
+registry may be missing services.
 
-That cannot always be detected: a registry that lost its data learns of running services again, but never of sleeping
-ones. Callers of a deleted queue get an error, but a service whose subscription was deleted misses every event silently.
-So subscriptions stay unless the request says `?force=true`.
+That condition cannot always be detected: after data loss, running services register again, but services that are scaled
+to zero do not. Callers of a deleted queue get an error, whereas a service whose subscription was deleted silently
+misses every event. Subscription queues are therefore deleted only with `?force=true`.
 """
 
 from collections.abc import Sequence
@@ -30,29 +30,33 @@ def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
         return False
     service, major = parse_topic(name.topic)
     service_record = snapshot.services.get(service)
-    # An app that only calls out serves no major, but there is a queue for its dead letters.
+    # A client-only app serves no major version, but still has a dead-letter queue.
     return service_record is None or (
         major not in service_record.majors and all(i.version.major != major for i in service_record.instances)
     )
 
 
 def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list[QueueStats]:
-    """Raises ConflictError if the registry does not know all services."""
+    """Return the orphaned queues among `all_queues`.
+
+    Raises:
+        ConflictError: The registry appears incomplete: it is empty, or an orphaned queue has a consumer.
+    """
     named = [(stats, name) for stats in all_queues if (name := parse_queue_name(stats.queue)) is not None]
     orphans = [(stats, name) for stats, name in named if is_orphaned(stats.queue, name, snapshot)]
-    # These consumers prove nothing: operators read dead letters, and an app that only calls out may have just ended.
+    # Consumers of dead-letter and results queues do not indicate an unregistered service: operators read dead letters,
+    # and a client-only app may have just stopped.
     consumed_queue = next(
         (stats.queue for stats, name in orphans if stats.consumers and name.kind not in ("dead", "results")), ""
     )
     if consumed_queue or (orphans and not snapshot.services):
-        reason = (
-            f"does not know the service that consumes {consumed_queue}" if consumed_queue else "knows no service at all"
-        )
+        reason = f"has no entry for the service that consumes {consumed_queue}" if consumed_queue else "has no services"
         raise ConflictError(
-            f"nothing is deleted, because the registry {reason}: look whether MESHQ_REGISTRY_URL and MESHQ_MESH are those of "
-            "this broker's mesh"
+            f"nothing was deleted, because the registry {reason}: check that MESHQ_REGISTRY_URL and MESHQ_MESH "
+            "belong to this broker's mesh"
         )
-    # The registry forgets an app that only calls out when it stops. Results of its calls may still come.
+    # Keep the results queue of a client-only app. The app leaves the registry when it stops, but results of its calls
+    # may still arrive.
     served_services = {
         parse_topic(name.topic)[0] for _, name in named if name.kind == "call" and name.topic is not None
     }
@@ -64,16 +68,15 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
 
 
 async def find_orphans(retirer: VersionRetirer, *, force: bool) -> list[dict[str, Any]]:
-    """Return a row for each orphaned queue. Its `outcome` is the result that `delete` would have."""
+    """Return a row for each orphaned queue, with the `outcome` that `delete_orphans` would have."""
     all_queues = await retirer.require_queue_list()
-    orphans = select_orphans(
-        all_queues, await retirer.registry_cache.fetch_complete()
-    )  # read after the list, to include new services
+    # Read the registry after the queue list, so that the snapshot includes services that have just started.
+    orphans = select_orphans(all_queues, await retirer.registry_cache.fetch_complete())
     return [_orphan_row(stats, force) for stats in sorted(orphans, key=lambda stats: stats.queue)]
 
 
 async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, force: bool) -> list[dict[str, Any]]:
-    """Delete those of `queues` that are orphaned, empty and unused, and return the rows of the orphaned ones."""
+    """Delete the named queues that are orphaned, empty and unused. Return a row for each named orphan."""
     rows = {row["queue"]: row for row in await find_orphans(retirer, force=force) if row["queue"] in queues}
     undeleted = await retirer.delete_queues([queue for queue, row in rows.items() if not row["detail"]])
     for queue, reason in undeleted.items():
@@ -92,7 +95,7 @@ def _orphan_row(stats: QueueStats, force: bool) -> dict[str, Any]:
     elif stats.consumers:
         detail = f"it has {pluralize(stats.consumers, 'consumer')}"
     elif name.kind == "event" and not force:
-        detail = "it is a subscription, and its service may only sleep: --force deletes it"
+        detail = "it is a subscription, and its service may just be scaled to zero: --force deletes it"
     return {
         "queue": stats.queue,
         "topic": name.topic,

@@ -1,6 +1,6 @@
-"""Access to a mesh from outside, shared by the control API and the command line.
+"""The operator's interface to a mesh, shared by the control API and the CLI.
 
-The registry's last state is cached. While the registry is away, that state is used, marked as stale.
+The latest registry snapshot is cached. While the registry is unavailable, that snapshot is used and marked as stale.
 """
 
 import asyncio
@@ -44,16 +44,28 @@ from meshq.tasks import BackgroundTasks, noop, resolve_future
 logger = logging.getLogger(__name__)
 
 REPORT_CACHE_SECONDS = 10.0
-"""Seconds that reports are cached. Instances report every 5 s."""
+"""How long the instances' load reports are cached. Instances report every 5 s."""
 NO_BROKER_MESSAGE = "no broker is configured: set MESHQ_BROKER_URL"
 
 ListQueues = Callable[[], Awaitable[list[QueueStats]]]
-"""Every queue of the broker with its figures. Raises OSError if no server answers."""
+"""Returns all queues of the broker with their statistics. Raises `OSError` if the management API is unreachable."""
 
 
 class ControlledMesh:
-    """Opens and closes `broker` and `registry`. Methods that need a missing server raise Unreachable. `scaler` makes the
-    scaling decisions; it is None without a registry or queue statistics. `ask` reaches the sidecars' admin ports."""
+    """The operations that an operator can perform on one mesh.
+
+    It opens and closes `broker` and `registry`. A method that needs a server that is unconfigured or unreachable raises
+    `UnavailableError`.
+
+    Args:
+        broker: The broker, or None if none is configured.
+        registry: The registry, or None if none is configured.
+        clock: The time source.
+        metrics: Receives the metrics of the calls and events that the operator sends.
+        list_queues: Lists the broker's queues with their statistics, or None if that is not possible.
+        scaler: Computes scaling decisions. None without a registry or queue statistics.
+        send_request: Sends a request to a sidecar's admin port.
+    """
 
     def __init__(
         self,
@@ -97,13 +109,14 @@ class ControlledMesh:
             activate = noop if registry is None else Activator(registry, clock, self._tasks).activate
             sender = Sender(SERVICE, instance, broker, self.registry_cache, clock, metrics, journal=journal)
             durable_publisher = DurablePublisher(broker, clock, sender.denials)
-            # The control API has no store, so its callers learn whether a call was accepted, but not its answer.
+            # The control API has no result store, so a durable call returns its receipt but never its result.
             self._sender = sender
             self._caller = Caller(sender, durable_publisher, self._tasks, activate=activate)
             self._event_publisher = EventPublisher(sender, durable_publisher, activate)
 
             def replay(publication: Publication, on_done: OutcomeCallback) -> None:
-                if publication.native_properties is None:  # a returned native message leaves the mesh, and is no record
+                # A returned native message leaves the mesh, so it is neither journaled nor traced.
+                if publication.native_properties is None:
                     journal.record_event(publication.message_id, clock.monotonic(), "replayed", "", "")
                     if sender.tracer is not None:
                         for record in decode(publication.body):
@@ -116,7 +129,7 @@ class ControlledMesh:
             )
 
     def set_tracer(self, tracer: Tracer | None) -> None:
-        """Records spans for messages sent from here. `close` closes `tracer`."""
+        """Set the tracer that records spans for the operator's messages. `close` also closes the tracer."""
         if self._sender is not None:
             self._sender.tracer = tracer
 
@@ -135,7 +148,11 @@ class ControlledMesh:
         await self.registry_cache.close()
 
     async def get_reports(self, max_age_seconds: float = 0.0) -> Sequence[InstanceReport]:
-        """The reports of all instances, read at most `max_age_seconds` seconds ago. Raises UnavailableError."""
+        """Return the load reports of all instances, from a cache that is at most `max_age_seconds` old.
+
+        Raises:
+            UnavailableError: The registry is unavailable.
+        """
         with translate_registry_errors():
             await self._reports_request.run(lambda: self.clock.monotonic() - self._reports_read_at >= max_age_seconds)
         return self._reports
@@ -145,7 +162,11 @@ class ControlledMesh:
         self._reports_read_at = self.clock.monotonic()
 
     async def get_queue_rows(self, include_all: bool) -> list[dict[str, Any]]:
-        """The rows of meshq.control.queues.build_rows. Raises UnavailableError."""
+        """Return the rows of `meshq queues` (see `queues.build_rows`).
+
+        Raises:
+            UnavailableError: The broker is unavailable.
+        """
         broker = self._require_broker()
         snapshot = EMPTY_SNAPSHOT
         expected: list[str] = []
@@ -165,10 +186,10 @@ class ControlledMesh:
 
     @property
     def listing_warning(self) -> str:
-        """Why the broker's queues could not be listed the last time, and what to do; "" if they could."""
+        """The reason and remedy if the last attempt to list the broker's queues failed, else ""."""
         return self._listing_error and (
-            f"{self._listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). Without it only queues that "
-            "the registry names are shown, with their waiting messages"
+            f"{self._listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). "
+            "Without it, only the queues of registered services are shown, with their ready message counts"
         )
 
     @property
@@ -178,7 +199,7 @@ class ControlledMesh:
         return self._dead_letters
 
     async def call(self, request: HttpRequest, address: Address, target: bytes, prefix: bytes = b"") -> HttpResponse:
-        """One call, as through a sidecar. The answer to a durable call (`Prefer: respond-async`) is not kept here."""
+        """Make a call, as a sidecar would. The result of a durable call (`Prefer: respond-async`) is not stored."""
         await self.registry_cache.fetch()
         self._require_broker()
         assert self._caller is not None
@@ -194,7 +215,11 @@ class ControlledMesh:
             raise
 
     async def publish(self, request: HttpRequest) -> HttpResponse:
-        """One event or a batch, as through a sidecar; `request.target` is /v1/publish/<event>. Raises UnavailableError."""
+        """Publish an event or a batch, as a sidecar would. `request.target` is `/v1/publish/<event>`.
+
+        Raises:
+            UnavailableError: The broker is unavailable.
+        """
         self._require_broker()
         await self.declare_shared_topology()
         assert self._event_publisher is not None
@@ -205,7 +230,14 @@ class ControlledMesh:
         return await response
 
     async def create_event_log(self, event: EventAddress) -> tuple[str, bool]:
-        """Have the broker keep every such event from now on. Returns the queue, and whether it is new."""
+        """Declare the stream that retains `event` from now on.
+
+        Returns:
+            The name of the stream, and whether it was newly created.
+
+        Raises:
+            ConflictError: The broker rejected the declaration.
+        """
         broker = self._require_broker()
         await self.declare_shared_topology()
         queue = topology.log_queue(event.topic)
@@ -216,14 +248,16 @@ class ControlledMesh:
         return queue, not existing
 
     async def declare_shared_topology(self) -> None:
-        """Declares the topology that all services share. Sidecars do that too, but perhaps none has run yet, or their
-        users lack the permission."""
+        """Declare the exchanges and queues that all services share.
+
+        Sidecars declare them too, but none may have started yet, or their broker users may lack the permission.
+        """
         if self._broker is not None and not self._shared_declared:
             await self._broker.declare(shared_topology())
             self._shared_declared = True
 
     def get_status(self) -> dict[str, Any]:
-        """The state of the broker and the registry as of the last request to each."""
+        """Return the last known state of the broker and the registry, without contacting either."""
         state = None if self._broker is None else self._broker.state
         return {
             "broker": {
@@ -247,11 +281,11 @@ class ControlledMesh:
         return self._broker
 
     async def _list_queues_or_empty(self) -> list[QueueStats]:
-        """Every queue; empty if the broker does not list them."""
+        """Return all queues, or an empty list if the broker cannot list them."""
         return await self._try_list_queues() or []
 
     async def _try_list_queues(self) -> list[QueueStats] | None:
-        """Every queue; None if the broker does not list them. The reason is logged once."""
+        """Return all queues, or None if the broker cannot list them. A repeated error is logged only once."""
         if self._list_queues is None:
             return None
         try:
@@ -259,7 +293,7 @@ class ControlledMesh:
         except OSError as error:
             message = str(error)
             if message != self._listing_error:
-                logger.warning("%s; only figures of the broker itself are shown", message)
+                logger.warning("%s; only the statistics available over AMQP are shown", message)
             self._listing_error = message
             return None
         self._listing_error = ""
@@ -267,7 +301,7 @@ class ControlledMesh:
 
 
 def _without_location(response: HttpResponse) -> HttpResponse:
-    """The control API keeps no answers, so there is no URL for them."""
+    """Remove the Location header from a 202 receipt, because the control API stores no results to point to."""
     if response.status != 202 or get_header(response.headers, b"meshq-served-by") is not None:
         return response
     return response._replace(headers=[pair for pair in response.headers if pair[0] != b"Location"])

@@ -1,5 +1,8 @@
-"""Interprets the management API's data on an existing queue, for `meshq migrate`: whether a sidecar can consume the
-queue, and how its messages are shared between the old consumers and the sidecars."""
+"""Analyses an existing queue for `meshq migrate`, using data from RabbitMQ's management API.
+
+It checks whether a sidecar can consume the queue, and computes how the messages are split between the old consumers and
+the sidecars.
+"""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,49 +23,53 @@ from meshq.core.subscriptions.parser import default_subscription_name
 QueueInfo = Mapping[str, Any]
 """The response of `GET /api/queues/<vhost>/<name>`."""
 CONSUMED_STATS = ("ack", "deliver_no_ack")
-"""The statistics that count messages consumed for good."""
+"""The message statistics that count messages permanently removed by a consumer."""
 
 
 def check_queue(queue: QueueInfo) -> Iterator[Finding]:
-    """Checks whether a sidecar can consume the queue."""
+    """Check whether a sidecar can consume the queue."""
     consumers = queue.get("consumer_details", [])
     if queue.get("exclusive"):
-        hint = 'name the exchange that it is bound to, as in from: {exchange: shop, key: "order.#"}'
-        yield Finding(CheckStatus.BAD, "only the connection that declared it can take from it", hint)
+        hint = 'subscribe to the exchange that it is bound to, as in from: {exchange: shop, key: "order.#"}'
+        yield Finding(CheckStatus.BAD, "the queue is exclusive to the connection that declared it", hint)
         return
-    yield good_finding(f"messages in it: {queue.get('messages', 'unknown')}; consumers: {len(consumers)}")
+    yield good_finding(f"messages: {queue.get('messages', 'unknown')}; consumers: {len(consumers)}")
     if (destination := _get_dead_letter_destination(queue)) is not None:
         setting = f"deadLetters: {json.dumps(destination.as_json())}"
         yield good_finding(
-            f"it has a dead-letter exchange; if that never leads back here, the sidecar can use it: add {setting}"
+            f"it has a dead-letter exchange, which the sidecar can use unless it routes back here: add {setting}"
         )
     if queue.get("auto_delete"):
-        hint = "have it declared without auto_delete, or name the exchange that it is bound to"
-        yield Finding(CheckStatus.WARNING, "the broker deletes it, with its messages, when nobody consumes it", hint)
+        hint = "declare it without auto_delete, or subscribe to the exchange that it is bound to"
+        yield Finding(CheckStatus.WARNING, "the broker deletes it, with its messages, when it has no consumer", hint)
     if has_single_active_consumer(queue) and consumers:
-        hint = "stop the old consumers: then the sidecar is the next"
-        yield Finding(CheckStatus.WARNING, "one consumer gets all messages, and the others wait for its end", hint)
+        hint = "stop the old consumers: the sidecar then becomes the active consumer"
+        yield Finding(CheckStatus.WARNING, "it has a single active consumer, and the others are on standby", hint)
     elif unthrottled := [
         consumer for consumer in consumers if not consumer.get("ack_required") or not consumer.get("prefetch_count")
     ]:
-        hint = (
-            "give each a prefetch, and let it acknowledge: else it gets a backlog whole, and the sidecar nothing of it"
-        )
-        yield Finding(CheckStatus.WARNING, f"consumers that take all messages at once: {len(unthrottled)}", hint)
+        hint = "use a prefetch limit and manual acks: otherwise they take the whole backlog and the sidecar gets none"
+        yield Finding(CheckStatus.WARNING, f"consumers with unlimited prefetch: {len(unthrottled)}", hint)
 
 
 def check_share(queue: QueueInfo, percent: int) -> Finding:
-    """How many instances on each side give the sidecars this share. The broker delivers round-robin."""
+    """Report how many sidecars and old consumers are needed for the sidecars to get `percent` of the messages.
+
+    The calculation assumes that the broker delivers round-robin.
+    """
     old_consumers = sum(consumer.get("consumer_tag") != CONSUMER_TAG for consumer in queue.get("consumer_details", []))
     if has_single_active_consumer(queue) or queue.get("type") == "stream":
-        return Finding(CheckStatus.BAD, "its consumers cannot share its messages", "move them all at once")
+        return Finding(CheckStatus.BAD, "its consumers cannot share its messages", "migrate them all in one step")
     if not old_consumers:
         return Finding(
             CheckStatus.WARNING, "it has no old consumer, so the sidecars get all messages", "start one first"
         )
     sidecars = max(1, round(old_consumers * percent / (100 - percent)))
     required_old = max(old_consumers, round(sidecars * (100 - percent) / percent)) if sidecars == 1 else old_consumers
-    summary = f"for {sidecars / (sidecars + required_old):.0%} of the messages: {sidecars} with a sidecar beside {required_old} of the old consumers"
+    summary = (
+        f"for {sidecars / (sidecars + required_old):.0%} of the messages: "
+        f"{sidecars} with a sidecar beside {required_old} of the old consumers"
+    )
     return (
         good_finding(summary)
         if required_old == old_consumers
@@ -71,7 +78,7 @@ def check_share(queue: QueueInfo, percent: int) -> Finding:
 
 
 def _get_dead_letter_destination(queue: QueueInfo) -> ExternalSource | None:
-    """Where the broker sends the messages that a consumer rejects. A queue argument overrides a policy."""
+    """Return where the broker dead-letters rejected messages, if anywhere. A queue argument overrides a policy."""
     arguments = dict(as_object(queue.get("effective_policy_definition")))
     arguments |= {name.removeprefix("x-"): value for name, value in as_object(queue.get("arguments")).items()}
     exchange, key = arguments.get("dead-letter-exchange"), arguments.get("dead-letter-routing-key", "")
@@ -85,7 +92,7 @@ def has_single_active_consumer(queue: QueueInfo) -> bool:
 
 
 def build_sidecar_settings(queue: QueueInfo) -> dict[str, Any]:
-    """The settings of a sidecar that consumes the queue."""
+    """Return the settings with which a sidecar consumes the queue."""
     kind = "stream" if queue.get("type") == "stream" else "queue"
     source = ExternalSource(**{kind: queue["name"]})
     subscription: dict[str, Any] = {"from": {kind: queue["name"]}, "path": f"/{default_subscription_name(source)}"}
@@ -100,15 +107,24 @@ def compute_shares(
     channels: Iterable[Mapping[str, Any]],
     services: Mapping[str, Any],
 ) -> list[dict[str, Any]]:
-    """The rates of the old consumers and of the sidecars, and their failure rates. `all_queues` and `channels`: all queues
-    and channels of the virtual host, with their rates. `services`: from the control API's overview.
+    """Compute the consume rate, share and failure rate of the old consumers and of the sidecars.
 
-    By default RabbitMQ counts per queue and per channel, but not per consumer. A sidecar has one channel for each
-    queue. A user without the tag `monitoring` cannot see that channel, and the rates are then unknown.
+    By default, RabbitMQ has rates per queue and per channel, but not per consumer. A sidecar uses one channel for each
+    queue. A user without the `monitoring` tag cannot see that channel, and the rates are then unknown.
 
-    An old consumer requeues a failed message. A sidecar moves it to a queue of its own or to its service's dead
-    letters, unless a client waits: that client gets the error, and only the sidecar's reports count the failure. The
-    reports omit messages that never reached the app, so the larger of the two figures is used.
+    An old consumer requeues a failed message. A sidecar moves it to its own retry queue or its service's dead-letter
+    queue, unless a client is waiting for a reply: then the client gets the error, and only the sidecar's load reports
+    count the failure. The reports omit messages that never reached the app, so the larger of the two failure rates is
+    used.
+
+    Args:
+        queue: The queue that is being migrated.
+        all_queues: All queues of the virtual host, with their rates.
+        channels: All channels of the virtual host, with their rates.
+        services: The `services` records of the control API's overview.
+
+    Returns:
+        One row for the old consumers and one for the sidecars. Rates are in messages per second.
     """
     consumers = queue.get("consumer_details", [])
     sidecar_channels = {_get_channel_name(item) for item in consumers if item.get("consumer_tag") == CONSUMER_TAG} - {
@@ -133,7 +149,7 @@ def compute_shares(
         for version in services.get(service, {}).get("versions", ())
         if version["topic"]
     }
-    # A version queue gets messages that were forwarded, not failed.
+    # Exclude per-version queues: their messages were forwarded from another version and did not fail.
     retry_queues = [
         item for item in service_by_queue if (parsed := parse_subscription_queue(item)) and parsed.major is None
     ]
@@ -157,18 +173,18 @@ def compute_shares(
 
 
 def _get_dead_letter_owner(queue: str) -> str | None:
-    """The service that owns a dead-letter queue; None for any other queue."""
+    """Return the service that owns a dead-letter queue, or None for any other queue."""
     name = parse_queue_name(queue)
     return parse_topic(name.topic)[0] if name is not None and name.kind == "dead" and name.topic else None
 
 
 def _get_channel_name(consumer: Mapping[str, Any]) -> str:
-    """The channel of a consumer; "" while it opens or closes."""
+    """Return the name of a consumer's channel, or "" while the channel is opening or closing."""
     return str(as_object(consumer.get("channel_details")).get("name", ""))
 
 
 def _get_consume_rate(resource: Mapping[str, Any]) -> float:
-    """Messages per second that were consumed for good from a queue, or by a channel."""
+    """Return the messages per second that were permanently consumed from a queue or by a channel."""
     return sum(_get_rate(resource, stat) for stat in CONSUMED_STATS)
 
 

@@ -1,5 +1,7 @@
-"""The rows of `meshq queues`: the purpose of each queue, by its name, and its figures beside those of its dead letters.
-Unknown figures are None, never 0."""
+"""Builds the rows of `meshq queues`: each queue's kind, its statistics and its topic's dead-letter count.
+
+Unknown values are None, never 0.
+"""
 
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
@@ -15,12 +17,12 @@ from meshq.core.units import round_finite
 from meshq.interfaces import QueueStats
 
 HIDDEN_QUEUE_KINDS = frozenset({"delay", "reply"})
-"""Kinds of queues that say nothing about a service's work; `--all` shows them."""
+"""The kinds of queues that do not reflect a service's workload. They are shown only with `--all`."""
 MAX_FAILURES_PER_TOPIC = 3
 
 
 def expected_queues(snapshot: Snapshot) -> list[str]:
-    """The queues that the registry's state implies, for a broker that does not list its queues."""
+    """Return the queue names that the registry snapshot implies, for use when the broker cannot list its queues."""
     topic_queues = [
         queue_name(names.topic_name(service.name, major))
         for service in snapshot.services.values()
@@ -31,15 +33,15 @@ def expected_queues(snapshot: Snapshot) -> list[str]:
 
 
 class PendingRetries(NamedTuple):
-    """Messages of one topic that wait in the broker for another attempt."""
+    """The messages of one topic that are waiting in delay queues for a retry."""
 
     messages: int = 0
     failures: frozenset[str] = frozenset()
-    """The last failure of each instance (reports.Work)."""
+    """The latest failure (`InboundStats.last_failure`) of each instance."""
 
 
 def count_pending_retries(reports: Iterable[InstanceReport]) -> Mapping[str, PendingRetries]:
-    """Keyed by topic. Only the reports of the topic's own service count."""
+    """Return the pending retries by topic. Only reports from the topic's own service are counted."""
     retries: dict[str, PendingRetries] = {}
     for reported in reports:
         for topic, count in reported.report.retrying.items():
@@ -60,9 +62,17 @@ def build_rows(
     pending_retries: Mapping[str, PendingRetries] = MappingProxyType({}),
     snapshot: Snapshot = EMPTY_SNAPSHOT,
 ) -> list[dict[str, Any]]:
-    """The JSON of `meshq queues`, sorted by topic and queue. Delayed messages get one row for each topic to which they
-    return, with `failures` if known, and one row for the rest. A subscription's queue is listed under the topic that
-    consumes most of its events."""
+    """Return the JSON rows of `meshq queues`, sorted by topic and queue.
+
+    Delayed messages get one row for each destination topic, with `failures` if known, and one row for the remainder. A
+    subscription's queue is listed under the topic that consumes the largest share of its events.
+
+    Args:
+        all_stats: The statistics of all queues. Queues that do not belong to the mesh are ignored.
+        include_all: Also list the queues that are normally hidden, such as delay and reply queues.
+        pending_retries: The result of `count_pending_retries`.
+        snapshot: The registry snapshot, which assigns subscription queues to topics.
+    """
     named_stats = [(name, stats) for stats in all_stats if (name := _classify_queue(stats.queue, snapshot)) is not None]
     named_stats += _split_delayed_by_topic(
         named_stats, {topic: retries.messages for topic, retries in pending_retries.items()}
@@ -100,7 +110,7 @@ def _split_delayed_by_topic(
 
 
 def _count_messages(stats: QueueStats) -> int | None:
-    """Dead letters are in flight while an operator reads them."""
+    """Count ready and in-flight messages. Dead letters are in flight while an operator reads them."""
     return None if stats.ready is None else stats.ready + (stats.in_flight or 0)
 
 

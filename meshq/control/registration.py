@@ -1,12 +1,11 @@
-"""Registration of containers without a sidecar: a container says where it is, and repeats that to renew its
-registration.
+"""Self-registration of containers without a sidecar, which send their endpoints in a PUT and repeat it as a heartbeat.
 
-Such an instance has no queues (it serves no major version), so it never gets calls. It exists only to be looked up,
-here and by DNS. Nothing is kept here between two requests: the registry knows which instances are registered and under
-which generation, so any replica of the control API can take the next request.
+Such an instance serves no major version and has no queues, so it never receives calls. It exists only for service
+discovery through the control API and DNS. This module is stateless: the registry stores each instance and its
+generation, so any replica of the control API can handle the next request.
 
-The next PUT is due within the answer's `renewWithin`; after `ttl` without one the instance is `suspect`. `commands` holds
-the operators' commands to the instance, which reports in `state` that it obeys.
+The next PUT is due within the response's `renewWithin`. After `ttl` without one, the instance becomes `suspect`. The
+response's `commands` holds the operator's commands, which the instance confirms by reporting the matching `state`.
 """
 
 from contextlib import suppress
@@ -20,18 +19,25 @@ from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceState,
 from meshq.interfaces import FencedError
 
 MAX_INSTANCES_PER_SERVICE = 5000
-"""Per service. This limits the harm that a stolen token can do."""
+"""Limits the damage that a stolen registration token can do."""
 
 
 class RegistrationResult(NamedTuple):
+    """The result of `register`."""
+
     instance: Instance
-    """With its visible state."""
+    """The instance, with its state as other clients see it (see `visible_state`)."""
     now_ms: int
     created: bool
 
 
 async def register(cache: RegistryCache, requested: Instance) -> RegistrationResult:
-    """Register or renew `requested`, with the state that the container reported."""
+    """Register the instance, or renew its lease, with the state that the container reported.
+
+    Raises:
+        ConflictError: The id belongs to an instance that has a sidecar.
+        ProblemError: The service has reached `MAX_INSTANCES_PER_SERVICE`.
+    """
     snapshot = await cache.fetch_if_changed()
     existing = _find_instance(snapshot, requested.service, requested.id)
     if existing is not None and existing.state is not InstanceState.DOWN:
@@ -58,14 +64,14 @@ async def deregister(cache: RegistryCache, service: str, instance_id: str) -> No
         if existing is None:
             break
         _check_no_sidecar(existing)
-        with suppress(FencedError):  # it was registered again after the picture was taken
+        with suppress(FencedError):  # it registered again after the snapshot was read
             await cache.registry.deregister(service, instance_id, existing.generation)
             return
     raise NotFoundError(f"{service} has no instance {instance_id[:80]!r}")
 
 
 async def _renew_lease(cache: RegistryCache, existing: Instance, requested: Instance) -> RegistrationResult | None:
-    """None if the instance must register again, because the registry lost it or another request was faster."""
+    """Renew the lease. Return None if the registry lost the instance or another request re-registered it first."""
     registry, generation = cache.registry, existing.generation
     try:
         heartbeat = await registry.heartbeat(requested.service, requested.id, generation, requested.load)
@@ -73,8 +79,8 @@ async def _renew_lease(cache: RegistryCache, existing: Instance, requested: Inst
             return None
         if dict(existing.metadata) != dict(requested.metadata):
             await registry.set_metadata(requested.service, requested.id, generation, requested.metadata)
-        # Only an instance that reported `ready` becomes a suspect. For a paused instance, the picture hides the
-        # reported state.
+        # Only an instance that reported `ready` can become `suspect`. For a paused instance, the snapshot does not show
+        # the reported state.
         reported_state = InstanceState.READY if existing.state is InstanceState.SUSPECT else existing.state
         if reported_state is not requested.state or reported_state is InstanceState.PAUSED:
             await registry.set_state(requested.service, requested.id, generation, requested.state)
@@ -93,7 +99,7 @@ def _find_instance(snapshot: Snapshot, service: str, instance_id: str) -> Instan
 
 
 def _can_renew(existing: Instance, requested: Instance) -> bool:
-    """Whether only those fields differ that a renewal can update."""
+    """Return whether the two differ only in fields that a heartbeat can update."""
     return (
         existing.version == requested.version
         and dict(existing.endpoints) == dict(requested.endpoints)
@@ -104,5 +110,6 @@ def _can_renew(existing: Instance, requested: Instance) -> bool:
 def _check_no_sidecar(existing: Instance) -> None:
     if existing.majors:
         raise ConflictError(
-            f"{existing.service}/{existing.id} has a sidecar, which registers it: give this container another id, such as its host name"
+            f"{existing.service}/{existing.id} is registered by a sidecar: "
+            "give this container another id, such as its host name"
         )

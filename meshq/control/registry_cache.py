@@ -1,5 +1,7 @@
-"""The state of the registry for the control API, now or at its next change. While the registry is away, its last state
-is used, marked as stale."""
+"""Caches the registry snapshot for the control API, and implements blocking queries.
+
+While the registry is unavailable, the latest snapshot is used and marked as stale.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -15,17 +17,19 @@ from meshq.registry_restore import RegistryRestorer
 from meshq.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0
-"""The length of one long poll for a change, and the interval of the background reads."""
+"""The timeout of one long poll for a change, and the interval of background polling."""
 RETRY_INTERVAL_SECONDS = 1.0
-"""The retry interval while the registry is away."""
+"""The retry interval while the registry is unavailable."""
 MAX_BLOCKING_QUERIES = 1000
-"""Clients that may wait for a change at a time. Each holds a connection."""
+"""The maximum number of concurrent blocking queries. Each holds a connection."""
 
 
 @contextmanager
 def translate_registry_errors() -> Iterator[None]:
-    """Turns RegistryUnavailableError into Unreachable. The control API does so for every request, so only code that goes on without
-    the registry needs a block of its own."""
+    """Convert `RegistryUnavailableError` to `UnavailableError`.
+
+    The control API does this for every request, so only code that continues without the registry needs this.
+    """
     try:
         yield
     except RegistryUnavailableError as error:
@@ -33,23 +37,32 @@ def translate_registry_errors() -> Iterator[None]:
 
 
 def registry_unavailable_error(error: RegistryUnavailableError) -> UnavailableError:
-    return UnavailableError(f"{error}; is it running, and is its URL right?")
+    return UnavailableError(f"{error}; is it running, and is its URL correct?")
 
 
 class SingleFlight:
-    """Concurrent callers share one request to the registry, and its failure. A caller only shares a request that began
-    after its own call."""
+    """Coalesces concurrent registry requests, so that callers share one request and its failure.
+
+    A caller shares only a request that started after its own call, so it never gets outdated data.
+
+    Args:
+        request: Performs the request and stores its result.
+    """
 
     def __init__(self, request: Callable[[], Awaitable[None]]) -> None:
         self._request = request
         self._lock = asyncio.Lock()
         self._last_started = self._last_finished = 0
-        """The sequence numbers of the last request that began, and of the last one that ended."""
+        """The sequence numbers of the most recently started and finished requests."""
         self._error = ""
-        """Why the last request failed; "" if it did not."""
+        """The error message of the last request, or "" if it succeeded."""
 
     async def run(self, is_needed: Callable[[], bool]) -> None:
-        """Shares a request, or else makes one if `is_needed()` is still true after the wait. Raises RegistryUnavailableError."""
+        """Wait for a shared request, or perform one if `is_needed()` is still true once the lock is acquired.
+
+        Raises:
+            RegistryUnavailableError: The request failed.
+        """
         started_before = self._last_started
         async with self._lock:
             if self._last_finished > started_before:
@@ -60,29 +73,38 @@ class SingleFlight:
                 try:
                     await self._request()
                 except RegistryUnavailableError as error:
-                    self._last_finished, self._error = self._last_started, str(error) or "the registry does not answer"
+                    self._last_finished, self._error = self._last_started, str(error) or "the registry is unavailable"
                     raise
-                self._last_finished, self._error = self._last_started, ""  # not reached if the client left meanwhile
+                self._last_finished, self._error = self._last_started, ""  # not reached if the caller was cancelled
 
 
 class RegistryCache:
+    """The latest registry snapshot, refreshed on demand and by background polling.
+
+    Args:
+        registry: The registry, or None if none is configured.
+    """
+
     def __init__(self, registry: Registry | None) -> None:
         self._registry = registry
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self._changed = asyncio.Event()
-        """Set at each change of the revision, and then replaced by a new event."""
+        """Set whenever the revision changes, and then replaced by a new event."""
         self._blocking_queries = 0
         self._watch_task: asyncio.Task[None] | None = None
         self._snapshot_request = SingleFlight(self._read_snapshot)
         self._recovery = SnapshotRecovery()
-        """The pictures that `start_polling` read, and the data that the registry has lost since."""
+        """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
 
     def start_polling(self) -> None:
-        """Read the registry every few seconds, also without a request. A reader with an operator's rights removes
-        instances that vanished, and restores data that the registry lost."""
+        """Poll the registry in the background, even without requests.
+
+        Reading with the operator's permissions evicts expired instances. The poller also restores data that the
+        registry has lost.
+        """
         if self._registry is not None:
-            self._tasks.start(self._poll(self._registry), "look after the registry")
+            self._tasks.start(self._poll(self._registry), "poll the registry")
 
     async def _poll(self, registry: Registry) -> None:
         clock = asyncio.get_running_loop().time
@@ -102,33 +124,45 @@ class RegistryCache:
 
     @property
     def registry(self) -> Registry:
-        """Raises UnavailableError if there is none."""
+        """The registry. Raises `UnavailableError` if none is configured."""
         if self._registry is None:
             raise UnavailableError("no registry is configured: set MESHQ_REGISTRY_URL")
         return self._registry
 
     async def fetch(self) -> Snapshot:
-        """The present state, or the registry's last answer, marked as stale. Raises UnavailableError."""
+        """Return the current snapshot, or the cached one marked as stale if the registry is unavailable.
+
+        Raises:
+            UnavailableError: The registry is unavailable and nothing is cached.
+        """
         with self._fall_back_to_stale(), translate_registry_errors():
             await self._refresh(None)
         return self.snapshot
 
     async def fetch_complete(self) -> Snapshot:
-        """The present state, for a caller that deletes the queues of services missing from it. Raises UnavailableError, also
-        if the registry may have lost services."""
+        """Return a snapshot that is safe for deciding which services no longer exist.
+
+        Raises:
+            UnavailableError: The registry is unavailable, or may have lost services.
+        """
         snapshot, recovery = await self.fetch(), self._recovery
         if snapshot.stale:
-            raise UnavailableError("the registry does not answer, so it is unknown which services are gone: try again")
+            raise UnavailableError("the registry is unavailable, so orphaned queues cannot be identified: try again")
         is_incomplete = recovery.is_recovering or any(lost.majors for lost in recovery.lost_data.values())
         if is_incomplete or recovery.snapshot.epoch not in ("", snapshot.epoch):
             raise UnavailableError(
-                "the registry lost data, and may not know every service again yet: try again in a minute"
+                "the registry lost data, and some services may not have been restored yet: try again in a minute"
             )
         return snapshot
 
     async def fetch_if_changed(self) -> Snapshot:
-        """The present state, except for changes that make no new revision (load, last seen). Cheap while the revision
-        is unchanged. Never stale. Raises UnavailableError."""
+        """Return the current snapshot, reading it again only if the revision has changed.
+
+        The result is never marked as stale, but values that do not change the revision (load, last seen) may be old.
+
+        Raises:
+            UnavailableError: The registry is unavailable.
+        """
         with translate_registry_errors():
             revision = (
                 await self.registry.wait_for_change(self.snapshot.revision, 0) if self._has_fresh_snapshot() else None
@@ -137,8 +171,15 @@ class RegistryCache:
         return self.snapshot
 
     async def wait_for_change(self, index: int, timeout: float) -> Snapshot:
-        """The first state that has another revision than `index`, or the present one after `timeout`. It is marked
-        stale if the registry does not answer. One task asks the registry for all waiting clients."""
+        """Wait until the revision differs from `index`, or for `timeout` seconds, and return the snapshot.
+
+        One task long-polls the registry for all waiting clients. The snapshot is marked as stale if the registry is
+        unavailable.
+
+        Raises:
+            ProblemError: `MAX_BLOCKING_QUERIES` clients are already waiting.
+            UnavailableError: The registry is unavailable and nothing is cached.
+        """
         with self._fall_back_to_stale():
             await self.fetch_if_changed()
         if self.snapshot.revision != index:
@@ -146,13 +187,13 @@ class RegistryCache:
         if self._blocking_queries >= MAX_BLOCKING_QUERIES:
             raise problem_error(
                 Code.OVERLOADED,
-                f"{self._blocking_queries:,} requests are waiting for a change already: ask again later, or without index",
+                f"{self._blocking_queries:,} blocking queries are already waiting: retry later, or omit index",
             )
         self._blocking_queries += 1
         try:
             async with asyncio.timeout(timeout):
                 if self._watch_task is None or self._watch_task.done():
-                    self._watch_task = self._tasks.start(self._watch(), "follow the registry")
+                    self._watch_task = self._tasks.start(self._watch(), "watch the registry")
                 while self.snapshot.revision == index:
                     await self._changed.wait()
                 return self.snapshot
@@ -162,7 +203,7 @@ class RegistryCache:
             self._blocking_queries -= 1
 
     async def _watch(self) -> None:
-        """Runs while a request waits."""
+        """Long-poll the registry for as long as any blocking query is waiting."""
         while self._blocking_queries:
             try:
                 await self._refresh(await self.registry.wait_for_change(self.snapshot.revision, POLL_INTERVAL_SECONDS))
@@ -173,7 +214,11 @@ class RegistryCache:
         return self.snapshot is not EMPTY_SNAPSHOT and not self.snapshot.stale
 
     async def _refresh(self, revision: int | None) -> None:
-        """Take a new picture, unless the last one has this revision. Raises RegistryUnavailableError."""
+        """Read a new snapshot, unless the cached one is fresh and has this revision. None forces a read.
+
+        Raises:
+            RegistryUnavailableError: The read failed.
+        """
         await self._snapshot_request.run(
             lambda: revision is None or self.snapshot.revision != revision or not self._has_fresh_snapshot()
         )
@@ -188,7 +233,7 @@ class RegistryCache:
 
     @contextmanager
     def _fall_back_to_stale(self) -> Iterator[None]:
-        """Marks the picture as stale instead of raising Unreachable, unless there is no picture at all."""
+        """Suppress `UnavailableError` and mark the cached snapshot as stale. Re-raise if nothing is cached."""
         try:
             yield
         except UnavailableError:

@@ -1,7 +1,7 @@
-"""Retires a major version if nothing uses it any more; otherwise the answer (a 409) names its users.
+"""Retires (decommissions) a major version if it is no longer used, or reports what still uses it.
 
-An instance or a message may come between the check and the change. The registry decides about instances and the broker
-about messages, so a version that is used again stays.
+An instance may register, or a message may arrive, between the check and the deletion. The registry checks again for
+instances and the broker for messages, so a version that is back in use is not retired.
 """
 
 import asyncio
@@ -23,17 +23,19 @@ from meshq.core.units import pluralize
 from meshq.interfaces import Broker, Clock, QueueStats
 
 VERSION_QUEUE_KINDS = ("call", "work", "key", "event", "dead")
-"""Kinds of queues that belong to one version of a service."""
+"""The kinds of queues that belong to one major version of a service."""
 
 
 class Obstacle(NamedTuple):
+    """A reason why a version cannot be retired."""
+
     kind: str
-    """One of instances, callers, messages, deadLetters, subscriptions, policy."""
+    """One of `instances`, `callers`, `messages`, `deadLetters`, `subscriptions` and `policy`."""
     name: str
-    """The user of the version: an instance, a caller, a queue, a subscription, a key of the policy."""
+    """The instance, caller, queue, subscription or route policy key that still uses the version."""
     detail: str
     forcible: bool = False
-    """Whether --force may ignore it: nothing would be lost, but a user may be surprised."""
+    """Whether --force overrides it. That loses no data, but may surprise a remaining user of the version."""
 
 
 def select_topic_queues(topic: str, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
@@ -48,7 +50,7 @@ def select_topic_queues(topic: str, all_queues: Sequence[QueueStats]) -> list[Qu
 def select_subscription_queues(
     major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]
 ) -> list[QueueStats]:
-    """The queues of the subscriptions that no other major version of the service declares, or could still consume."""
+    """Return the subscription queues that no other major version of the service declares or could consume."""
     is_last = service.majors.keys() <= {major}
     retired_queues, remaining_queues = set[str](), set[str]()
     for item in service.subscriptions:
@@ -65,7 +67,10 @@ def select_subscription_queues(
 
 
 def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
-    """The version queues that nobody consumes once `major` is retired: its own, or all if one version remains."""
+    """Return the per-version subscription queues that have no consumer once `major` is retired.
+
+    These are the version's own queues, or those of all versions if at most one version remains.
+    """
     named = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
     majors = {major, *service.majors} if len(service.majors.keys() - {major}) <= 1 else {major}
     return [stats for stats, parsed in named if parsed and parsed.service == service.name and parsed.major in majors]
@@ -74,11 +79,14 @@ def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Seq
 def find_forwarding_obstacles(
     listed_stats: Sequence[QueueStats], live_stats: Sequence[QueueStats]
 ) -> Iterator[Obstacle]:
-    """The consumers of a version queue are no obstacle: they remove the queue when its version is gone."""
+    """Yield an obstacle for each per-version subscription queue that may hold events.
+
+    Consumers are not an obstacle, because they delete the queue once its version is retired.
+    """
     ready = {stats.queue: stats.ready for stats in live_stats}
     for stats in listed_stats:
         if (waiting := ready.get(stats.queue, 0)) is None:
-            yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is unknown just now")
+            yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
         elif waiting := waiting + (stats.in_flight or 0):
             yield Obstacle("messages", stats.queue, f"{pluralize(waiting, 'event')} in {stats.queue}")
 
@@ -98,7 +106,10 @@ def find_caller_obstacles(major: int, callers: Mapping[tuple[int, str], int], si
 
 
 def find_policy_obstacles(major: int, policy: Policy | None) -> Iterator[Obstacle]:
-    """A weight of 0 and a deprecation are steps towards retirement, so they are not obstacles."""
+    """Yield an obstacle for each use of `major` in the route policy.
+
+    A weight of 0 and a deprecation are steps towards retirement, so they are not obstacles.
+    """
     if policy is None:
         return
     if policy.current == major:
@@ -112,7 +123,12 @@ def find_policy_obstacles(major: int, policy: Policy | None) -> Iterator[Obstacl
 
 
 def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequence[QueueStats]) -> Iterator[Obstacle]:
-    """`listed` is a few seconds old; `live_stats` is current, but does not count messages in flight."""
+    """Yield an obstacle for each queue with messages or consumers, and for each subscription.
+
+    Args:
+        listed_stats: Statistics from the management API, which are a few seconds old.
+        live_stats: Current statistics, which lack the in-flight count.
+    """
     live_by_queue = {stats.queue: stats for stats in live_stats}
     subscriptions: dict[str, list[int]] = {}
     for stats in listed_stats:
@@ -121,10 +137,10 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
             continue
         live = live_by_queue.get(stats.queue, QueueStats(stats.queue))
         ready, consumers = live.ready, live.consumers
-        if ready is None or consumers is None:  # unknown is not the same as none
-            yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is unknown just now")
+        if ready is None or consumers is None:  # an unknown count must not be treated as 0
+            yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
             continue
-        # A reader that holds a message of a quorum queue counts as one of its consumers.
+        # A client that holds an unacknowledged message of a quorum queue counts as one of its consumers.
         waiting = ready + ((stats.in_flight or 0) if consumers else 0)
         if (owner_and_name := parse_subscription_name(stats.queue)) is not None:
             subscriptions.setdefault(owner_and_name[1], []).append(waiting + consumers)
@@ -135,33 +151,34 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
         elif consumers:
             yield Obstacle("instances", stats.queue, f"{pluralize(consumers, 'consumer')} of {stats.queue}")
     for subscription, usage_counts in subscriptions.items():
-        detail = f"subscription {subscription} exists: unsubscribe, or its events are kept for no reader"
+        detail = f"subscription {subscription} exists: unsubscribe, or its events accumulate without a consumer"
         yield Obstacle("subscriptions", subscription, detail, forcible=not any(usage_counts))
 
 
 def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
-    """A warning if any messages are delayed, else "". The delay queues do not reveal where their messages return to."""
+    """Return a warning if any messages are delayed, else "". Delay queues do not reveal their messages' targets."""
     named = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
     waiting = sum(stats.ready or 0 for stats, name in named if name is not None and name.kind == "delay")
     if not waiting:
         return ""
     return (
-        f"{pluralize(waiting, 'message')} {'waits' if waiting == 1 else 'wait'} for a retry or a delay somewhere in the mesh; "
-        "should one be of this version, it ends in meshq.lost (`meshq dead list lost`)"
+        f"{pluralize(waiting, 'message')} in the mesh {'is' if waiting == 1 else 'are'} delayed or awaiting a retry; "
+        "any that are addressed to this version will end up in meshq.lost (`meshq dead list lost`)"
     )
 
 
 DEFAULT_IDLE_MS = 3_600_000
-"""Milliseconds. A caller that called within this time may call again."""
+"""A caller whose last call is more recent than this is assumed to be active."""
 MAX_DELETION_POLLS, DELETION_POLL_INTERVAL_SECONDS = 10, 0.5
-"""How many times, and how many seconds apart, the broker is asked whether deleted queues are gone: the management API
-may list them a little longer."""
+"""The number and interval of checks that deleted queues are gone. The management API may list them a little longer."""
 
 NOT_DELETED_MESSAGE = "was not deleted: it got a message, it has a consumer, or this user may not delete it. Try again"
-DELETION_UNKNOWN_MESSAGE = "may still exist: the broker did not answer. Try again"
+DELETION_UNKNOWN_MESSAGE = "may still exist: the broker did not respond. Try again"
 
 
 class ServiceMajor(NamedTuple):
+    """One major version of a service."""
+
     service: str
     major: int
 
@@ -172,10 +189,12 @@ class ServiceMajor(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Retirement:
+    """The result or preview of retiring a major version."""
+
     version: ServiceMajor
     retired: bool
     reasons: list[Obstacle]
-    """The obstacles; after a forced retirement, those that were ignored."""
+    """The obstacles. After a forced retirement, the obstacles that were overridden."""
     queues: list[str]
     """The queues that are deleted with the version."""
     warning: str = ""
@@ -183,7 +202,12 @@ class Retirement:
 
 @dataclass(frozen=True, slots=True)
 class VersionRetirer:
-    """`listed` returns every queue of the broker, or None if the broker does not list them."""
+    """Checks and retires major versions.
+
+    Attributes:
+        get_broker: Returns the broker, or raises `UnavailableError`.
+        list_queues: Returns all queues of the broker, or None if it cannot list them.
+    """
 
     registry_cache: RegistryCache
     get_broker: Callable[[], Broker]
@@ -193,7 +217,7 @@ class VersionRetirer:
     async def preview(self, version: ServiceMajor, idle_ms: int) -> Retirement:
         snapshot = await self.registry_cache.fetch()
         if snapshot.stale:
-            raise UnavailableError("the registry does not answer, so the users of the version are unknown: try again")
+            raise UnavailableError("the registry is unavailable, so the version's usage cannot be checked: try again")
         all_queues = await self.require_queue_list()
         service = snapshot.services.get(version.service)
         version_queues = select_topic_queues(version.topic, all_queues)
@@ -221,7 +245,13 @@ class VersionRetirer:
         return Retirement(version, False, reasons, queues, format_delay_warning(all_queues))
 
     async def retire(self, version: ServiceMajor, idle_ms: int = DEFAULT_IDLE_MS, *, force: bool = False) -> Retirement:
-        """`force` ignores reasons that are `forcible`."""
+        """Retire the version and delete its queues, unless there are obstacles.
+
+        Args:
+            version: The major version to retire.
+            idle_ms: The minimum time since the last call to the version.
+            force: Override the obstacles that are `forcible`.
+        """
         preview = await self.preview(version, idle_ms)
         if any(not (force and reason.forcible) for reason in preview.reasons):
             return preview
@@ -241,12 +271,16 @@ class VersionRetirer:
         all_queues = await self.list_queues()
         if all_queues is None:
             raise UnavailableError(
-                "the queues are unknown, because the broker's management API does not answer: set MESHQ_MANAGEMENT_URL"
+                "cannot list the queues, because the broker's management API is unavailable: set MESHQ_MANAGEMENT_URL"
             )
         return all_queues
 
     async def delete_queues(self, queues: list[str]) -> dict[str, str]:
-        """Deletes the queues that are empty and unused. Returns LEFT or UNKNOWN for each queue that stays."""
+        """Delete the queues that are empty and have no consumer.
+
+        Returns:
+            `NOT_DELETED_MESSAGE` or `DELETION_UNKNOWN_MESSAGE` for each queue that remains, by queue name.
+        """
         await self._require_broker().undeclare(Topology(queues=tuple(Queue(name, ()) for name in queues)))
         must_disappear = [name for name in queues if not _is_shared_queue(name)]
         for _ in range(MAX_DELETION_POLLS - 1):
@@ -256,8 +290,11 @@ class VersionRetirer:
         return await self._find_undeleted(must_disappear)
 
     async def _find_undeleted(self, queues: list[str]) -> dict[str, str]:
-        """The broker has no figures for a missing queue, nor for one that does not answer in time; the listing, if
-        there is one, tells the two apart."""
+        """Return the reason for each of `queues` that may still exist.
+
+        `Broker.stats` has no counts for a deleted queue, nor for one that times out. The queue list, if available,
+        distinguishes the two cases.
+        """
         all_queues = await self.list_queues()
         existing = {stats.queue for stats in await self._require_broker().stats(queues) if stats.ready is not None}
         possibly_existing = set(queues) if all_queues is None else existing | {stats.queue for stats in all_queues}
@@ -275,14 +312,16 @@ class VersionRetirer:
 
 
 def _is_shared_queue(queue: str) -> bool:
-    """Whether instances of other versions may still consume the queue."""
+    """Return whether instances of other versions may still consume the queue."""
     parsed = parse_subscription_queue(queue)
     return queue.endswith(".results") if parsed is None else parsed.major is not None
 
 
 def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
-    """Now by the registry's clock, which also dates the callers: a ready instance was last seen only seconds ago. This
-    machine's clock may be wrong."""
+    """Estimate the current time on the registry's clock, which also timestamps the callers.
+
+    This machine's clock may be wrong, whereas the last heartbeat of a ready instance is only seconds old.
+    """
     last_seen_times = [
         i.last_seen_ms for s in snapshot.services.values() for i in s.instances if i.state is InstanceState.READY
     ]
@@ -292,7 +331,7 @@ def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
 def _select_results_queue(
     version: ServiceMajor, service: ServiceRecord | None, all_queues: Sequence[QueueStats]
 ) -> list[str]:
-    """The queue for the service's results, if this is its last version."""
+    """Return the service's results queue as a one-item list if this is its last version, else an empty list."""
     if service is not None and (
         set(service.majors) - {version.major} or any(item.state is not InstanceState.DOWN for item in service.instances)
     ):

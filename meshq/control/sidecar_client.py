@@ -1,5 +1,7 @@
-"""Queries the admin ports of many sidecars at once. Answers must be validated: any service can register an address, and
-answer there whatever it likes."""
+"""Queries the admin ports of many sidecars concurrently.
+
+Responses are untrusted and must be validated: any service can register an address and return anything from it.
+"""
 
 import asyncio
 import json
@@ -12,17 +14,18 @@ from meshq.core.http import Headers, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, Snapshot
 
 AdminRequestSender = Callable[[str, int, HttpRequest, float], Awaitable[HttpResponse | RequestFailure]]
-"""Host, port, request, seconds."""
+"""Sends one HTTP request. The arguments are the host, the port, the request and the timeout in seconds."""
 MAX_CONCURRENT_QUERIES = 100
 QUERY_TIMEOUT_SECONDS = 5.0
+"""The timeout for one sidecar."""
 TOTAL_TIMEOUT_SECONDS = 15.0
-"""The timeouts for one sidecar, and for all of them together."""
+"""The timeout for all sidecars together."""
 MAX_JSON_NUMBER = 1e15
-"""About 30,000 years in milliseconds."""
+"""Larger numbers in a response are rejected. As milliseconds, this is about 30,000 years."""
 
 
 def get_queryable_instances(snapshot: Snapshot) -> list[Instance]:
-    """The instances whose sidecars can be queried."""
+    """Return the instances that are not down and have an admin endpoint."""
     return [
         instance
         for service in snapshot.services.values()
@@ -41,13 +44,17 @@ async def query_sidecars(
     target: str,
     get_headers: Callable[[Instance], Headers] = lambda _: [],
 ) -> dict[str, Any]:
-    """Instance name -> the JSON of its answer. Instances that did not answer are left out."""
+    """Send a GET for `target` to each instance's admin port.
+
+    Returns:
+        The parsed JSON responses, keyed by `format_instance_name`. Instances that failed or timed out are omitted.
+    """
     responses: dict[str, Any] = {}
     semaphore = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
 
     async def query_instance(instance: Instance) -> None:
         endpoint = instance.endpoints[ADMIN_ENDPOINT]
-        with suppress(Exception):  # one bad instance must not spoil the other answers
+        with suppress(Exception):  # one failing instance must not fail the other queries
             url = urlsplit(f"//{endpoint}")
             headers = [(b"Host", endpoint.encode()), *get_headers(instance)]
             request = HttpRequest(b"GET", target.encode(), headers, None)
@@ -64,12 +71,12 @@ async def query_sidecars(
 
 
 def has_fields(record: Any, fields: Mapping[str, tuple[type, ...]]) -> bool:
-    """Whether `record` is a JSON object whose `fields` have one of their types."""
+    """Return whether `record` is a JSON object that has all `fields`, each with one of its allowed types."""
     return isinstance(record, dict) and all(
         name in record and _has_valid_type(record[name], types) for name, types in fields.items()
     )
 
 
 def _has_valid_type(value: Any, types: tuple[type, ...]) -> bool:
-    """Also rejects NaN, infinities and huge numbers, all of which json.loads accepts."""
+    """Check the type, and reject NaN, infinities and huge numbers, all of which `json.loads` accepts."""
     return type(value) in types and (type(value) not in (int, float) or abs(value) < MAX_JSON_NUMBER)

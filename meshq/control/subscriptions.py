@@ -1,7 +1,7 @@
-"""Subscriptions in the control API.
+"""Lists and removes subscriptions for the control API.
 
-The registry remembers the subscriptions of all services, and the broker has their queues. A subscription that no instance
-uses any more still collects events.
+The registry stores the subscriptions of all services, and the broker has their queues. A subscription that no instance
+uses any more still accumulates events.
 """
 
 from collections import Counter, defaultdict
@@ -25,15 +25,21 @@ from meshq.core.subscriptions.routing import get_queue_consumers
 from meshq.interfaces import Broker, QueueStats
 
 ACTIVE, WAITING, ABANDONED = "active", "waiting", "abandoned"
-"""Active: the subscription has a consumer. Waiting: the instances that have it consume nothing now. Abandoned: the
-service runs, but no instance has the subscription."""
+"""The states of a subscription.
+
+- Active: it has a consumer.
+- Waiting: the instances that declare it are not consuming at the moment.
+- Abandoned: the service is running, but no instance declares the subscription.
+"""
 
 
 class SubscriptionState(NamedTuple):
-    """One subscription of a service.
+    """The combined registry and broker state of one subscription.
 
-    `records` has one entry for each major version that declares it. It is empty if the registry has lost them.
-    `shares` has the fraction of the events that each major version gets.
+    Attributes:
+        records: One entry for each major version that declares it. Empty if the registry has lost them.
+        shares: The fraction of the events that each major version receives.
+        state: `ACTIVE`, `WAITING` or `ABANDONED`.
     """
 
     service: str
@@ -62,19 +68,24 @@ class SubscriptionState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionAdmin:
-    """`listed` returns every queue of the broker, or None if the broker does not list them."""
+    """Lists subscriptions and removes unused ones.
+
+    Attributes:
+        get_broker: Returns the broker, or raises `UnavailableError`.
+        list_queues: Returns all queues of the broker, or None if it cannot list them.
+    """
 
     registry_cache: RegistryCache
     get_broker: Callable[[], Broker]
     list_queues: Callable[[], Awaitable[Sequence[QueueStats] | None]]
 
     async def list_rows(self, service: str | None) -> list[dict[str, Any]]:
-        """The JSON of `meshq subscriptions`, sorted by event. A `service` of None means all services."""
+        """Return the JSON rows of `meshq subscriptions`, sorted by event. If `service` is None, list all services."""
         rows = [_subscription_row(subscription) for subscription in await self._load_states(service)]
         return sorted(rows, key=lambda row: (row["event"] is None, row["event"] or "", row["service"], row["name"]))
 
     async def preview_removal(self, service: str, name: str) -> dict[str, Any]:
-        """A dry run of `remove`. `dropped` is None if the broker does not report it. Raises NotFoundError, ConflictError."""
+        """Perform a dry run of `remove`, with the same errors. `dropped` is None if the broker reports no count."""
         ready_by_queue = {
             queue.queue: queue.ready
             for subscription in await self._find_unused(service, name)
@@ -85,7 +96,12 @@ class SubscriptionAdmin:
         return {"service": service, "name": name, "queues": sorted(ready_by_queue), "dropped": dropped}
 
     async def remove(self, service: str, name: str) -> dict[str, Any]:
-        """Removes the subscriptions of this name that no instance uses. Raises NotFoundError, ConflictError."""
+        """Remove the service's unused subscriptions with this name, and delete their queues.
+
+        Raises:
+            NotFoundError: The service has no such subscription.
+            ConflictError: An instance still uses the subscription.
+        """
         unused = await self._find_unused(service, name)
         queue_names = sorted({queue.queue for subscription in unused for queue in subscription.queues})
         broker = self.get_broker()
@@ -105,8 +121,8 @@ class SubscriptionAdmin:
         unused = [subscription for subscription in matches if not subscription.is_used]
         if not unused:
             raise ConflictError(
-                f"instances of {service} have {name}: remove it from their settings (MESHQ_SUBSCRIBE), or have the app delete it "
-                f"(DELETE /v1/subscriptions/{name} at its sidecar)"
+                f"instances of {service} still use {name}: remove it from their settings (MESHQ_SUBSCRIBE), "
+                f"or have the app delete it (DELETE /v1/subscriptions/{name} at its sidecar)"
             )
         return unused
 
@@ -147,7 +163,7 @@ class SubscriptionAdmin:
 
 
 def subscription_queues(snapshot: Snapshot) -> list[str]:
-    """The durable queues of the snapshot's subscriptions, for a broker that does not list its queues."""
+    """Return the durable subscription queues in the snapshot, for use when the broker cannot list its queues."""
     queues: list[str] = []
     for name, service in snapshot.services.items():
         for subscription in service.subscriptions:
@@ -158,7 +174,7 @@ def subscription_queues(snapshot: Snapshot) -> list[str]:
 
 
 class _SubscriptionKey(NamedTuple):
-    """Groups the queues of one subscription. `base` is "" for a broadcast."""
+    """The key that groups the queues of one subscription. `base` is "" for a broadcast subscription."""
 
     service: str
     name: str
@@ -198,17 +214,20 @@ def _classify_state(
     if consumers:
         return ACTIVE
     service = snapshot.services.get(owner)
-    if consumers is None or service is None:  # unknown is not the same as none
+    if consumers is None or service is None:  # an unknown count must not be treated as 0
         return WAITING
     states = {item.state for item in service.instances if item.version.major in majors} - {InstanceState.DOWN}
-    # An instance that is not ready consumes nothing, but may have the subscription.
+    # An instance that is not ready consumes nothing, but may still declare the subscription.
     if states == {InstanceState.READY} or (InstanceState.READY in states and all(item.is_orphaned for item in records)):
         return ABANDONED
     return WAITING
 
 
 def _count_consumers(queues: Sequence[QueueStats]) -> int | None:
-    """An instance consumes every queue of an ordered subscription, but only its own queue of a broadcast."""
+    """Count the consuming instances, or return None if a count is unknown.
+
+    An instance consumes every queue of an ordered subscription, but only its own queue of a broadcast subscription.
+    """
     counts = [stats.consumers for stats in queues if stats.consumers is not None]
     if not counts or len(counts) < len(queues):
         return None

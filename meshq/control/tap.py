@@ -1,9 +1,9 @@
-"""Messages as they pass: `GET /v1/tap?tap=<name>`, for `meshq tap`.
+"""Collects live traffic from the sidecars for `meshq tap`, through `GET /v1/tap?tap=<name>`.
 
-Each answer has what the sidecars saw since the last request with that name, which the client chooses. The rest of the
-query says which messages are wanted (core/diagnostics/tap.py): `of=orders@2`, `of=payments.settled`, `status=5xx`, `slow=500ms`,
-`failed=true`, `payload=true`. Messages are in the order in which they ended, within an answer and across answers. A tap
-that is no longer polled ends by itself.
+The client chooses the name. Each response has the messages that the sidecars observed since the last request with that
+name. The other query parameters are filters (see core/diagnostics/tap.py): `of=orders@2`, `of=payments.settled`,
+`status=5xx`, `slow=500ms`, `failed=true`, `payload=true`. Messages are ordered by completion time, within a response
+and across responses. A tap expires when it is no longer polled.
 """
 
 import hmac
@@ -30,7 +30,7 @@ from meshq.core.registry.views import format_unix_ms
 from meshq.interfaces import BroadcastChannel, Clock
 
 MAX_TAPPED_INSTANCES = 100
-"""The most instances that are asked. In a larger mesh they are a sample."""
+"""The maximum number of instances that are queried. In a larger mesh, they are a sample."""
 PERMIT_TTL_MS = 120_000
 
 _OPTIONAL_STR = (str, NoneType)
@@ -51,7 +51,10 @@ _MESSAGE_FIELDS: dict[str, tuple[type, ...]] = {
 
 
 class TapCollector:
-    """Each service gets its own token, because a shared one would let it read other services' messages."""
+    """Polls the sidecars' taps and merges their messages.
+
+    Each service gets its own tap token, because a shared token would let a service read other services' messages.
+    """
 
     def __init__(self, send_request: AdminRequestSender, registry_cache: RegistryCache, clock: Clock) -> None:
         self._send_request = send_request
@@ -59,12 +62,18 @@ class TapCollector:
         self._clock = clock
         self._secret = secrets.token_bytes(32)
         self._permit_expiry_ms: dict[str, int] = {}
-        """Service -> until when its sidecars accept the token, mesh time."""
+        """Maps each service to the mesh time until which its sidecars accept the token."""
 
     async def poll(self, query: Mapping[str, str]) -> dict[str, Any]:
-        """Raises Refused, Unreachable, RegistryUnavailableError."""
+        """Return the messages observed since the last poll of the tap `query["tap"]`.
+
+        Raises:
+            ProblemError: The tap name or a filter is invalid.
+            UnavailableError: No registry snapshot is available.
+            RegistryUnavailableError: The tap permits could not be sent to the sidecars.
+        """
         if not is_valid_id(query["tap"]):
-            raise problem_error(Code.BAD_REQUEST, "tap: give this tap a name of your own, of letters and digits")
+            raise problem_error(Code.BAD_REQUEST, "tap: choose a name that consists of letters and digits")
         with as_problem_error(Code.BAD_REQUEST):
             tap_filter = parse_tap_filter(query)
         instances = get_queryable_instances(await self._registry_cache.fetch())

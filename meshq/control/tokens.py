@@ -1,7 +1,7 @@
-"""Tokens with which containers without a sidecar register. Each is valid for one service of one mesh.
+"""Registration tokens for containers without a sidecar. Each token is valid for one service of one mesh.
 
-A token is HMAC-SHA256 of mesh and service under the secret of the control API. So no token has to be stored, and every
-replica with the secret accepts it. A token is valid for as long as the secret.
+A token is the HMAC-SHA256 of the mesh and service names, keyed with the control API's secret. Tokens therefore need no
+storage, and every replica that has the secret accepts them. A token is valid for as long as its secret is configured.
 """
 
 import hmac
@@ -9,11 +9,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 MIN_SECRET_LENGTH = 16
-"""Characters. An attacker with one token can guess secrets offline."""
+"""In characters. An attacker who has one token can brute-force a short secret offline."""
 
 
 def parse_secrets(text: str) -> tuple[str, ...]:
-    """The secrets in MESHQ_CONTROL_SECRET: several, separated by commas, while one replaces another."""
+    """Parse MESHQ_CONTROL_SECRET, which holds several comma-separated secrets during a rotation.
+
+    Raises:
+        ValueError: A secret is shorter than `MIN_SECRET_LENGTH`.
+    """
     secrets = tuple(secret for part in text.split(",") if (secret := part.strip()))
     if any(len(secret) < MIN_SECRET_LENGTH for secret in secrets):
         raise ValueError(
@@ -22,20 +26,24 @@ def parse_secrets(text: str) -> tuple[str, ...]:
     return secrets
 
 
-@dataclass(frozen=True, slots=True, repr=False)  # it has secrets
+@dataclass(frozen=True, slots=True, repr=False)  # keep the secrets out of logs
 class RegistrationTokens:
-    """The first of `secrets` makes tokens; tokens of all secrets are accepted. Without a secret no container can
-    register."""
+    """Issues and validates registration tokens.
+
+    Attributes:
+        mesh: The name of the mesh.
+        secrets: The first secret issues tokens, and all of them validate. If empty, no container can register.
+    """
 
     mesh: str
     secrets: Sequence[str]
 
     def issue(self, service: str) -> str:
-        """64 hexadecimal digits. There must be a secret."""
+        """Return the service's token as 64 hexadecimal digits. `secrets` must not be empty."""
         return _derive_token(self.secrets[0], self.mesh, service)
 
     def is_valid(self, service: str, token: bytes) -> bool:
-        # Compares with every secret, so that the timing reveals nothing.
+        # Compare with every secret, so that the timing does not reveal which one matched.
         matches = [hmac.compare_digest(_derive_token(s, self.mesh, service).encode(), token) for s in self.secrets]
         return any(matches)
 

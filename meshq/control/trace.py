@@ -1,7 +1,7 @@
-"""The path of one message: `GET /v1/trace/<id>`, for `meshq trace` and the dashboard.
+"""Traces one message for `meshq trace` and the dashboard, through `GET /v1/trace/<id>`.
 
-The sources are every sidecar's journal (core/diagnostics/journal.py), the dead letters, and the broker's queue statistics.
-`build_trace` merges them into one timeline, without I/O.
+The sources are every sidecar's journal (core/diagnostics/journal.py), the dead letters, and the broker's queue
+statistics. `build_trace` merges them into one timeline, without I/O.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -34,14 +34,21 @@ Rows = Sequence[Mapping[str, Any]]
 
 
 class JournalSteps(NamedTuple):
+    """The journal entries of one message, collected from all instances."""
+
     steps: list[Step]
     unresponsive: list[str]
-    """The instances that did not answer."""
+    """The instances that did not respond."""
 
 
 @dataclass(frozen=True, slots=True)
 class TraceCollector:
-    """`journal` has what this process sent itself, `queues` returns the rows of `/v1/queues`."""
+    """Collects the data for message traces.
+
+    Attributes:
+        get_queue_rows: Returns the rows of `/v1/queues`.
+        journal: The journal of the messages that the control API itself has sent.
+    """
 
     send_request: AdminRequestSender
     get_snapshot: Callable[[], Awaitable[Snapshot]]
@@ -53,7 +60,7 @@ class TraceCollector:
     async def get_trace(self, message_id: str) -> dict[str, Any]:
         if not is_valid_id(message_id):
             raise problem_error(
-                Code.BAD_REQUEST, f"{message_id[:80]!r} is not the id of a message, as Meshq-Message-Id has it"
+                Code.BAD_REQUEST, f"{message_id[:80]!r} is not a valid message id (see the Meshq-Message-Id header)"
             )
         collected = await self._collect_steps(message_id)
         dead_letters = await self._find_dead_letters(message_id, collected)
@@ -62,10 +69,10 @@ class TraceCollector:
             raise NotFoundError(_format_not_found(message_id, collected.unresponsive))
         if message_id not in candidate_ids and len(candidate_ids) > 1:
             raise problem_error(
-                Code.BAD_REQUEST, f"several messages have ids that begin with {message_id}: give more of the id"
+                Code.BAD_REQUEST, f"the id prefix {message_id} matches several messages: use a longer prefix"
             )
         full_id = message_id if message_id in candidate_ids else candidate_ids.pop()
-        if full_id != message_id:  # the store is asked by whole ids only
+        if full_id != message_id:  # the result store can only be queried by full id
             collected = await self._collect_steps(full_id)
         steps = [step for step in collected.steps if _strip_callback_suffix(step["id"]) == full_id]
         dead_letters = [
@@ -81,7 +88,7 @@ class TraceCollector:
         }
 
     async def _collect_steps(self, message_id: str) -> JournalSteps:
-        """The steps that the sidecars and this process remember."""
+        """Collect the message's steps from the journals of this process and of all sidecars."""
         local_steps = self.journal.find_steps(message_id, self.clock.monotonic(), self.clock.mesh_ms())
         steps: list[Step] = [{**step, "by": SERVICE} for step in local_steps]
         instances = get_queryable_instances(await self.get_snapshot())
@@ -99,7 +106,7 @@ class TraceCollector:
         return JournalSteps(steps, sorted(unresponsive))
 
     async def _find_dead_letters(self, message_id: str, collected: JournalSteps) -> list[dict[str, Any]]:
-        """The message's dead letters, from the topics that can have any."""
+        """Return the message's dead letters, searching only the topics that can have any."""
         sent = [step for step in collected.steps if step["step"] == "sent"]
         if sent and not any(step["durable"] for step in sent):
             return []
@@ -119,7 +126,7 @@ class TraceCollector:
                     await self.get_dead_letters().list_details(topic, DeadLetterFilter(frozenset([message_id])), False)
                 ).rows
             except UnavailableError:
-                collected.unresponsive.append("the broker, about dead letters")
+                collected.unresponsive.append("the broker (dead letters)")
                 break
             except ProblemError as error:
                 if error.problem.code not in NO_DEAD_LETTER_QUEUE_CODES:
@@ -128,7 +135,7 @@ class TraceCollector:
 
 
 NO_DEAD_LETTER_QUEUE_CODES = (Code.UNKNOWN_SERVICE, Code.BAD_REQUEST)
-"""The errors for a topic without a dead-letter queue, and for a malformed topic."""
+"""The error codes for a topic without a dead-letter queue and for a malformed topic."""
 
 _TEXT, _NUMBER, _FLAG = (str,), (int, float), (bool,)
 _OPTIONAL_NUMBER, _OPTIONAL_TEXT, _CODE = (*_NUMBER, NoneType), (*_TEXT, NoneType), (int, str, NoneType)
@@ -156,7 +163,7 @@ _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
     "fetched": _COMMON_FIELDS,
     "record": {"id": _TEXT, "at": (int,), "status": _TEXT, "code": _CODE, "reason": _OPTIONAL_TEXT},
 }
-"""Kind of step -> the fields that are read. Other kinds, from later versions of meshq, are ignored."""
+"""The required fields of each kind of step. Unknown kinds, from newer versions of meshq, are ignored."""
 
 
 def _is_valid_step(step: Step) -> bool:
@@ -165,25 +172,28 @@ def _is_valid_step(step: Step) -> bool:
 
 
 def _strip_callback_suffix(message_id: str) -> str:
-    """The id of the original message, if `message_id` is the id of its callback."""
+    """Return the id of the original message if `message_id` is the id of its callback, else `message_id`."""
     return message_id.removesuffix("-callback").removesuffix("-failed")
 
 
 def _format_not_found(message_id: str, unresponsive: list[str]) -> str:
     length_hint = (
-        f"; of an id give at least {MIN_ID_PREFIX_LENGTH} characters" if len(message_id) < MIN_ID_PREFIX_LENGTH else ""
+        f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
+        if len(message_id) < MIN_ID_PREFIX_LENGTH
+        else ""
     )
-    unresponsive_hint = f"; {pluralize(len(unresponsive), 'instance')} did not answer" if unresponsive else ""
+    unresponsive_hint = f"; {pluralize(len(unresponsive), 'instance')} did not respond" if unresponsive else ""
     return (
-        f"nobody knows a message {message_id}: a sidecar remembers its last few thousand, the result of a durable call is kept for "
-        f"an hour, and no dead letter has this id{length_hint}{unresponsive_hint}"
+        f"message {message_id} not found: a sidecar keeps only its last few thousand messages, the result of a "
+        f"durable call is stored for an hour, and no dead letter has this id{length_hint}{unresponsive_hint}"
     )
 
 
 _HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "dead", "left")
-"""The steps that record the past, in their order within one millisecond. Other steps describe the present."""
+"""The kinds of steps that record past events, in their order within a millisecond. Others describe the current state.
+"""
 _STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "done")
-"""The most urgent first. An event has the most urgent state among its subscribers."""
+"""Message states, most urgent first. An event's state is the most urgent one among its subscribers."""
 
 
 class _Outcome(NamedTuple):
@@ -197,7 +207,7 @@ class _TraceData(NamedTuple):
     id: str
     steps: Sequence[Step]
     dead_letters: Rows
-    """Dead letters in full."""
+    """The `detail_row` of each dead letter."""
     queues: Rows
     """The rows of `/v1/queues`."""
     now_ms: int
@@ -214,8 +224,19 @@ class _TraceData(NamedTuple):
 def build_trace(
     message_id: str, steps: Sequence[Step], dead_letters: Rows, queues: Rows, now_ms: int
 ) -> dict[str, Any]:
-    """The JSON of a trace. `state` is one of _STATES, and `now` describes it. `steps` are in order, each with a
-    `text`."""
+    """Merge the collected data into the JSON of a trace.
+
+    Args:
+        message_id: The full id of the message.
+        steps: The validated journal steps of the message and its callbacks, in any order.
+        dead_letters: The `detail_row` of each of the message's dead letters.
+        queues: The rows of `/v1/queues`.
+        now_ms: The current mesh time, in Unix milliseconds.
+
+    Returns:
+        The trace. Its `state` is one of `_STATES_BY_URGENCY`, and `summary` describes that state. Its `steps` are in
+        chronological order, each with a `text`.
+    """
     data = _TraceData(message_id, steps, dead_letters, queues, now_ms)
     sent, history = data.sent_step, data.history
     outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))
@@ -241,7 +262,7 @@ def build_trace(
 
 
 def _step_sort_key(step: Step) -> tuple[bool, int, int]:
-    """The sort key. `sent` always comes first, because the clocks of two machines may differ."""
+    """Sort steps by time, but always put `sent` first, because the clocks of two machines may differ."""
     return step["step"] != "sent", step["at"], _HISTORY_STEPS.index(step["step"])
 
 
@@ -253,10 +274,12 @@ def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
 
 
 def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[Step]:
-    """A `waited` step for each stay in a queue, until an instance gave the message to its app. Time spent as a dead
-    letter does not count."""
+    """Yield a `waited` step for each period from entering a queue until delivery to the app.
+
+    Time spent in a dead-letter queue does not count.
+    """
     enqueued: dict[str, tuple[int, int]] = {}
-    """Topic -> the number of replays, and when the message re-entered the queue."""
+    """Maps each topic to the replay count and the time at which the message re-entered the queue."""
     for step in history:
         if step["step"] == "replayed":
             enqueued = {topic: (replays + 1, step["at"]) for topic, (replays, _) in enqueued.items()}
@@ -275,26 +298,26 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
 
 
 _DECISION_SUFFIXES = {
-    "again": "; tried again later",
-    "dead": "; no further attempt",
-    "put-back": "; back to its queue, without an attempt burnt",
-    "refused": "; its caller was told that it failed",
+    "again": "; scheduled for a retry",
+    "dead": "; no further attempts",
+    "put-back": "; requeued without counting against the retry limit",
+    "refused": "; an error was returned to the caller",
 }
 _NOT_STARTED_TEXTS = {
-    "again": "not started here: the version that it asks for runs elsewhere",
-    "put-back": "not started here: the version that it asks for runs elsewhere",
+    "again": "not started here: the requested version runs on another instance",
+    "put-back": "not started here: the requested version runs on another instance",
     "dead": "not started",
-    "refused": "not started; its caller was told why",
-    "expired": "not started, because its time was over",
+    "refused": "not started; an error was returned to the caller",
+    "expired": "not started, because its deadline had passed",
 }
 _STEP_TEMPLATES = {
-    "spooled": "kept in the sender's spool until the broker takes it",
-    "result": "the result came back: {detail}",
+    "spooled": "stored in the sender's spool until the broker accepts it",
+    "result": "the result was received: {detail}",
     "replayed": "an operator replayed it",
     "waited": "waited in the queue",
-    "repeated": "not handled again, because {detail}",
-    "dead": "dead: {detail}",
-    "left": "sent on to {detail}",
+    "repeated": "deduplicated, because {detail}",
+    "dead": "dead-lettered: {detail}",
+    "left": "forwarded to {detail}",
 }
 
 
@@ -309,10 +332,10 @@ def _describe_step(step: Step, message_id: str) -> str:
 def _describe_send(step: Step) -> str:
     code, subject = step["code"], step["request"] or "the event"
     if not step["topic"] or (step["durable"] and not code.isdigit() and code != "no-subscriber"):
-        return f"{subject} was refused: {code}"
+        return f"{subject} was rejected: {code}"
     if not step["durable"]:
-        return f"{subject} was answered with {code}"
-    return f"{subject} was accepted" + (", but nobody subscribes to it" if code == "no-subscriber" else "")
+        return f"{subject} returned {code}"
+    return f"{subject} was accepted" + (", but has no subscriber" if code == "no-subscriber" else "")
 
 
 def _describe_attempt(step: Step) -> str:
@@ -320,17 +343,17 @@ def _describe_attempt(step: Step) -> str:
     if code is None:
         return _NOT_STARTED_TEXTS.get(decision, "not started")
     replay = f" after replay {step['replays']}" if step["replays"] else ""
-    result = f"the app answered {code}" if isinstance(code, int) else f"no answer of the app ({code})"
+    result = f"the app returned {code}" if isinstance(code, int) else f"no response from the app ({code})"
     return f"attempt {step['attempt']}{replay}: {result}{_DECISION_SUFFIXES.get(decision, '')}"
 
 
 def _describe_callback(step: Step) -> str:
-    result = f"answered {step['code']}" if isinstance(step["code"], int) else "did not take it"
+    result = f"returned {step['code']}" if isinstance(step["code"], int) else "did not respond"
     return f"the result was posted to the app, which {result}{_DECISION_SUFFIXES.get(step['then'], '')}"
 
 
 def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
-    """The outcomes at each service; never empty."""
+    """Return the message's outcome at each service. The list is never empty."""
     last_steps: dict[str, Step] = {}
     for step in data.history:
         if step["step"] in ("tried", "dead", "repeated", "left") and step["id"] == data.id:
@@ -351,56 +374,55 @@ def _outcome_from_dead_letter(message_id: str, dead_letter: Mapping[str, Any]) -
     cli_arguments = f"{dead_letter['topic'] or LOST_TOPIC} {shorten_id(message_id)}"
     return _Outcome(
         "dead",
-        f"a dead letter ({dead_letter['reason']}); `meshq dead show {cli_arguments}` shows it, `meshq dead replay {cli_arguments}` sends it again",
+        f"dead-lettered ({dead_letter['reason']}); `meshq dead show {cli_arguments}` shows it, "
+        f"`meshq dead replay {cli_arguments}` sends it again",
     )
 
 
 def _outcome_from_in_flight_step(step: Step) -> _Outcome:
     if step["step"] == "at-app":
-        return _Outcome("running", f"at the app of {step['by']}, attempt {step['attempt']}")
-    return _Outcome("fetched", f"{step['by']} has it and waits until its app has room")
+        return _Outcome("running", f"in flight at {step['by']}, attempt {step['attempt']}")
+    return _Outcome("fetched", f"prefetched by {step['by']}, waiting for its app to have capacity")
 
 
 def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
-    """`step` is the message's last known step at this service."""
+    """Derive the outcome at one service from the message's last known step there."""
     decision = step.get("then")
     if step["step"] == "left":
-        return _Outcome("done", f"out of the mesh's sight: it was sent on to {step['detail']}")
+        return _Outcome("done", f"left the mesh: forwarded to {step['detail']}")
     if step["step"] == "dead" or decision == "dead":
-        return _Outcome("done", f"its dead letter of {step['topic']} is gone: it was replayed or dropped")
+        return _Outcome("done", f"no longer in the dead-letter queue of {step['topic']}: it was replayed or dropped")
     if step["step"] == "repeated" or decision in ("done", "answered"):
         return _Outcome("done", f"{step['by']} has handled it")
     if decision == "again" and (step["again"] or 0) > data.now_ms:
-        return _Outcome("retrying", f"{step['topic']} gets it again at {format_unix_ms(step['again'])}")
+        return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['again'])}")
     if decision in ("again", "put-back"):
         return _Outcome("waiting", _describe_queues(step["topic"], data))
-    return _Outcome("failed", f"{step['topic']} did not handle it, and its caller knows")
+    return _Outcome("failed", f"{step['topic']} did not handle it, and the caller was notified")
 
 
 def _outcome_without_delivery(data: _TraceData) -> _Outcome:
-    """The outcome of a message that no instance is known to have had."""
+    """Derive the outcome of a message that has no recorded delivery to any instance."""
     record = next((step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None)
     if record is not None:
-        reason = record["reason"] or f"answered with {record['code']}"
+        reason = record["reason"] or f"returned {record['code']}"
         return _Outcome(
             "done" if record["status"] == "done" else "failed", f"the request is {record['status']}: {reason}"
         )
     sent = data.sent_step
     if sent is None:
         topic = next((step["topic"] for step in data.steps if step["step"] == "waited-for"), "")
-        return _Outcome(
-            "waiting", _describe_queues(topic, data) if topic else "accepted; no instance is known to have had it"
-        )
+        return _Outcome("waiting", _describe_queues(topic, data) if topic else "accepted; no delivery is recorded")
     if not sent["durable"] or not sent["code"].isdigit():
         succeeded = sent["code"] < "4" or sent["code"] == "no-subscriber"
         return _Outcome("done" if succeeded else "failed", _describe_send(sent))
     if sent["dueAt"] > data.now_ms:
-        return _Outcome("waiting", f"held back until {format_unix_ms(sent['dueAt'])}, as its sender asked")
+        return _Outcome("waiting", f"delayed until {format_unix_ms(sent['dueAt'])}, as requested by the sender")
     return _Outcome("waiting", _describe_queues(sent["topic"], data))
 
 
 def _describe_queues(topic: str, data: _TraceData) -> str:
-    """Describes the queues in which the message may wait, with the broker's figures."""
+    """Describe the queues in which the message may be waiting, with the broker's statistics."""
     durable = data.sent_step is None or data.sent_step["durable"]
     kinds = ("work", "key", "event") if durable else ("call",)
     topic_queues = [row for row in data.queues if row["topic"] == topic and row["kind"] in kinds]

@@ -51,26 +51,26 @@ def _check_listed(service: str, info: ValidationInfo) -> str:
     listed = info.context or ()
     if service not in listed:
         suggestions = get_close_matches(service, listed, n=1)
-        hint = f"did you mean {suggestions[0]}?" if suggestions else "give it an entry of its own, as short as `{}`"
-        raise ValueError(f"there is no service {service!r} here; {hint}")
+        hint = f"did you mean {suggestions[0]}?" if suggestions else "add an entry for it, which may be empty: `{}`"
+        raise ValueError(f"service {service!r} is not listed in this file; {hint}")
     return service
 
 
 def _check_not_operator(service: str) -> str:
     if service == OPERATOR_NAME:
-        raise ValueError(f"{OPERATOR_NAME} is the user of the control API, and is added for you")
+        raise ValueError(f"{OPERATOR_NAME} is the control API's user, and is added automatically")
     return service
 
 
 def _server_url_validator(scheme: str) -> BeforeValidator:
     def check(url: Any) -> str:
-        """Errors never quote the URL, which may contain a password."""
+        """Validate the URL. Errors never quote it, because it may contain a password."""
         if url in (None, ""):
             return ""
         if not isinstance(url, str) or url.partition("://")[0].partition("+")[0] not in (scheme, f"{scheme}s"):
             raise ValueError(f"give a URL that begins with {scheme}://")
         if "@" in url:
-            raise ValueError("leave user and password out, each service gets its own")
+            raise ValueError("omit the user and password: each service gets its own")
         return url
 
     return BeforeValidator(check, json_schema_input_type=Annotated[str, Field(pattern=f"^({scheme}[^@]*)?$")] | None)
@@ -107,7 +107,7 @@ class ServiceAccess(StrictModel):
     subscribes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
     """The events that it may subscribe to, as names or patterns such as `payments.#`, or `"*"` for all."""
     logs: tuple[EventPattern, ...] | None = None
-    """The events whose log it keeps (MESHQ_LOG_EVENTS)."""
+    """The events for which it may create an event log (MESHQ_LOG_EVENTS)."""
     sources: Sources = Field((), alias="from")
     """The queues, exchanges and streams of external AMQP clients that it may consume from."""
     destinations: Destinations = Field((), alias="to")
@@ -174,7 +174,11 @@ class AccessPolicy(StrictModel):
 
 
 def parse_access_policy(document: YamlDocument) -> AccessPolicy:
-    """Raises InvalidSettingsError with every error."""
+    """Validate a YAML document as an access policy.
+
+    Raises:
+        InvalidSettingsError: Lists every error in the document.
+    """
     services = document.get("services")
     listed = [str(name) for name in services] if isinstance(services, dict) else []
     return document.validate(AccessPolicy, document.get(), context=listed)

@@ -19,7 +19,7 @@ _STRUCTURE_MESSAGES = {
     "list_type": "give a list",
     "tuple_type": "give a list",
 }
-"""By pydantic's error type. These omit the value, which may contain a password."""
+"""Messages by pydantic error type. They omit the value, which may contain a password."""
 _VALUE_MESSAGES = {
     "int_type": "give a whole number",
     "int_parsing": "give a whole number",
@@ -39,8 +39,10 @@ _VALUE_MESSAGES = {
 
 
 class StrictModel(BaseModel):
-    # Keys are the field names in camelCase, and unknown keys are errors. Docstrings become descriptions in the JSON
-    # Schema, so they are written for users.
+    """A frozen model whose keys are its field names in camelCase, and which rejects unknown keys.
+
+    The docstrings of subclasses and their fields become JSON Schema descriptions, so they are written for users.
+    """
 
     model_config = ConfigDict(
         frozen=True,
@@ -55,7 +57,7 @@ class StrictModel(BaseModel):
     @model_validator(mode="wrap")
     @classmethod
     def _reword_errors(cls, data: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
-        """Rewords errors inside the model, so that files, the CLI and the control API all report the same text."""
+        """Reword validation errors in the model, so that files, the CLI and the control API report the same text."""
         try:
             return validate(data)
         except ValidationError as validation_error:
@@ -87,6 +89,7 @@ def _format_error(error: ErrorDetails, keys: list[str]) -> str:
 
 
 def did_you_mean(key: str, known_keys: list[str]) -> str:
+    """Return an error message suffix that suggests the closest of `known_keys`, or else lists them all."""
     by_lower = {name.lower(): name for name in known_keys}
     suggestions = get_close_matches(key[:80].lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.65)
     return f"; did you mean {by_lower[suggestions[0]]}?" if suggestions else f"; choose from {', '.join(known_keys)}"

@@ -1,7 +1,8 @@
-"""The route policy as users write it: the body of `PUT /v1/routes/<service>`, and the file of `meshq route set`.
+"""The user-facing route policy: the body of `PUT /v1/routes/<service>`, and the file of `meshq route set`.
 
-`RoutePolicy.to_policy` returns the `Policy` that the mesh applies. `core.policy_codec.policy_as_json` gives its
-normalised form, which the registry stores and the API returns."""
+`RoutePolicy.to_policy` returns the `Policy` that the mesh applies. `route_policy_codec.policy_as_json` returns its
+normalised form, which the registry stores and the API returns.
+"""
 
 import re
 from collections.abc import Collection
@@ -50,15 +51,15 @@ _LOCAL_HEADERS_PATTERN = re.sub(
 def _parse_sticky_header(text: str) -> str:
     name = text.removeprefix("header:").strip().lower()
     if name == "meshq-key":
-        raise ValueError("calls with the same Meshq-Key go to the same version anyway: name a header of the app's own")
+        raise ValueError("calls with the same Meshq-Key go to the same version anyway: use an application header")
     if re.fullmatch(_LOCAL_HEADERS_PATTERN, name):
-        raise ValueError(f"{name} does not cross the mesh: name a header of the app's own, such as X-User")
+        raise ValueError(f"{name} is not forwarded by the mesh: use an application header, such as X-User")
     return name
 
 
 def _check_weights(weights: dict[int, int]) -> dict[int, int]:
     if weights and not any(weights.values()):
-        raise ValueError("the weights add up to 0, so calls without a version would go nowhere: give a version a share")
+        raise ValueError("the weights add up to 0, so unversioned calls have no destination: set a positive weight")
     return weights
 
 
@@ -74,7 +75,7 @@ def _parse_timestamp_ms(value: Any) -> int:
 
 
 def _expand_retry(value: Any) -> Any:
-    """Converts the short forms `5` and `5:1s,5s` to a map."""
+    """Expand the short forms `5` and `5:1s,5s` to a map."""
     if isinstance(value, str):
         match = re.fullmatch(r"([1-9][0-9]{0,8})(?::(.*))?", value)
         if match is None:
@@ -120,9 +121,9 @@ class Mirror(StrictModel):
     """Traffic mirroring. Responses to mirrored requests are discarded."""
 
     to: Major
-    """The major version that receives the copies."""
+    """The major version that receives the mirrored requests."""
     percent: Annotated[float, Field(strict=True, ge=0, le=100)]
-    """The percentage of calls that are copied."""
+    """The percentage of calls that are mirrored."""
 
 
 class Deprecation(StrictModel):
@@ -144,7 +145,7 @@ class Deprecation(StrictModel):
     @classmethod
     def _check_sunset(cls, sunset: int | None, info: ValidationInfo) -> int | None:
         if sunset is not None and sunset < (info.data.get("since") or 0):
-            raise ValueError("comes before since: a version ends after it was deprecated (RFC 9745)")
+            raise ValueError("must not be earlier than since (RFC 9745)")
         return sunset
 
     def to_deprecation(self, default_since_ms: int) -> core.Deprecation:
@@ -184,12 +185,14 @@ class RoutePolicy(StrictModel):
     sticky: Sticky | None = None
     """`header:X-User` sends requests with the same value of that header to the same version."""
     mirror: Mirror | None = None
-    """Sends copies of calls to another version: `{to: "3", percent: 5}`. The weights must not send every call there."""
+    """Mirrors calls to another version: `{to: "3", percent: 5}`. The weights must not send every call there."""
     fallback: Fallback | None = None
     """The major versions to use, in order of preference, when the selected version has no ready instance."""
     when_absent: WhenAbsent | None = None
-    """What to do when no instance is ready: queue the call (`wait`), use `fallback`, or `fail`. Default: `fallback` if
-    that list is set, otherwise `wait`."""
+    """What to do when no instance is ready: queue the call (`wait`), use `fallback`, or `fail`.
+
+    Default: `fallback` if that list is set, otherwise `wait`.
+    """
     deprecated: ByMajor[Deprecation | None] | None = None
     """The deprecated major versions: `{"1": {sunset: 2027-01-31}}`."""
     timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
@@ -199,20 +202,21 @@ class RoutePolicy(StrictModel):
     ) = None
     """Retries of durable calls: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
     backlog_limit: Annotated[int, integer(0, MAX_BACKLOG)] | None = None
-    """The most messages that may wait. Further calls are rejected with `overloaded`."""
+    """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
     allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
     """The services that may call this one. Default: all. An empty list allows none."""
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
 
-    # Field validators, unlike model validators, also run when another key is invalid. Invalid keys are not in the data.
+    # Unlike model validators, field validators also run when another key is invalid. Invalid keys are missing from
+    # `info.data`.
 
     @field_validator("mirror")
     @classmethod
     def _check_mirror(cls, mirror: Mirror | None, info: ValidationInfo) -> Mirror | None:
         weighted = [major for major, weight in (info.data.get("weights") or {}).items() if weight]
         if mirror is not None and weighted == [mirror.to]:
-            raise ValueError(f"the weights send every call to {mirror.to} already, so there is nothing to copy")
+            raise ValueError(f"the weights send every call to {mirror.to} already, so there is nothing to mirror")
         return mirror
 
     @field_validator("when_absent")
@@ -223,7 +227,7 @@ class RoutePolicy(StrictModel):
         return when_absent
 
     def to_policy(self, service: str, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:
-        """Builds the policy that the mesh applies.
+        """Build the policy that the mesh applies.
 
         Args:
             service: The service that the policy is set for.
@@ -234,7 +238,9 @@ class RoutePolicy(StrictModel):
             ValueError: The `service` key names another service.
         """
         if self.service not in (None, service):
-            raise ValueError(f"service: {self.service!r} is another service than {service!r}, which the policy is for")
+            raise ValueError(
+                f"service: {self.service!r} does not match {service!r}, the service that the policy is for"
+            )
         since = {} if previous is None else {major: notice.since_ms for major, notice in previous.deprecated.items()}
         deprecated = {
             major: (notice or Deprecation()).to_deprecation(since.get(major, now_ms))
@@ -258,8 +264,12 @@ class RoutePolicy(StrictModel):
 
 
 def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
-    """Warnings about a valid policy: it names majors that the service (`majors`) never had, or a part of it has no
-    effect."""
+    """Return warnings about likely mistakes in a valid policy: unknown versions, and keys that have no effect.
+
+    Args:
+        policy: The policy to check.
+        majors: The major versions that the registry has for the service.
+    """
     references = [
         ("current", [] if policy.current is None else [policy.current]),
         ("weights", [major for major, weight in policy.weights.items() if weight]),
@@ -279,5 +289,5 @@ def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
     if policy.sticky and not policy.weights:
         warnings.append("sticky has no effect without weights")
     if policy.current is not None and policy.weights:
-        warnings.append("weights turn current off (--unset weights removes them)")
+        warnings.append("weights override current (--unset weights removes them)")
     return warnings

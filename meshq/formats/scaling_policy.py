@@ -29,23 +29,21 @@ class ScalingTargets(StrictModel):
     lead: _Period | None = None
     """The startup time of a replica, from the scale-up to its first message. Default: measured."""
     idle: _Period | None = None
-    """The idle time before the last replica is removed. Default: 3m, or ten times the service time if that is
-    longer."""
+    """The idle time before the last replica is removed. Default: 3m, or ten times the service time if longer."""
     stabilization: _Period | None = None
     """How long fewer replicas must suffice before any are removed. Default: 5m, or twice `lead` if that is longer."""
 
     @field_validator("min")
     @classmethod
     def _check_min(cls, minimum: int | None, info: ValidationInfo) -> int | None:
-        maximum = (
-            info.data.get("max", MAX_REPLICAS) or DEFAULT_MAX_REPLICAS
-        )  # an invalid `max` is missing from the data
+        # An invalid `max` is missing from the data.
+        maximum = info.data.get("max", MAX_REPLICAS) or DEFAULT_MAX_REPLICAS
         if minimum is not None and minimum > maximum:
             raise ValueError(f"{minimum} is above max, which is {maximum}")
         return minimum
 
     def to_policy(self, defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
-        """Returns `defaults` with the keys that are set here replaced."""
+        """Return `defaults`, overridden by the keys that are set in this model."""
         values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
         return replace(defaults, **values | {key: values[key] / 1000 for key in DURATION_FIELDS if key in values})
 
@@ -59,7 +57,7 @@ class ServiceScaling(ScalingTargets):
     @field_validator("versions", mode="before")
     @classmethod
     def _inherit_bounds(cls, versions: Any, info: ValidationInfo) -> Any:
-        """Copies `min` and `max` into each version, so that its own bound is checked against the inherited one."""
+        """Copy `min` and `max` into each version, so that its own bound is checked against the inherited one."""
         if not isinstance(versions, dict):
             return versions
         bounds = {"min": info.data.get("min"), "max": info.data.get("max", MAX_REPLICAS)}
@@ -77,7 +75,11 @@ class ServiceScaling(ScalingTargets):
 
 
 def parse_text_settings(settings: Mapping[str, str], defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
-    """Applies settings whose numbers are text, as in options and trace files. Raises ValueError with every error."""
+    """Apply scaling settings whose values are strings, as in CLI options and trace files, on top of `defaults`.
+
+    Raises:
+        ValueError: Lists every invalid setting.
+    """
     try:
         targets = ScalingTargets.model_validate({"min": defaults.min, "max": defaults.max, **settings}, strict=False)
     except ValidationError as validation_error:

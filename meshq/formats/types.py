@@ -12,13 +12,13 @@ from meshq.core.selectors import Address, parse_address
 from meshq.core.units import parse_duration_ms, parse_size
 
 MAX_VERSIONS = 100
-"""The most major versions in one list or map."""
+"""The maximum number of major versions in one list or map."""
 
 _T = TypeVar("_T")
 
 
 def with_schema(**keywords: Any) -> GetPydanticSchema:
-    """Adds JSON Schema keywords to a type, for a rule that one of its validators enforces."""
+    """Return an annotation that adds JSON Schema keywords to a type, to document a rule of its validators."""
     return GetPydanticSchema(get_pydantic_json_schema=lambda schema, generate: generate(schema) | keywords)
 
 
@@ -37,21 +37,27 @@ def matching(pattern: str, expected: str) -> GetPydanticSchema:
 
 
 def as_text(value: Any) -> str:
-    """Accepts numbers as text, because YAML reads an unquoted 2 as a number."""
+    """Convert a string or number to a string, because YAML parses an unquoted `2` as a number."""
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise ValueError("give text")  # noqa: TRY004 - as pydantic requires
     return str(value)
 
 
 def parsed_by(parse: Callable[[str], object], *types: str, **keywords: Any) -> GetPydanticSchema:
-    """Text that `parse` converts. The other arguments are JSON Schema types besides string, and further keywords."""
+    """Return an annotation for a string that `parse` converts.
+
+    Args:
+        parse: Converts the string, or raises `ValueError`.
+        *types: The JSON Schema types that are allowed in addition to `string`.
+        **keywords: Additional JSON Schema keywords.
+    """
     schema = {"type": ["string", *types] if types else "string", **keywords}
     validator = PlainValidator(lambda value: parse(as_text(value)))
     return GetPydanticSchema(validator.__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
 def _coerce_integral_float(value: Any) -> Any:
-    """JSON and JSON Schema do not distinguish 100.0 from 100."""
+    """Convert 100.0 to 100, because JSON and JSON Schema do not distinguish them."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
@@ -62,13 +68,13 @@ def _reject_boolean(value: Any) -> Any:
 
 
 def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
-    """A whole number within bounds. A boolean is an error, and so is text, unless validation has `strict=False`."""
+    """Return an annotation for a bounded integer. It rejects booleans, and strings unless `strict=False` is used."""
     bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_reject_boolean)]
     return GetPydanticSchema(lambda _, generate: generate(bounded))
 
 
 def number_range_pattern(limit: int) -> str:
-    """A pattern for the numbers from 0 to `limit`, without leading zeros."""
+    """Return a regular expression for the integers from 0 to `limit`, without leading zeros."""
     digits = str(limit)
     options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
     for index, digit in enumerate(digits):
@@ -80,7 +86,10 @@ def number_range_pattern(limit: int) -> str:
 
 
 def duration_pattern(maximum: str) -> str:
-    """A pattern for the durations up to `maximum`, a whole number of days. JSON Schema has no other way to bound them."""
+    """Return a regular expression for the durations up to `maximum`, which must be a whole number of days.
+
+    JSON Schema has no other means of bounding a duration string.
+    """
     limits = {unit: parse_duration_ms(maximum) // parse_duration_ms(f"1{unit}") for unit in ("ms", "s", "m", "h", "d")}
     options = (
         rf"(?:{number_range_pattern(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items()
@@ -89,7 +98,12 @@ def duration_pattern(maximum: str) -> str:
 
 
 def duration(maximum: str, *, allow_zero: bool = True) -> GetPydanticSchema:
-    """Text such as `1.5s`, converted to milliseconds. `maximum` is a whole number of days, in any unit."""
+    """Return an annotation for a duration such as `1.5s`, converted to milliseconds.
+
+    Args:
+        maximum: The upper bound, in any unit, such as `24h`. It must equal a whole number of days.
+        allow_zero: Whether a duration of zero is valid.
+    """
     pattern = duration_pattern(maximum)
 
     def parse(value: Any) -> int:
@@ -116,7 +130,7 @@ def _parse_major(value: Any) -> int:
 
 
 def check_unique_majors(majors: Iterable[Any]) -> None:
-    """Raises ValueError if a version occurs twice, as 1 and "1" do."""
+    """Raise `ValueError` if a major version occurs twice. `1` and `"1"` count as the same version."""
     for major, count in Counter(map(str, majors)).items():
         if count > 1:
             raise ValueError(f"version {major[:40]} is listed twice")

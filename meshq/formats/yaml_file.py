@@ -1,5 +1,7 @@
-"""Loads hand-written YAML files into pydantic models, and reports all faults at once, each with its path and line. Only
-programs with such a file import this module, because pydantic is slow to load."""
+"""Loads hand-written YAML files into pydantic models, and reports every error with its path and line.
+
+Only components that read such a file import this module, because pydantic is slow to import.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,12 +25,20 @@ _Model = TypeVar("_Model", bound=BaseModel)
 
 
 def read_config_file(path: Path, minimal_example: str) -> str:
-    """The text of the file. `minimal_example` is a minimal example, shown if the file is missing. Raises InvalidSettingsError."""
+    """Return the text of a configuration file.
+
+    Args:
+        path: The file to read.
+        minimal_example: Example content, shown in the error if the file does not exist.
+
+    Raises:
+        InvalidSettingsError: The file is missing, unreadable or not UTF-8.
+    """
     try:
         return path.read_text("utf-8")
     except FileNotFoundError as error:
         raise InvalidSettingsError(
-            [SettingError("", f"there is no such file; the least that will do is\n\n{minimal_example}")]
+            [SettingError("", f"there is no such file; a minimal example is\n\n{minimal_example}")]
         ) from error
     except OSError as error:
         raise InvalidSettingsError([SettingError("", f"cannot be read: {error.strerror}")]) from error
@@ -37,31 +47,41 @@ def read_config_file(path: Path, minimal_example: str) -> str:
 
 
 class YamlDocument:
-    """A YAML text with a map at its top, or an already parsed map, whose faults have no line numbers. `expected_keys` names some
-    expected keys, for the error if the text holds no map. Raises InvalidSettingsError."""
+    """A YAML document whose root is a map, with line numbers for error messages.
+
+    Args:
+        source: YAML text, or an already parsed map, whose errors then have no line numbers.
+        expected_keys: Describes the expected keys, for the error if the root is not a map.
+
+    Raises:
+        InvalidSettingsError: The text is not valid YAML, or its root is not a map.
+    """
 
     def __init__(self, source: str | Mapping[str, Any], expected_keys: str = "") -> None:
         self._root = _parse_yaml(source, expected_keys) if isinstance(source, str) else source
 
     def get(self, *location: str | int) -> Any:
-        """The plain value at this place; None if there is none."""
+        """Return the value at `location` as built-in types, or None if there is none."""
         return _to_builtin(_lookup(self._root, location))
 
     def error_at(self, location: Location, message: str) -> SettingError:
         return SettingError(self._format_location(location), message, self.find_line(location))
 
     def as_json(self) -> dict[str, Any]:
-        """The whole document, with keys and dates as text."""
+        """Return the whole document as JSON-compatible data, with keys and dates as strings."""
         return dict(to_jsonable_python(self.get(), fallback=str))
 
     def validate(self, model: type[_Model], data: object, base: Location = (), **options: Any) -> _Model:
-        """Validates `data`, which stands at `base` in the document.
+        """Validate part of the document against a model.
 
         Args:
+            model: The pydantic model.
+            data: The value to validate.
+            base: The location of `data` in the document.
             **options: Arguments of `model_validate`. `strict=False` accepts quoted numbers, and `yes` as true.
 
         Raises:
-            InvalidSettingsError: With every error.
+            InvalidSettingsError: Lists every error.
         """
         try:
             return model.model_validate(data, **options)
@@ -69,12 +89,12 @@ class YamlDocument:
             raise InvalidSettingsError(self.convert_errors(validation_error, base)) from None
 
     def convert_errors(self, validation_error: ValidationError, base: Location = ()) -> list[SettingError]:
-        """The errors of the value at `base`, in the order of the file."""
+        """Convert the validation errors of the value at `base` to setting errors, sorted by line."""
         errors = [self.error_at((*base, *error["loc"]), error["msg"]) for error in validation_error.errors()]
         return sorted(errors, key=lambda error: error.line or 0)
 
     def _format_location(self, location: Location) -> str:
-        """`("apps", 0, "env", "LOG")` -> `apps[0] (orders).env.LOG`"""
+        """Format a location: `("apps", 0, "env", "LOG")` becomes `apps[0] (orders).env.LOG`."""
         text = ""
         for depth, part in enumerate(location):
             if isinstance(part, int) and isinstance(_lookup(self._root, location[:depth]), list):
@@ -86,13 +106,13 @@ class YamlDocument:
         return text
 
     def _format_item_name(self, location: Location) -> str:
-        """The name of an item of a list at the top, if it has one."""
+        """Return the name of an item in a top-level list, in parentheses, or "" if it has none."""
         names = (_lookup(self._root, (*location, key)) for key in ("service", "name"))
         name = next((name for name in names if isinstance(name, str)), "")
         return f" ({name})" if name else ""
 
     def find_line(self, location: Location) -> int | None:
-        """The line of the last part of `location` that the file has."""
+        """Return the line number of the deepest part of `location` that exists in the file, or None."""
         node: Any = self._root
         line: int | None = None
         for part in location:
@@ -106,11 +126,11 @@ class YamlDocument:
 
 class _Constructor(RoundTripConstructor):
     def construct_text(self, node: ScalarNode) -> str:
-        """Joins the surrogate pairs with which JSON escapes characters such as emoji."""
+        """Construct a string, joining the surrogate pairs with which JSON escapes characters such as emoji."""
         return str(self.construct_scalar(node)).encode("utf-16", "surrogatepass").decode("utf-16")
 
     def construct_lenient_timestamp(self, node: ScalarNode) -> object:
-        """An impossible date stays text, so that the model reports it with its line."""
+        """Construct a timestamp. An invalid date stays a string, so that the model reports it with its line."""
         try:
             return self.construct_yaml_timestamp(node)
         except ValueError:
@@ -138,7 +158,7 @@ def _parse_yaml(text: str, expected_keys: str) -> CommentedMap:
 
 
 def _to_builtin(node: Any) -> Any:
-    """Converts the parser's round-trip types, which remember comments and positions, to built-in types."""
+    """Convert the parser's round-trip types, which retain comments and positions, to built-in types."""
     if isinstance(node, dict):
         return {key if isinstance(key, int) else str(key): _to_builtin(node[key]) for key in node}
     if isinstance(node, list):

@@ -12,12 +12,12 @@ from tests.support.control import SECRET
 
 RULES_BEYOND_JSON_SCHEMA = [
     # Relations between values.
-    "is another service than",
+    "the service that the policy is for",
     "is above max",
-    "comes before since",
+    "must not be earlier than since",
     "there is nothing to copy",
     "is listed twice",
-    "two endpoints are called",
+    "two endpoints are named",
     # Limits on the value of a text, or on its size in bytes.
     r"[smhd]\s* is not between",
     "a part of the version is too large",

@@ -1,6 +1,7 @@
 """The control API as an ASGI application.
 
-Building routes takes time, so a process has one FastAPI application. `ControlApplication` binds it to a mesh."""
+Building the routes is slow, so each process has a single FastAPI application. `ControlApplication` binds it to a mesh.
+"""
 
 import asyncio
 import logging
@@ -88,7 +89,7 @@ async def get_openapi() -> Response:
 
 @cache
 def _build_openapi_document() -> bytes:
-    """FastAPI's document, corrected for the things that it cannot derive from the routes."""
+    """Return FastAPI's OpenAPI document, amended with the details that it cannot derive from the routes."""
     document = app.openapi()
     schemas = document["components"]["schemas"]
     schemas["Problem"] = models.Problem.model_json_schema()
@@ -101,7 +102,7 @@ def _build_openapi_document() -> bytes:
             content["application/yaml"] = content["application/json"]
         for parameter in operation.get("parameters", ()):
             match parameter["schema"].get("anyOf"):
-                case [schema, {"type": "null"}]:  # a query has no null
+                case [schema, {"type": "null"}]:  # a query parameter cannot be null
                     parameter["schema"] = schema
     return bytes(JSONResponse(document).body)
 
@@ -128,14 +129,14 @@ app = build_app()
 
 
 class ControlApplication:
-    """The control API of one mesh.
+    """The ASGI application that serves the control API of one mesh.
 
     Args:
-        mesh: The mesh.
+        mesh: The mesh to control.
         access: The authorisation rules.
-        tokens: The registration tokens. Without them, no container can register.
-        about: Returns further fields for `/v1/status`.
-        overview_interval: Seconds between updates of the overview.
+        tokens: Validates registration tokens. If None, containers without a sidecar cannot register.
+        get_extra_status: Returns additional fields for `/v1/status`.
+        overview_interval: Time between updates of the overview, in seconds.
     """
 
     def __init__(
@@ -163,11 +164,11 @@ class ControlApplication:
         except ProblemError as problem_error:
             await to_response(problem_error.problem.as_response())(scope, receive, send)
             return
-        # Routes match the encoded path, so that an id may contain %2F, and the path of a call %0A.
+        # Routes match the percent-encoded path, so that an id may contain %2F and a call's path may contain %0A.
         await app({**scope, "path": scope["raw_path"].decode("latin-1"), "state": state}, receive, send_and_audit)
 
     async def respond(self, request: HttpRequest) -> HttpResponse:
-        """Handle a request from this process, without a server."""
+        """Handle a request in-process, without an HTTP server. The CSRF header is added automatically."""
         request = request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")])
         path, _, query = request.target.partition(b"?")
         scope = {

@@ -1,4 +1,4 @@
-"""The permissions that a router can require. control/authorization.py has the rules."""
+"""FastAPI dependencies that enforce each router's permission. The rules are in control/authorization.py."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,13 @@ from meshq.control.api.parameters import check_service_name
 
 
 class Permission(APIKeyHeader):
-    """A dependency that raises Refused unless the request is authorised. It is also an OpenAPI security scheme."""
+    """A dependency that rejects unauthorised requests and doubles as an OpenAPI security scheme.
+
+    Args:
+        scheme: The name of the OpenAPI security scheme.
+        description: The scheme's description in the OpenAPI document.
+        check: Raises `ProblemError` if the request is not authorised.
+    """
 
     def __init__(self, scheme: str, description: str, check: Callable[[HTTPConnection], None]) -> None:
         super().__init__(name="Meshq-Token", scheme_name=scheme, description=description)

@@ -1,4 +1,4 @@
-"""Blocking queries: a request with the `Meshq-Index` of an earlier response waits until the registry has changed."""
+"""Blocking queries: a request with the `Meshq-Index` of an earlier response waits until the registry changes."""
 
 import asyncio
 from typing import Annotated
@@ -23,13 +23,13 @@ async def _get_snapshot(
         integer_param(-1, 10**18 - 1),
         Query(description="The `Meshq-Index` of an earlier response. The request waits until the index has changed."),
     ] = None,
-    wait: Annotated[DurationMs, Query(description="The longest time to wait. Default: 30s. Capped at 10m.")] = None,
+    wait: Annotated[DurationMs, Query(description="The maximum time to wait. Default: 30s. Capped at 10m.")] = None,
 ) -> Snapshot:
     if index is None:
         snapshot = await mesh.registry_cache.fetch()
     else:
         timeout = min((DEFAULT_WAIT_MS if wait is None else wait) / 1000, MAX_BLOCKING_WAIT_SECONDS)
-        # The number of waiting requests is limited, so a client that disconnects must give up its place.
+        # The number of blocking queries is limited, so a client that disconnects must release its slot.
         changed = asyncio.ensure_future(mesh.registry_cache.wait_for_change(index, timeout))
         disconnected = asyncio.ensure_future(_wait_for_disconnect(request))
         try:

@@ -1,4 +1,4 @@
-"""The objects that endpoints work with."""
+"""The per-application context that endpoints receive through dependency injection."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,12 +16,14 @@ from meshq.core.http import RAW_REQUEST_KEY, HttpRequest
 
 @dataclass(frozen=True, slots=True)
 class Context:
+    """The objects that all endpoints of one `ControlApplication` share."""
+
     mesh: ControlledMesh
     access: ApiAccessRules
     tokens: RegistrationTokens
     overview: LiveOverview
     get_extra_status: Callable[[], dict[str, Any]]
-    """Returns further fields for `/v1/status`."""
+    """Returns additional fields for `/v1/status`."""
 
 
 def get_context(request: HTTPConnection) -> Context:

@@ -1,4 +1,4 @@
-"""Endpoints for dead letters. The topic `lost` has the messages that were routed to no queue."""
+"""Endpoints for dead letters. The pseudo-topic `lost` holds unroutable messages."""
 
 from typing import Annotated, Any
 
@@ -34,7 +34,7 @@ MAX_LIMIT = 10**8 - 1
 
 
 class _DeadLetterIdConvertor(StringConvertor):
-    """Excludes the names of actions, so that a GET of an action has status 405."""
+    """A path convertor that does not match action names, so that a GET of an action returns 405."""
 
     regex = "(?!(?:replay|return|drop)$)[^/]+"
 
@@ -44,7 +44,7 @@ register_url_convertor("dead_letter_id", _DeadLetterIdConvertor())
 
 def _check_external_queue(name: str) -> str:
     if not is_external_queue(name):
-        raise ValueError("give a printable name of 1 to 255 bytes that does not begin with `meshq.`")
+        raise ValueError("must be a printable name of 1 to 255 bytes that does not start with `meshq.`")
     return name
 
 
@@ -54,7 +54,7 @@ Since = Annotated[
     str,
     WithJsonSchema(
         {
-            "description": "Only messages dead-lettered since then: `2h` (ago), or a time, which is in UTC by default.",
+            "description": "Only messages dead-lettered since this time: an age (`2h`) or a timestamp (default: UTC).",
             "anyOf": [
                 DURATION_SCHEMA,
                 {"type": "string", "format": "date"},
@@ -67,12 +67,14 @@ Since = Annotated[
 
 
 class DeadLetterQuery(StrictModel):
+    """Filters and options for listing dead letters."""
+
     id: list[str] = Field(default_factory=list)
-    """The id of a dead letter, or its first characters. May be repeated."""
+    """The id of a dead letter, or a prefix of it. May be repeated."""
     reason: str = ""
     since: Since | None = None
     limit: Annotated[int, integer_param(1, MAX_LIMIT)] = 100
-    """The most dead letters to return, oldest first."""
+    """The maximum number of dead letters to return, oldest first."""
     full: Flag = False
     """Include the headers and the body."""
     all: Flag = False
@@ -80,11 +82,16 @@ class DeadLetterQuery(StrictModel):
 
 
 class DeadLetterQueryWithTopic(DeadLetterQuery):
+    """Filters and options for listing dead letters. Without `topic`, all topics are listed."""
+
     topic: Annotated[str | None, _TOPIC] = None
 
 
 class Selection(StrictModel):
-    """One of `ids`, `reason`, `since` and `all` is required, so that an omission drops nothing."""
+    """The dead letters to act on.
+
+    One of `ids`, `reason`, `since` and `all` is required, so that a forgotten filter cannot drop everything.
+    """
 
     model_config = ConfigDict(
         json_schema_extra={
@@ -110,25 +117,30 @@ class Selection(StrictModel):
         )
         if selection_filter.matches_all and not self.all:
             raise problem_error(
-                Code.BAD_REQUEST, 'choose dead letters by "ids", "reason" or "since", or take all with "all": true'
+                Code.BAD_REQUEST, 'select dead letters by "ids", "reason" or "since", or set "all": true'
             )
         return selection_filter
 
 
 class Replay(Selection):
+    """The dead letters to replay, and the replay options."""
+
     to: Annotated[str, Field(json_schema_extra={"pattern": f"^{ADDRESS_PATTERN}$"})] | None = None
-    """Send them to this address instead, such as `orders@2`."""
+    """Replay to this address, such as `orders@2`, instead of the original queue."""
     force: StrictBool | None = None
+    """Also replay messages that have reached the replay limit, or that name a queue of another topic."""
 
 
 class Return(Selection):
+    """The native AMQP messages to return, and their destination."""
+
     queue: Annotated[str, Field(min_length=1, max_length=255), AfterValidator(_check_external_queue)] | None = None
-    """Default: the external queue that each message came from."""
+    """The destination queue. Default: the external queue that each message came from."""
 
 
 @operators.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters(query: Annotated[DeadLetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
-    """List dead letters. The `Meshq-Remaining` header is the number of further ones that may match."""
+    """List dead letters. The `Meshq-Remaining` header counts the unlisted ones that may also match."""
     return await _list_dead_letters(query.topic, query, mesh, response)
 
 
@@ -166,7 +178,7 @@ async def get_dead_letter(
     """Return one dead letter in full. `copies` is the number of dead letters with this id."""
     listing = await mesh.dead_letters.list_details(topic, DeadLetterFilter(frozenset([letter])), full_body)
     if not listing.rows:
-        unread_note = f"; {listing.remaining} more were not read" if listing.remaining else ""
+        unread_note = f"; {listing.remaining} more dead letters were not searched" if listing.remaining else ""
         detail = f"{topic} has no dead letter {letter[:80]!r}{short_id_hint([letter])}{unread_note}"
         return to_response(problem_response(404, "No such dead letter", detail))
     return {**listing.rows[0], "copies": len(listing.rows)}

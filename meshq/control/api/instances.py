@@ -1,6 +1,7 @@
 """Endpoints for services and their instances.
 
-An instance follows an operator's command at its next renewal, and cannot end an operator's pause itself."""
+An instance applies an operator's command at its next heartbeat. It cannot resume itself from an operator's pause.
+"""
 
 from contextlib import suppress
 from typing import Annotated, Any
@@ -22,24 +23,27 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.formats.model import StrictModel
 
 MAX_REPORT_AGE_SECONDS = 1.0
-"""Seconds. An instance reports why it is not ready right after its state changes."""
+"""How long cached reports are used. Short, because an instance reports why it is not ready right after a state change.
+"""
 
 
 def _check_reason(reason: str) -> str:
     if not reason.isprintable():
-        raise ValueError("give one line of printable text")
+        raise ValueError("must be one line of printable text")
     return reason
 
 
 class NoOptions(StrictModel):
-    pass
+    """An empty request body."""
 
 
 class PauseOptions(StrictModel):
+    """Options for pausing an instance."""
+
     reason: Annotated[str, Field(max_length=MAX_REASON_LENGTH), AfterValidator(_check_reason)] | None = None
-    """One line of printable text."""
+    """The reason for the pause, as one line of printable text."""
     for_ms: Annotated[int, seconds_or_duration(1, YEAR_MS, "1ms and 366d")] | None = Field(None, alias="for")
-    """Default: until the instance is resumed."""
+    """The duration of the pause. Default: until the instance is resumed."""
 
 
 @readers.get("/v1/services", response_model=list[models.Service], responses=error_responses(429))
@@ -95,7 +99,7 @@ async def pause_instance(
 
 @changes.post("/v1/instances/{instance}/resume", response_model=models.Instance, responses=error_responses(404))
 async def resume_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
-    """End an operator's pause."""
+    """Resume an instance that an operator has paused."""
     target = await _find_instance(mesh, instance, service)
     return await _get_updated_view(
         mesh, target, await mesh.registry_cache.registry.resume(target.service, target.id, None)
@@ -104,7 +108,7 @@ async def resume_instance(instance: str, mesh: Mesh, service: ServiceFilter = No
 
 @changes.post("/v1/instances/{instance}/drain", response_model=models.Instance, responses=error_responses(404))
 async def drain_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
-    """Make the instance finish its current messages and take no more."""
+    """Drain the instance: it finishes its in-flight messages and accepts no new ones."""
     target = await _find_instance(mesh, instance, service)
     return await _get_updated_view(
         mesh, target, await mesh.registry_cache.registry.request_drain(target.service, target.id)
@@ -113,12 +117,12 @@ async def drain_instance(instance: str, mesh: Mesh, service: ServiceFilter = Non
 
 async def _get_updated_view(mesh: ControlledMesh, instance: Instance, exists: bool) -> dict[str, Any]:
     if not exists:
-        raise NotFoundError(f"{instance.service}/{instance.id} is gone")
+        raise NotFoundError(f"{instance.service}/{instance.id} is no longer registered")
     return views.instance_as_json(await _find_instance(mesh, instance.id, instance.service))
 
 
 async def _add_not_ready_reasons(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Add `fault` to the instances that are not ready."""
+    """Add the field `error` to the instances that are not ready."""
     if any(InstanceState(instance["state"]) in views.NOT_READY_STATES for instance in instances):
         with suppress(UnavailableError):
             views.add_not_ready_reasons(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS))
@@ -126,7 +130,7 @@ async def _add_not_ready_reasons(mesh: ControlledMesh, instances: list[dict[str,
 
 
 async def _find_instance(mesh: ControlledMesh, instance_id: str, service: str | None) -> Instance:
-    """`service` is needed if several services have an instance with this id."""
+    """Return the instance with this id. `service` is required if the id exists in several services."""
     snapshot = await mesh.registry_cache.fetch()
     candidates = [i for record in snapshot.services.values() for i in record.instances if service in (None, i.service)]
     matches = [i for i in candidates if i.id == instance_id]

@@ -1,6 +1,7 @@
 """Endpoints that send and observe messages.
 
-Calls and events are forwarded as the client sent them, so these endpoints use the raw request and no models."""
+Calls and events are forwarded unchanged, so these endpoints read the raw request instead of a request model.
+"""
 
 from typing import Annotated, Any
 
@@ -23,7 +24,7 @@ def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
 
 
 async def call(request: Request, mesh: Mesh) -> Response:
-    """Call a service as the operator, as through a sidecar. Any method is allowed."""
+    """Call a service with the operator's identity, in the same way as through a sidecar. Any method is allowed."""
     raw = get_raw_request(request)
     return to_response(await mesh.call(raw, *split_path(raw.target)), is_head=raw.method == b"HEAD")
 
@@ -37,7 +38,7 @@ for _method in ("get", "post", "put", "patch", "delete"):
         methods=[_method],
         operation_id=f"call_{_method}",
         response_class=Response,
-        responses={"default": {"description": "The app's own response, or an error of the mesh."}},
+        responses={"default": {"description": "The app's own response, or a mesh error."}},
         openapi_extra={
             "parameters": [_path_parameter("to", ADDRESS_PATTERN, "orders@2"), _path_parameter("path", ".*", "a")]
         },
@@ -55,18 +56,20 @@ for _method in ("get", "post", "put", "patch", "delete"):
     },
 )
 async def publish(request: Request, mesh: Mesh) -> Response:
-    """Publish an event or a batch of events, as through a sidecar."""
+    """Publish an event or a batch of events, in the same way as through a sidecar."""
     return to_response(await mesh.publish(get_raw_request(request)))
 
 
 @operators.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
 async def trace_message(message: Annotated[str, string_param(_ID_PATTERN)], mesh: Mesh) -> Any:
-    """Return the history of one message, as far as the sidecars still have it."""
+    """Return the history of one message, to the extent that the sidecars' journals still contain it."""
     return await mesh.traces.get_trace(message)
 
 
 class TapQuery(BaseModel):
-    tap: Annotated[str, string_param(_ID_PATTERN)] = Field(description="A name of the client's choice.")
+    """The name of a tap, and the filters that select its messages."""
+
+    tap: Annotated[str, string_param(_ID_PATTERN)] = Field(description="The tap's name, chosen by the client.")
     of: Annotated[str, string_param(f"|{ADDRESS_PATTERN}|(?=[^@]*\\.){EVENT_PATTERN}")] = Field(
         "", description="Only this service or event: `orders@2`, `payments.settled`."
     )
@@ -80,5 +83,5 @@ class TapQuery(BaseModel):
 
 @operators.get("/v1/tap", response_model=models.TappedMessages)
 async def poll_tap(_: Annotated[TapQuery, Query()], request: Request, mesh: Mesh) -> Any:
-    """Return the messages since the last request with the same `tap`. A tap ends when it is no longer polled."""
+    """Return the messages seen since the last request with the same `tap`. A tap expires when polling stops."""
     return await mesh.taps.poll(request.query_params)  # the sidecars parse the same query

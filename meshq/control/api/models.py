@@ -12,12 +12,12 @@ Number = int | float
 
 
 def optional_field() -> Any:
-    """A field that is left out of the JSON if it is None."""
+    """Return a pydantic field that is omitted from the JSON if it is None."""
     return Field(default=None, exclude_if=lambda value: value is None)
 
 
 class _Model(BaseModel):
-    # Otherwise a field that a view adds would silently be missing from the response.
+    # Without extra="forbid", a field that a view adds would be silently dropped from the response.
     model_config = ConfigDict(alias_generator=to_camel, extra="forbid", use_attribute_docstrings=True, defer_build=True)
 
 
@@ -33,18 +33,24 @@ class Problem(_Model, extra="allow"):
 
 
 class Pause(_Model):
+    """An active pause of an instance."""
+
     reason: str
     until: Timestamp | None
-    """Null: until it is resumed."""
+    """When the pause expires. Null if it lasts until the instance is resumed."""
     by: Literal["operator", "self"] | None = optional_field()
 
 
 class NotReadyReason(_Model):
+    """Why an instance is not ready, and since when."""
+
     reason: str
     since: Timestamp | None
 
 
 class Instance(_Model):
+    """A registered instance of a service."""
+
     id: str
     service: str
     version: str
@@ -60,6 +66,8 @@ class Instance(_Model):
 
 
 class ServiceVersion(_Model):
+    """One version of a service, with its instance counts."""
+
     version: str
     topic: str | None
     instances: int
@@ -68,38 +76,46 @@ class ServiceVersion(_Model):
 
 
 class Service(_Model):
+    """A registered service."""
+
     name: str
     versions: list[ServiceVersion]
     current: int | None = optional_field()
     """The major version that gets unversioned calls, if there are several."""
     panic: bool | None = optional_field()
-    """Present if all instances are unhealthy."""
+    """Present if all instances are unhealthy (panic mode)."""
 
 
 class ServiceWithInstances(Service):
+    """A registered service with its instances."""
+
     instances: list[Instance]
 
 
 class InstanceCommands(_Model):
-    """The operator's commands. The instance reports in `state` that it follows them."""
+    """The operator's commands to an instance. The instance confirms them by reporting the matching `state`."""
 
     pause: Pause | None
     drain: bool
 
 
 class RegistrationResponse(_Model):
+    """The result of a registration or a heartbeat."""
+
     id: str
     service: str
     version: str
     state: InstanceState
     ttl: Number
-    """Seconds without a renewal after which the instance is `suspect`."""
+    """Seconds without a heartbeat after which the instance becomes `suspect`."""
     renew_within: Number
-    """Seconds until the next renewal is due."""
+    """Seconds until the next heartbeat is due."""
     commands: InstanceCommands
 
 
 class Queue(_Model):
+    """A queue and its statistics. Rates are in messages per second."""
+
     topic: str | None
     queue: str
     kind: str
@@ -111,10 +127,12 @@ class Queue(_Model):
     out_rate: Number | None
     dead: int | None
     failures: list[str] | None = optional_field()
-    """For messages that wait for a retry, the latest failures."""
+    """The most recent failures, if the row counts messages that are waiting for a retry."""
 
 
 class OrphanedQueue(_Model):
+    """A queue of a version that is no longer registered, and the result of garbage collection for it."""
+
     queue: str
     topic: str | None
     kind: str
@@ -124,17 +142,23 @@ class OrphanedQueue(_Model):
 
 
 class EventLog(_Model):
+    """The stream that retains an event for replay."""
+
     event: str
     topic: str
     queue: str
 
 
 class VersionShare(_Model):
+    """The fraction of a subscription's events that one major version receives."""
+
     major: int
     share: Number
 
 
 class Subscription(_Model):
+    """A service's subscription to an event."""
+
     service: str
     topic: str | None
     versions: list[VersionShare]
@@ -148,14 +172,18 @@ class Subscription(_Model):
 
 
 class SubscriptionRemoval(_Model):
+    """The result or preview of removing a subscription."""
+
     service: str
     name: str
     queues: list[str]
     dropped: int | None
-    """The number of events in the queues."""
+    """The number of events that are deleted with the queues."""
 
 
 class Obstacle(_Model):
+    """A reason why a version cannot be retired. `force` overrides it if it is `forcible`."""
+
     kind: str
     name: str
     detail: str
@@ -163,6 +191,8 @@ class Obstacle(_Model):
 
 
 class Retirement(_Model):
+    """The result or preview of retiring a major version."""
+
     service: str
     version: str
     topic: str
@@ -188,23 +218,31 @@ class DeadLetter(_Model, extra="allow"):
 
 
 class DeadLetterOutcome(DeadLetter):
+    """A dead letter and the result of the action on it."""
+
     outcome: Literal["replayed", "returned", "dropped", "skipped"]
     queue: str | None
     detail: str
 
 
 class DeadLetterChange(_Model):
+    """The result of replaying, returning or dropping dead letters."""
+
     dry_run: bool
     done: int
+    """The number of dead letters for which the action succeeded."""
     skipped: int
+    """The number of dead letters that stay in their queue. The `detail` of each gives the reason."""
     remaining: int
+    """The number of dead letters that were not examined and may also match."""
     missing: list[str]
+    """The requested ids that matched no dead letter."""
     error: str | None
     dead_letters: list[DeadLetterOutcome]
 
 
 class TraceStep(_Model, extra="allow"):
-    """One step. Depending on its kind, it also has `topic`, `attempt`, `code` and `then`."""
+    """One step in a message's history. Depending on its kind, it also has `topic`, `attempt`, `code` and `then`."""
 
     at: Timestamp | None
     seconds: Number | None
@@ -214,6 +252,8 @@ class TraceStep(_Model, extra="allow"):
 
 
 class Trace(_Model):
+    """The history and current state of one message."""
+
     id: str
     request: str | None
     topic: str | None
@@ -225,6 +265,8 @@ class Trace(_Model):
 
 
 class TappedMessage(_Model):
+    """A message that a sidecar has observed."""
+
     id: str
     at: Timestamp | None
     caller: str = Field(alias="from")
@@ -241,40 +283,52 @@ class TappedMessage(_Model):
 
 
 class TappedMessages(_Model):
+    """The messages observed since the previous poll of a tap."""
+
     messages: list[TappedMessage]
     omitted: int
+    """The number of matching messages that the sidecars dropped from the result."""
     instances: int
     unresponsive: list[str]
+    """The instances that did not respond."""
     not_queried: int
+    """The number of instances that were not queried, because a tap queries a limited number."""
 
 
 class PublishResponse(_Model, extra="allow"):
-    """One accepted event has `id` and `status`. A batch has them for each of its `events`."""
+    """The receipt for published events. A single event has `id` and `status`; a batch has them in `events`."""
 
     topic: str
 
 
 class BrokerStatus(_Model):
+    """The state of the connections to the broker."""
+
     publishing: bool
     consuming: bool
     error: str
 
 
 class RegistryStatus(_Model):
+    """The size of the latest registry snapshot, and whether it is stale."""
+
     services: int
     instances: int
     stale: bool
 
 
 class Status(_Model, extra="allow"):
-    """Also has `meshq` (the version), `mesh` (its name) and, under `meshq dev`, the apps."""
+    """The control API's status. Also has `meshq` (version), `mesh` (name) and, under `meshq dev`, the apps."""
 
     broker: BrokerStatus
     registry: RegistryStatus
     queue_stats: str
+    """`ok`, or the reason why the broker's queue statistics are unavailable."""
 
 
 class Overview(_Model):
+    """The current state of the whole mesh, and the recent history of each topic."""
+
     at: int
     """Unix time in milliseconds."""
     interval_seconds: Number

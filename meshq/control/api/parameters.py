@@ -1,4 +1,4 @@
-"""Types of path parameters, query parameters and body fields, and the dependencies for paging and blocking queries."""
+"""Types for path parameters, query parameters and body fields, and the pagination dependency."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -36,12 +36,12 @@ def parsed_with(parse: Callable[[Any], Any], **schema: Any) -> GetPydanticSchema
 
 
 def string_param(pattern: str, parse: Callable[[str], Any] = str, **schema: Any) -> GetPydanticSchema:
-    """Like `parsed_with`, for a path or query parameter. `pattern` only documents what `parse` or the endpoint checks."""
+    """Like `parsed_with`, for a path or query parameter. `pattern` is only documented, not enforced."""
     return parsed_with(parse, type="string", pattern=f"^(?:{pattern})$", **schema)
 
 
 def integer_param(minimum: int, maximum: int) -> GetPydanticSchema:
-    """An integer in a query. pydantic alone would also accept `1.0` and `1_000`."""
+    """Return the annotation for a bounded integer in a query. Plain pydantic would accept `1.0` and `1_000`."""
 
     def parse(value: Any) -> int:
         if re.fullmatch("-?[0-9]{1,19}", str(value)) is None or not minimum <= int(value) <= maximum:
@@ -52,7 +52,13 @@ def integer_param(minimum: int, maximum: int) -> GetPydanticSchema:
 
 
 def seconds_or_duration(min_ms: int, max_ms: int, bounds: str) -> GetPydanticSchema:
-    """A body field such as `"5m"` or `300`, converted to milliseconds. `bounds` describes the two limits."""
+    """Return the annotation for a body field such as `"5m"` or `300` (seconds), converted to milliseconds.
+
+    Args:
+        min_ms: The minimum, inclusive.
+        max_ms: The maximum, inclusive.
+        bounds: The two limits as text for errors and the schema, such as `1s and 10m`.
+    """
 
     def parse(value: Any) -> int:
         milliseconds = coerce_duration_ms(value)
@@ -68,7 +74,11 @@ def seconds_or_duration(min_ms: int, max_ms: int, bounds: str) -> GetPydanticSch
 
 
 def check_service_name(name: str) -> str:
-    """Raises Refused with the code `bad-address`."""
+    """Return `name` if it is a valid service name.
+
+    Raises:
+        ProblemError: `bad-address` if it is not.
+    """
     with as_problem_error(Code.BAD_ADDRESS):
         return names.validate_service_name(name)
 
@@ -122,7 +132,7 @@ async def _get_paginator(
     limit: Annotated[
         int | None,
         integer_param(1, MAX_PAGE_SIZE),
-        Query(description="The page size. The `Link` header has the next page."),
+        Query(description="The page size. The `Link` header points to the next page."),
     ] = None,
     after: Annotated[str, Query(description="The start of the page, from the previous page's `Link` header.")] = "",
 ) -> Paginator:

@@ -54,7 +54,8 @@ async def set_route_policy(
 @changes.delete(POLICY_PATH, status_code=204, response_class=Response, responses=error_responses(404))
 async def delete_route_policy(service: ServiceName, mesh: Mesh) -> None:
     existed = service in (await mesh.registry_cache.fetch()).policies
-    await mesh.registry_cache.registry.put_policy(service, None)  # the snapshot may be stale
+    # delete it regardless, because the snapshot may be stale
+    await mesh.registry_cache.registry.put_policy(service, None)
     if not existed:
         raise _no_policy_error(service)
 

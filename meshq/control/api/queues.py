@@ -68,7 +68,7 @@ async def preview_subscription_removal(service: str, subscription: str, mesh: Me
 
 @changes.delete(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
 async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> Any:
-    """Remove a subscription that no instance uses, with its events."""
+    """Remove a subscription that no instance uses, and delete its queued events."""
     return await mesh.subscriptions.remove(service, subscription)
 
 
@@ -80,7 +80,7 @@ async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> An
 async def create_event_log(
     event: Annotated[str, string_param(EVENT_PATTERN, examples=["payments.settled@1"])], mesh: Mesh, response: Response
 ) -> Any:
-    """Retain this event for subscriptions that replay it, until the log's queue is deleted on the broker."""
+    """Create an event log, which retains this event for replay until its queue is deleted on the broker."""
     with as_problem_error(Code.BAD_ADDRESS):
         address = parse_event(event)
     queue, is_new = await mesh.create_event_log(address)
@@ -89,16 +89,18 @@ async def create_event_log(
 
 
 class QueueNames(StrictModel):
+    """The orphaned queues to delete."""
+
     queues: list[str]
-    """Queues from `GET /v1/gc`. Only these are deleted, so that a client deletes nothing that it has not seen."""
+    """Queue names from `GET /v1/gc`. Only these are deleted, so that a client never deletes a queue it has not seen."""
 
 
-Force = Annotated[Flag, Query(description="Include subscriptions, although their service may be scaled to zero.")]
+Force = Annotated[Flag, Query(description="Include subscriptions, whose service may just be scaled to zero.")]
 
 
 @readers.get("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
 async def list_orphaned_queues(mesh: Mesh, force: Force = False) -> Any:
-    """List the queues of versions that the registry no longer has, and whether each would be deleted."""
+    """List the queues of versions that are no longer registered, and whether each would be deleted."""
     return await gc.find_orphans(mesh.retirer, force=force)
 
 
@@ -109,6 +111,8 @@ async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: Force = Fa
 
 
 class RetireOptions(StrictModel):
+    """Options for retiring a major version."""
+
     idle_for: Annotated[int, seconds_or_duration(0, YEAR_MS, "0s and 366d")] | None = None
     """The minimum time since the last call. Default: 1h."""
     force: StrictBool | None = None
@@ -119,7 +123,8 @@ def _parse_major_version(text: str) -> ServiceMajor:
     address = parse_call_address(text)
     if address.selector is None or address.selector.major is None:
         raise problem_error(
-            Code.BAD_ADDRESS, f"{address} is not one major version: give one, as in {address.service}@1"
+            Code.BAD_ADDRESS,
+            f"{address} does not name a single major version: use an address such as {address.service}@1",
         )
     return ServiceMajor(address.service, address.selector.major)
 

@@ -1,4 +1,4 @@
-"""Endpoints with which a container without a sidecar registers itself. control/registration.py has the logic."""
+"""Endpoints for the self-registration of containers without a sidecar. The logic is in control/registration.py."""
 
 import re
 from typing import Annotated, Any, Literal
@@ -20,7 +20,7 @@ from meshq.formats.types import integer, number_range_pattern
 
 INSTANCE_PATH = "/v1/services/{service}/instances/{instance}"
 HEARTBEATS_PER_TTL = 3
-"""So that one renewal may be lost."""
+"""Heartbeats per TTL. Three allow one heartbeat to be lost."""
 MAX_ENDPOINTS = 16
 MAX_ENDPOINT_LENGTH = 300
 MAX_LOAD = 1_000_000
@@ -49,15 +49,15 @@ def _parse_endpoints(value: Any) -> dict[str, str]:
     elif isinstance(value, list | str):
         pairs = [(_split_endpoint(url)[0], url) for url in ([value] if isinstance(value, str) else value)]
     else:
-        raise ValueError('give a map such as {"http": "10.0.0.7:8080"}, or a list of URLs')  # noqa: TRY004
+        raise ValueError('expected a map such as {"http": "10.0.0.7:8080"}, or a list of URLs')  # noqa: TRY004
     if len(pairs) > MAX_ENDPOINTS:
-        raise ValueError(f"there are more than {MAX_ENDPOINTS}")
+        raise ValueError(f"at most {MAX_ENDPOINTS} endpoints are allowed")
     endpoints: dict[str, str] = {}
     for name, endpoint in pairs:
         if not re.fullmatch(_PROTOCOL_PATTERN, name):
             raise ValueError(f"{name[:40]!r} is not a protocol name: up to 15 lower-case letters, digits and hyphens")
         if name in endpoints:
-            raise ValueError(f"two endpoints are called {name}: give a map, with a name for each")
+            raise ValueError(f"two endpoints are named {name}: use a map with a distinct name for each")
         _split_endpoint(endpoint)
         endpoints[name] = endpoint
     return endpoints
@@ -95,6 +95,8 @@ InstanceId = Annotated[
 
 
 class Registration(StrictModel):
+    """The details that a container without a sidecar sends with its registration and with every heartbeat."""
+
     version: Annotated[
         names.Version,
         string_param(SEMVER_PATTERN, lambda value: names.parse_version(str(value)), maxLength=128, examples=["2.3.1"]),
@@ -102,7 +104,7 @@ class Registration(StrictModel):
     endpoints: Endpoints | None = None
     """`{"http": "10.0.0.7:8080"}`, or URLs, which are named by their schemes. An endpoint needs a scheme or a port."""
     ttl: Annotated[int, seconds_or_duration(1000, 600_000, "1s and 10m")] | None = None
-    """The time without a renewal after which the instance is `suspect`. Default: 15s."""
+    """The time without a heartbeat after which the instance becomes `suspect`. Default: 15s."""
     metadata: Annotated[dict[str, str], AfterValidator(_check_metadata)] | None = Field(
         None, description=f"At most {MAX_METADATA_ENTRIES} printable names, and {MAX_METADATA_BYTES} bytes in total."
     )
@@ -122,7 +124,10 @@ class Registration(StrictModel):
 async def register_instance(
     service: ServiceName, instance: InstanceId, body: Registration, mesh: Mesh, response: Response
 ) -> Any:
-    """Register or renew a container that has no sidecar. The token may also be sent as `Authorization: Bearer`."""
+    """Register a container that has no sidecar, or renew its lease.
+
+    The token may also be sent as `Authorization: Bearer`.
+    """
     endpoints, ttl_ms = body.endpoints or {}, body.ttl or LEASE_TTL_MS
     requested = Instance(
         service,
@@ -159,6 +164,6 @@ async def deregister_instance(service: ServiceName, instance: str, mesh: Mesh) -
 
 
 def _to_seconds(milliseconds: float) -> float:
-    """Whole seconds are integers, so that a shell script can use them."""
+    """Convert to seconds. Whole seconds become an int, so that shell scripts can use the value."""
     seconds = round(milliseconds / 1000, 3)
     return int(seconds) if seconds == int(seconds) else seconds

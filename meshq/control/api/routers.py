@@ -35,7 +35,7 @@ def error_responses(*statuses: int) -> dict[int | str, dict[str, Any]]:
 
 
 class _ParsedRequest(Request):
-    """Gives FastAPI a body that is already parsed. FastAPI itself parses only bodies that are labelled as JSON."""
+    """A request whose body is already parsed. FastAPI itself parses only bodies with a JSON content type."""
 
     def __init__(self, request: Request, document: Any) -> None:
         headers = [(b"content-type", b"application/json"), *request.headers.raw]
@@ -50,7 +50,7 @@ class _ParsedRequest(Request):
 
 
 class _DecodingRoute(APIRoute):
-    """Decodes path parameters, and accepts YAML and unlabelled JSON, such as that of `curl -d`."""
+    """A route that decodes path parameters and accepts YAML, and JSON with any content type (as from `curl -d`)."""
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
         handle = super().get_route_handler()
@@ -60,7 +60,8 @@ class _DecodingRoute(APIRoute):
             raw = get_raw_request(request)
             if self.body_field is None:
                 return await handle(request)
-            # FastAPI parses a body before it runs dependencies, and parsing YAML is too costly to do for anyone.
+            # Authorise first: FastAPI parses the body before it runs dependencies, and YAML parsing is too expensive to
+            # allow for unauthorised clients.
             await (get_auth_dependency(self) or deny_by_default)(request)
             document = bodies.parse_json_or_yaml(raw) if self.openapi_extra == YAML_BODY else bodies.parse_json(raw)
             return await handle(_ParsedRequest(request, document))
@@ -76,6 +77,6 @@ def _build_router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
 public = _build_router(allow_anonymous)
 readers = _build_router(auth.read, 503)
 operators = _build_router(auth.operate, 503)
-"""For sending and reading messages."""
+"""Endpoints that send or read messages."""
 changes = _build_router(auth.change, 503)
 registrations = _build_router(auth.register, 503)

@@ -33,7 +33,7 @@ async def list_scaling_decisions(mesh: Mesh, paging: Paging) -> Any:
 async def explain_scaling_decisions(service: str, mesh: Mesh, paging: Paging) -> Any:
     rows = await _get_scaling_decisions(mesh, service)
     if not rows:
-        raise NotFoundError(f"{service[:60]!r} was never registered")
+        raise NotFoundError(f"{service[:60]!r} has never been registered")
     return paging.paginate(rows, "topic")
 
 
@@ -47,7 +47,7 @@ async def _get_scaling_decisions(mesh: ControlledMesh, service: str | None) -> l
 
 
 async def _subscribe_to_overview(request: Request) -> AsyncIterator[AsyncIterator[bytes] | None]:
-    """If the client asks for server-sent events, subscribe to the overview until the response has ended."""
+    """Subscribe to the overview for the duration of the response, if the client accepts server-sent events."""
     context, raw = get_context(request), get_raw_request(request)
     if raw.method != b"GET" or EVENT_STREAM not in request.headers.get("accept", ""):
         yield None
@@ -62,7 +62,7 @@ async def _subscribe_to_overview(request: Request) -> AsyncIterator[AsyncIterato
     responses={200: {"content": {EVENT_STREAM: {}}}, **error_responses(429)},
 )
 async def get_overview(request: Request, events: Annotated[Any, Depends(_subscribe_to_overview)]) -> Any:
-    """Return everything that the dashboard shows. As an event stream: an `overview` event, then `change` events."""
+    """Return all data that the dashboard shows. An event stream has one `overview` event, then `change` events."""
     if events is None:
         return await get_context(request).overview.get()
     headers = {

@@ -1,7 +1,7 @@
 """The dashboard's files: HTML, CSS and JavaScript modules, served from this folder without a build step.
 
-They contain no data of the mesh, so they need no token; the data comes from the control API. The Content Security
-Policy forbids loading anything from elsewhere and turning strings into HTML (Trusted Types).
+They contain no mesh data, so they need no token; the data comes from the control API. The Content Security Policy
+forbids loading resources from other origins and converting strings to HTML (Trusted Types).
 
 They are not served with Starlette's `StaticFiles`. Its ETag depends only on a file's size and modification time, and
 release builds fix that time, so a browser could keep an outdated script after an upgrade.
@@ -31,6 +31,8 @@ _HEADERS = {
 
 
 class StaticFile(NamedTuple):
+    """A dashboard file and its response headers."""
+
     content: bytes
     headers: dict[str, str]
 

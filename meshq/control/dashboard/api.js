@@ -1,58 +1,60 @@
-// Requests to the control API. The operators' token, where one is needed, is kept for as long as the tab is open.
+// Requests to the control API. The operator token, if one is needed, is stored for the lifetime of the tab.
 import { h } from "./dom.js";
-import { ask } from "./dialog.js";
+import { openDialog } from "./dialog.js";
 
-const KEPT = "meshq-token";
+const TOKEN_STORAGE_KEY = "meshq-token";
 
-export class Failed extends Error {
-  constructor(status, said) {
-    super(said);
+// `status` is the HTTP status, or 0 if there was no response.
+export class ApiError extends Error {
+  constructor(status, message) {
+    super(message);
     this.status = status;
   }
 }
 
-export function fields(more) {
-  const token = sessionStorage.getItem(KEPT);
-  return { "Meshq-Api": "1", ...(token ? { "Meshq-Token": token } : {}), ...more };
+export function buildHeaders(extraHeaders) {
+  const token = sessionStorage.getItem(TOKEN_STORAGE_KEY);
+  return { "Meshq-Api": "1", ...(token ? { "Meshq-Token": token } : {}), ...extraHeaders };
 }
 
-// The answer's JSON and headers. If the API wants a token, asks the user for one and retries.
-export async function request(method, path, body, type = "application/json") {
+// Resolves to the response's JSON body and headers. After a 403, prompts the user for a token and retries.
+export async function request(method, path, body, contentType = "application/json") {
   for (;;) {
-    const sent = body === undefined ? {} : { body: type === "application/json" ? JSON.stringify(body) : body };
-    const headers = fields(body === undefined ? {} : { "Content-Type": type });
-    let answer;
+    const bodyOption =
+      body === undefined ? {} : { body: contentType === "application/json" ? JSON.stringify(body) : body };
+    const headers = buildHeaders(body === undefined ? {} : { "Content-Type": contentType });
+    let response;
     try {
-      answer = await fetch(path.slice(1), { method, headers, cache: "no-store", ...sent });
+      response = await fetch(path.slice(1), { method, headers, cache: "no-store", ...bodyOption });
     } catch {
-      throw new Failed(0, "The control API does not answer.");
+      throw new ApiError(0, "The control API is unreachable.");
     }
-    const said = answer.status === 204 ? null : await answer.json().catch(() => null);
-    if (answer.ok) return { body: said, headers: answer.headers };
-    const why = said?.detail ?? `The control API answers ${answer.status}.`;
-    if (answer.status !== 403 || !(await askForToken(why))) throw new Failed(answer.status, why);
+    const json = response.status === 204 ? null : await response.json().catch(() => null);
+    if (response.ok) return { body: json, headers: response.headers };
+    const message = json?.detail ?? `The control API returned status ${response.status}.`;
+    if (response.status !== 403 || !(await promptForToken(message))) throw new ApiError(response.status, message);
   }
 }
 
-export const get = async (path) => (await request("GET", path)).body;
+export const getJson = async (path) => (await request("GET", path)).body;
 
-let asking = null;
+let pendingPrompt = null;
 
-// Resolves to true once there is a new token. Concurrent callers share one dialog.
-export function askForToken(why) {
-  asking ??= ask({
-    title: "A token is needed",
-    text: why,
+// Resolves to true if the user enters a token, or to false if they cancel. Concurrent callers share one dialog.
+export function promptForToken(reason) {
+  pendingPrompt ??= openDialog({
+    title: "Token required",
+    text: reason,
     fields: [
       h("label", { for: "token" }, "Token"),
       h("input", { id: "token", name: "token", type: "password", autocomplete: "off", required: true }),
     ],
-    yes: "Use it",
-  }).then((said) => {
-    asking = null;
-    if (said === null) return false;
-    sessionStorage.setItem(KEPT, said.get("token").trim());
+    confirmLabel: "Use token",
+  }).then((formData) => {
+    pendingPrompt = null;
+    if (formData === null) return false;
+    sessionStorage.setItem(TOKEN_STORAGE_KEY, formData.get("token").trim());
     return true;
   });
-  return asking;
+  return pendingPrompt;
 }

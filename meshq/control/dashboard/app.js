@@ -1,26 +1,40 @@
-// The frame around the pages: which one is shown, the state of the connection, and finding things by name.
-import { h, show } from "./dom.js";
-import { follow, live } from "./live.js";
-import { message } from "./message.js";
-import { now } from "./overview.js";
-import { queues } from "./queues.js";
-import { service, services } from "./services.js";
-import { topic } from "./topic.js";
-import { seconds } from "./format.js";
+// The application shell: routing, the connection status, and search.
+//
+// A page is a function (render, ...pathArguments) that returns {title, draw}. It calls `render` when its state changes.
+import { h, renderInto } from "./dom.js";
+import { live, subscribe } from "./live.js";
+import { messagePage } from "./message.js";
+import { overviewPage } from "./overview.js";
+import { queuesPage } from "./queues.js";
+import { servicePage, servicesPage } from "./services.js";
+import { topicPage } from "./topic.js";
+import { formatDuration } from "./format.js";
 
-const PAGES = { "": now, queues, services, service, topic, message };
-const main = document.getElementById("main");
-const found = (id) => document.getElementById(id);
+const PAGES = {
+  "": overviewPage,
+  queues: queuesPage,
+  services: servicesPage,
+  service: servicePage,
+  topic: topicPage,
+  message: messagePage,
+};
+// The navigation entry that is highlighted on each detail page.
+const PARENT_PAGES = { topic: "queues", message: "queues", service: "services" };
+const MAX_ANNOUNCED_PROBLEMS = 20;
 
-let page = null; // {title, draw}: made anew when the address changes
-let told = new Set(); // problems already announced to screen readers
+const byId = (id) => document.getElementById(id);
+const main = byId("main");
 
-function open() {
-  const [name = "", ...rest] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
-  page = (PAGES[name] ?? now)(render, ...rest);
+let page = null; // recreated whenever the URL changes
+let announcedProblems = new Set();
+let lastUpdateMs = Date.now();
+
+function openPage() {
+  const [name = "", ...pathArguments] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
+  page = (PAGES[name] ?? overviewPage)(render, ...pathArguments);
   for (const link of document.querySelectorAll("nav a")) {
-    const here = link.getAttribute("href").slice(2) === { topic: "queues", message: "queues", service: "services" }[name] || link.hash === `#/${name}`;
-    if (here) link.setAttribute("aria-current", "page");
+    const isCurrent = link.getAttribute("href").slice(2) === PARENT_PAGES[name] || link.hash === `#/${name}`;
+    if (isCurrent) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
 }
@@ -28,62 +42,67 @@ function open() {
 function render() {
   if (document.hidden) return;
   if (live.state) {
-    show(main, page.draw());
+    renderInto(main, page.draw());
     document.title = `${page.title()} · meshq ${live.state.mesh.mesh.name ?? ""}`.trim();
-    found("mesh").textContent = live.state.mesh.mesh.name ?? "";
-    show(found("names"), [...Object.keys(live.state.services), ...Object.keys(live.state.topics)].map((name) => h("option", { value: name })));
-    tell();
-  } else if (live.fault) {
-    show(main, h("h1", null, "The mesh cannot be shown"), h("p", null, live.fault));
+    byId("mesh").textContent = live.state.mesh.mesh.name ?? "";
+    const names = [...Object.keys(live.state.services), ...Object.keys(live.state.topics)];
+    renderInto(
+      byId("search-suggestions"),
+      names.map((name) => h("option", { value: name })),
+    );
+    announceNewProblems();
+  } else if (live.error) {
+    renderInto(main, h("h1", null, "Cannot load the mesh"), h("p", null, live.error));
   }
-  connection();
+  renderConnectionStatus();
 }
 
-function connection() {
-  const lost = live.fault && live.state ? `Lost: what you see is ${seconds(Math.max(1, Math.round((Date.now() - arrived) / 1000)))} old` : live.fault && "No connection";
-  const place = found("link");
-  const words = lost || "Live";
-  if (place.textContent !== words) place.textContent = words;
-  place.className = lost ? "lost" : "";
-  document.body.classList.toggle("old", Boolean(lost));
+function renderConnectionStatus() {
+  const age = formatDuration(Math.max(1, Math.round((Date.now() - lastUpdateMs) / 1000)));
+  const errorLabel = live.error && (live.state ? `Disconnected: data is ${age} old` : "No connection");
+  const element = byId("connection");
+  const label = errorLabel || "Live";
+  if (element.textContent !== label) element.textContent = label;
+  element.className = errorLabel ? "disconnected" : "";
+  document.body.classList.toggle("stale", Boolean(errorLabel));
 }
 
-// New problems are announced to screen readers once, on any page.
-function tell() {
+// Announces each new problem to screen readers once, on any page.
+function announceNewProblems() {
   const problems = Object.entries(live.state.problems);
-  const fresh = problems.filter(([name]) => !told.has(name)).map(([, { summary }]) => summary);
-  if (fresh.length && told.size + fresh.length <= 20) found("news").textContent = fresh.join(" ");
-  told = new Set(problems.map(([name]) => name));
+  const summaries = problems.filter(([name]) => !announcedProblems.has(name)).map(([, { summary }]) => summary);
+  if (summaries.length && announcedProblems.size + summaries.length <= MAX_ANNOUNCED_PROBLEMS) {
+    byId("announcements").textContent = summaries.join(" ");
+  }
+  announcedProblems = new Set(problems.map(([name]) => name));
 }
-
-let arrived = Date.now();
 
 addEventListener("hashchange", () => {
-  open();
+  openPage();
   render();
   scrollTo(0, 0);
-  main.focus({ preventScroll: true }); // a screen reader starts at the new page
+  main.focus({ preventScroll: true }); // so that a screen reader starts at the new page
 });
 document.addEventListener("visibilitychange", render);
 document.addEventListener("keydown", (event) => {
-  const writing = event.target.closest("input, textarea, select, dialog");
-  if (event.key === "/" && !writing && !event.ctrlKey && !event.metaKey && !event.altKey) {
+  const isTyping = event.target.closest("input, textarea, select, dialog");
+  if (event.key === "/" && !isTyping && !event.ctrlKey && !event.metaKey && !event.altKey) {
     event.preventDefault();
-    found("find").elements.name.focus();
+    byId("search").elements.name.focus();
   }
 });
-found("find").addEventListener("submit", (event) => {
+byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
-  const wanted = event.target.elements.name.value.trim();
-  if (!wanted) return;
-  const kind = live.state?.services[wanted] ? "service" : live.state?.topics[wanted] ? "topic" : "message";
+  const query = event.target.elements.name.value.trim();
+  if (!query) return;
+  const kind = live.state?.services[query] ? "service" : live.state?.topics[query] ? "topic" : "message";
   event.target.reset();
-  location.hash = `#/${kind}/${encodeURIComponent(wanted)}`;
+  location.hash = `#/${kind}/${encodeURIComponent(query)}`;
 });
 
-open();
-setInterval(connection, 1000);
-follow(() => {
-  if (!live.fault) arrived = Date.now();
+openPage();
+setInterval(renderConnectionStatus, 1000);
+subscribe(() => {
+  if (!live.error) lastUpdateMs = Date.now();
   render();
 });

@@ -1,66 +1,85 @@
-// Lines over the last minutes. Where a value is not known there is a gap.
+// Line charts and sparklines of the recent history. An unknown value leaves a gap in the line.
 import { live } from "./live.js";
 import { h } from "./dom.js";
-import { rate, seconds } from "./format.js";
+import { formatDuration, formatRate } from "./format.js";
 
-const LEAST = 60000; // the shortest span of a chart, in milliseconds
+const MIN_TIME_SPAN_MS = 60000;
 
-export const span = () => Math.max(LEAST, live.at - (live.times[0] ?? live.at));
+export const timeSpanMs = () => Math.max(MIN_TIME_SPAN_MS, live.at - (live.times[0] ?? live.at));
 
-function path(values, width, height, most) {
-  const begin = live.at - span();
-  let drawn = "";
-  let last = null;
-  values.forEach((value, place) => {
+function buildPathData(values, width, height, maxValue) {
+  const startMs = live.at - timeSpanMs();
+  let pathData = "";
+  let previous = null;
+  values.forEach((value, index) => {
     if (value !== null) {
-      const x = ((live.times[place] - begin) / span()) * width;
-      const y = height - 1 - (value / most) * (height - 2);
-      drawn += `${last === null ? "M" : "L"}${x.toFixed(1)} ${y.toFixed(1)}`;
+      const x = ((live.times[index] - startMs) / timeSpanMs()) * width;
+      const y = height - 1 - (value / maxValue) * (height - 2);
+      pathData += `${previous === null ? "M" : "L"}${x.toFixed(1)} ${y.toFixed(1)}`;
     }
-    last = value;
+    previous = value;
   });
-  return drawn;
+  return pathData;
 }
 
-// No label: the figures beside it say the same.
-export function sparkline(topic, name = "waiting") {
-  const values = live.history.get(topic)?.[name] ?? [];
+// Hidden from screen readers, because the adjacent table cells have the numbers.
+export function sparkline(topic, field = "waiting") {
+  const values = live.history.get(topic)?.[field] ?? [];
   return h(
-    "svg.spark",
+    "svg.sparkline",
     { viewBox: "0 0 120 24", width: 120, height: 24, "aria-hidden": "true" },
-    h("path", { d: path(values, 120, 24, Math.max(1, ...values)) }),
+    h("path", { d: buildPathData(values, 120, 24, Math.max(1, ...values)) }),
   );
 }
 
-// The values of one topic, or of all together: one for each sample.
-export function series(name, topics) {
-  const all = topics.map((topic) => live.history.get(topic)?.[name] ?? []);
-  return live.times.map((_, place) => {
-    const there = all.map((values) => values[place]).filter((value) => value !== null && value !== undefined);
-    return there.length ? there.reduce((sum, value) => sum + value, 0) : null;
+// Returns the sum of `field` over `topics` at each sample time, or null where no value is known.
+export function sumSeries(field, topics) {
+  const seriesByTopic = topics.map((topic) => live.history.get(topic)?.[field] ?? []);
+  return live.times.map((_, index) => {
+    const knownValues = seriesByTopic
+      .map((values) => values[index])
+      .filter((value) => value !== null && value !== undefined);
+    return knownValues.length ? knownValues.reduce((sum, value) => sum + value, 0) : null;
   });
 }
 
-// `series`: [[label, values], ...]
-export function chart(title, series, words = rate) {
-  const all = series.flatMap(([, values]) => values).filter((value) => value !== null);
-  const most = Math.max(1, ...all);
-  const now = series.map(([said, values]) => `${said} ${values.length && values.at(-1) !== null ? words(values.at(-1)) : "not known"}`);
+// `series` is [[label, values], ...], with one value for each sample time.
+export function lineChart(title, series, format = formatRate) {
+  const knownValues = series.flatMap(([, values]) => values).filter((value) => value !== null);
+  const maxValue = Math.max(1, ...knownValues);
+  const latest = series.map(
+    ([label, values]) => `${label} ${values.length && values.at(-1) !== null ? format(values.at(-1)) : "unknown"}`,
+  );
   return h(
     "figure.chart",
     null,
-    h("figcaption", null, h("span", null, title), h("span.quiet", null, `most ${all.length ? words(Math.max(...all)) : "not known"}`)),
+    h(
+      "figcaption",
+      null,
+      h("span", null, title),
+      h("span.muted", null, `max ${knownValues.length ? format(Math.max(...knownValues)) : "unknown"}`),
+    ),
     h(
       "svg",
-      { viewBox: "0 0 400 96", preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${now.join(", ")}` },
-      h("path.floor", { d: "M0 95.5H400" }),
-      series.map(([, values], place) => h(`path.line${place}`, { d: path(values, 400, 96, most) })),
+      {
+        viewBox: "0 0 400 96",
+        preserveAspectRatio: "none",
+        role: "img",
+        "aria-label": `${title}: ${latest.join(", ")}`,
+      },
+      h("path.baseline", { d: "M0 95.5H400" }),
+      series.map(([, values], index) => h(`path.line${index}`, { d: buildPathData(values, 400, 96, maxValue) })),
     ),
     h(
       "p.axis",
       null,
-      h("span", null, `${seconds(span() / 1000)} ago`),
-      series.length > 1 && h("span", null, series.map(([said], place) => h(`span.key${place}`, null, said))),
+      h("span", null, `${formatDuration(timeSpanMs() / 1000)} ago`),
+      series.length > 1 &&
+        h(
+          "span",
+          null,
+          series.map(([label], index) => h(`span.legend${index}`, null, label)),
+        ),
       h("span", null, "now"),
     ),
   );

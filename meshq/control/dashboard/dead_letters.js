@@ -1,91 +1,111 @@
 // Replaying and dropping dead letters.
 import { request } from "./api.js";
-import { ask } from "./dialog.js";
+import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { count, many } from "./format.js";
+import { formatCount, pluralize } from "./format.js";
 
-const AT_ONCE = 500; // ids in one request
+const MAX_IDS_PER_REQUEST = 500;
 
-export const REASONS = {
-  rejected: "the app refused it",
-  attempts: "every attempt failed",
-  deadline: "too late to start",
-  undecodable: "unreadable",
+export const REASON_LABELS = {
+  rejected: "rejected by the app",
+  attempts: "all attempts failed",
+  deadline: "deadline exceeded",
+  undecodable: "undecodable",
   "no-such-version": "no instance of its version",
-  "key-reused": "key used with another body",
+  "key-reused": "idempotency key reused with a different body",
   "too-large": "too large for the app",
   denied: "sender not allowed",
-  unsendable: "refused by the broker",
-  "delivery-limit": "sidecars were lost with it",
-  "queue-gone": "its queue is gone",
+  unsendable: "rejected by the broker",
+  "delivery-limit": "broker's delivery limit reached",
+  "queue-gone": "its queue was deleted",
   loop: "replayed too often",
 };
 
-// The progress of an action on dead letters, for `draw`; `render` is called as it advances.
-export function actions(render) {
-  let said = "";
-  let stopping = null;
-  const tell = (text) => {
-    said = text;
+// Returns {replay, drop, draw}. `replay` and `drop` ask for confirmation, and resolve to true if they processed any
+// dead letter. `draw` shows their progress.
+export function deadLetterActions(render) {
+  let status = "";
+  let isStopRequested = null; // null while no action is running
+  const setStatus = (text) => {
+    status = text;
     render();
   };
 
   async function replay(topic, ids) {
-    const answer = await ask({
-      title: `Replay ${many(ids.length, "dead letter")}`,
-      text: "Each is tried again from its first attempt. It leaves the dead letters once its queue has it.",
+    const formData = await openDialog({
+      title: `Replay ${pluralize(ids.length, "dead letter")}`,
+      text: "Each message restarts at attempt 1. Its dead letter is removed once the broker confirms the replay.",
       fields: [
-        h("label", { for: "to" }, "To another address (empty: where each came from)"),
+        h("label", { for: "to" }, "Target address (empty: the original queue)"),
         h("input", { id: "to", name: "to", placeholder: "orders@2", autocomplete: "off", spellcheck: "false" }),
-        h("label", { for: "pace" }, "How many a second (empty: all at once)"),
-        h("input", { id: "pace", name: "pace", type: "number", min: "1", max: String(AT_ONCE), placeholder: "10" }),
+        h("label", { for: "rate" }, "Messages per second (empty: no limit)"),
+        h("input", {
+          id: "rate",
+          name: "rate",
+          type: "number",
+          min: "1",
+          max: String(MAX_IDS_PER_REQUEST),
+          placeholder: "10",
+        }),
       ],
-      yes: "Replay",
+      confirmLabel: "Replay",
     });
-    if (answer === null) return false;
-    const to = answer.get("to").trim();
-    return change(topic, ids, "replay", to ? { to } : {}, Number(answer.get("pace")));
+    if (formData === null) return false;
+    const to = formData.get("to").trim();
+    return runInBatches(topic, ids, "replay", to ? { to } : {}, Number(formData.get("rate")));
   }
 
   async function drop(topic, ids) {
-    const text = "They are gone for good. Nothing can bring them back.";
-    const answer = await ask({ title: `Drop ${many(ids.length, "dead letter")}`, text, yes: "Drop for good", danger: true });
-    return answer !== null && change(topic, ids, "drop", {}, 0);
+    const formData = await openDialog({
+      title: `Drop ${pluralize(ids.length, "dead letter")}`,
+      text: "The messages are deleted permanently. This cannot be undone.",
+      confirmLabel: "Drop permanently",
+      isDestructive: true,
+    });
+    return formData !== null && runInBatches(topic, ids, "drop", {}, 0);
   }
 
-  // `pace`: letters a second, 0 for no limit.
-  async function change(topic, ids, what, more, pace) {
-    const done = { drop: "dropped", replay: "replayed" }[what];
-    const kept = new Map();
-    let finished = 0;
-    stopping = false;
+  // `rateLimit` is in messages per second; 0 means no limit.
+  async function runInBatches(topic, ids, action, options, rateLimit) {
+    const verb = { drop: "dropped", replay: "replayed" }[action];
+    const batchSize = rateLimit || MAX_IDS_PER_REQUEST;
+    const skippedByReason = new Map();
+    let doneCount = 0;
+    isStopRequested = false;
     try {
-      for (let first = 0; first < ids.length && !stopping; first += pace || AT_ONCE) {
-        const begun = performance.now();
-        const some = ids.slice(first, first + (pace || AT_ONCE));
-        const { body } = await request("POST", `/v1/dead/${encodeURIComponent(topic)}/${what}`, { ids: some, ...more });
-        finished += body.done;
-        for (const letter of body.deadLetters) if (letter.outcome === "skipped") kept.set(letter.detail, (kept.get(letter.detail) ?? 0) + 1);
-        if (body.error) kept.set(body.error, some.length - body.done);
-        tell(`${count(finished)} of ${count(ids.length)} ${done}.`);
-        if (pace && first + pace < ids.length) await new Promise((resolve) => setTimeout(resolve, 1000 - (performance.now() - begun)));
+      for (let start = 0; start < ids.length && !isStopRequested; start += batchSize) {
+        const startedAt = performance.now();
+        const batch = ids.slice(start, start + batchSize);
+        const { body } = await request("POST", `/v1/dead/${encodeURIComponent(topic)}/${action}`, {
+          ids: batch,
+          ...options,
+        });
+        doneCount += body.done;
+        for (const { outcome, detail } of body.deadLetters) {
+          if (outcome === "skipped") skippedByReason.set(detail, (skippedByReason.get(detail) ?? 0) + 1);
+        }
+        if (body.error) skippedByReason.set(body.error, batch.length - body.done);
+        setStatus(`${formatCount(doneCount)} of ${formatCount(ids.length)} ${verb}.`);
+        if (rateLimit && start + batchSize < ids.length) {
+          await new Promise((resolve) => setTimeout(resolve, 1000 - (performance.now() - startedAt)));
+        }
       }
-      const stay = [...kept].map(([why, number]) => `${count(number)} ${number === 1 ? "stays" : "stay"}: ${why}.`);
-      tell([`${many(finished, "dead letter")} ${done}.`, ...stay].join(" "));
+      const skippedNotes = [...skippedByReason].map(([reason, count]) => `${formatCount(count)} skipped: ${reason}.`);
+      setStatus([`${pluralize(doneCount, "dead letter")} ${verb}.`, ...skippedNotes].join(" "));
     } catch (error) {
-      tell(`${count(finished)} ${done}. ${error.message}`);
+      setStatus(`${formatCount(doneCount)} ${verb}. ${error.message}`);
     }
-    stopping = null;
+    isStopRequested = null;
     render();
-    return finished > 0;
+    return doneCount > 0;
   }
 
   return {
     replay,
     drop,
     draw: () => [
-      h("p.result", { id: "result", role: "status" }, said),
-      stopping === false && h("button", { type: "button", onclick: () => (stopping = true) }, "Stop"),
+      h("p.result", { id: "result", role: "status" }, status),
+      isStopRequested === false && h("button", { type: "button", onclick: () => (isStopRequested = true) }, "Stop"),
     ],
   };
 }

@@ -1,29 +1,29 @@
-// A question that must be answered before something is changed.
+// A modal confirmation dialog with optional form fields.
 import { h } from "./dom.js";
 
-// Resolves with the form's data, or with null if the user cancels.
-export function ask({ title, text, fields = [], yes, danger = false }) {
+// Resolves to the form's data, or to null if the user cancels.
+export function openDialog({ title, text, fields = [], confirmLabel, isDestructive = false }) {
   return new Promise((resolve) => {
     const form = h(
       "form",
       { method: "dialog" },
-      h("h2", { id: "asked" }, title),
+      h("h2", { id: "dialog-title" }, title),
       text && h("p", null, text),
       ...fields,
       h(
         "p.buttons",
         null,
         h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"),
-        h(danger ? "button.danger" : "button.main", { type: "submit", value: "yes" }, yes),
+        h(isDestructive ? "button.danger" : "button.primary", { type: "submit", value: "confirm" }, confirmLabel),
       ),
     );
-    const dialog = h("dialog", { "aria-labelledby": "asked" }, form);
-    const before = document.activeElement;
+    const dialog = h("dialog", { "aria-labelledby": "dialog-title" }, form);
+    const previousFocus = document.activeElement;
     dialog.addEventListener("close", () => {
-      const said = dialog.returnValue === "yes" ? new FormData(form) : null;
+      const formData = dialog.returnValue === "confirm" ? new FormData(form) : null;
       dialog.remove();
-      if (before?.isConnected) before.focus({ preventScroll: true });
-      resolve(said);
+      if (previousFocus?.isConnected) previousFocus.focus({ preventScroll: true });
+      resolve(formData);
     });
     document.body.append(dialog);
     dialog.showModal();

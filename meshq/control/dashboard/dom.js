@@ -1,67 +1,74 @@
-// Builds elements without HTML strings, and updates parts of the page in place. An element that is still wanted is
-// never replaced, so focus, selection, scrolling, open details and half-written input survive.
+// Builds elements without HTML strings, and patches the page in place. An element that is still needed is never
+// replaced, so focus, selection, scroll position, open <details> and unfinished input survive an update.
 
-const SVG = "http://www.w3.org/2000/svg";
-const DRAWN = new Set(["svg", "g", "path", "circle", "line", "text", "title"]);
-const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle"];
-const OWN = new Set(["open"]); // attributes that the user changes
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+const SVG_TAGS = new Set(["svg", "g", "path", "circle", "line", "text", "title"]);
+const EVENT_HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle"];
+const USER_CONTROLLED_ATTRIBUTES = new Set(["open"]);
 
-// h("a.quiet", {href: "#/"}, "text", child, ...). Whatever is null or false is left out; text is always text.
-export function h(name, properties, ...children) {
-  const [tag, ...classes] = name.split(".");
-  const element = DRAWN.has(tag) ? document.createElementNS(SVG, tag) : document.createElement(tag);
+// Creates an element, in the style of hyperscript: h("a.muted", {href: "#/"}, "text", child, ...).
+// Properties and children that are null, undefined or false are omitted. Strings are never parsed as HTML.
+export function h(selector, properties, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG_NAMESPACE, tag) : document.createElement(tag);
   if (classes.length) element.setAttribute("class", classes.join(" "));
   for (const [key, value] of Object.entries(properties ?? {})) {
     if (value === null || value === undefined || value === false) continue;
-    if (HANDLERS.includes(key)) element[key] = value;
-    else if (key === "style") for (const [rule, to] of Object.entries(value)) element.style.setProperty(rule, to);
+    if (EVENT_HANDLERS.includes(key)) element[key] = value;
+    else if (key === "style") for (const [name, css] of Object.entries(value)) element.style.setProperty(name, css);
     else if (key === "class") element.setAttribute("class", [...classes, value].join(" "));
     else element.setAttribute(key, value === true ? "" : value);
   }
-  element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
+  element.append(
+    ...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false),
+  );
   return element;
 }
 
-export function show(place, ...children) {
-  const wanted = document.createElement("div");
-  wanted.append(...children.flat(Infinity).filter(Boolean));
-  const active = document.activeElement;
-  updateChildren(place, wanted);
-  if (active !== document.activeElement && active?.isConnected) active.focus({ preventScroll: true }); // it was moved
+// Patches the content of `container` to match `children`.
+export function renderInto(container, ...children) {
+  const desired = document.createElement("div");
+  desired.append(...children.flat(Infinity).filter(Boolean));
+  const focused = document.activeElement;
+  patchChildren(container, desired);
+  // An element loses the focus when it is moved.
+  if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true });
 }
 
-function update(old, wanted) {
-  for (const { name } of [...old.attributes]) {
-    if (!wanted.hasAttribute(name) && !OWN.has(name)) old.removeAttribute(name);
+function patchElement(current, desired) {
+  for (const { name } of [...current.attributes]) {
+    if (!desired.hasAttribute(name) && !USER_CONTROLLED_ATTRIBUTES.has(name)) current.removeAttribute(name);
   }
-  for (const { name, value } of wanted.attributes) {
-    if (old.getAttribute(name) === value || OWN.has(name)) continue;
-    if (name === "style") old.style.cssText = wanted.style.cssText; // the CSP forbids a style attribute
-    else old.setAttribute(name, value);
+  for (const { name, value } of desired.attributes) {
+    if (current.getAttribute(name) === value || USER_CONTROLLED_ATTRIBUTES.has(name)) continue;
+    // The Content Security Policy forbids setting the style attribute directly.
+    if (name === "style") current.style.cssText = desired.style.cssText;
+    else current.setAttribute(name, value);
   }
-  for (const handler of HANDLERS) if (old[handler] !== wanted[handler]) old[handler] = wanted[handler];
-  if (old.type === "checkbox") old.checked = wanted.hasAttribute("checked");
-  if (old.nodeName !== "TEXTAREA") updateChildren(old, wanted);
+  for (const handler of EVENT_HANDLERS) if (current[handler] !== desired[handler]) current[handler] = desired[handler];
+  if (current.type === "checkbox") current.checked = desired.hasAttribute("checked");
+  if (current.nodeName !== "TEXTAREA") patchChildren(current, desired);
 }
 
-function updateChildren(old, wanted) {
-  const keyed = new Map([...old.children].filter((child) => child.id).map((child) => [child.id, child]));
-  let next = old.firstChild;
-  for (const child of [...wanted.childNodes]) {
-    let match = child.id ? keyed.get(child.id) : next;
+// Children are matched by id if they have one, and otherwise by position.
+function patchChildren(current, desired) {
+  const childrenById = new Map([...current.children].filter((child) => child.id).map((child) => [child.id, child]));
+  let next = current.firstChild;
+  for (const child of [...desired.childNodes]) {
+    let match = child.id ? childrenById.get(child.id) : next;
     if (!child.id) while (match?.id) match = match.nextSibling;
     if (match && match.nodeName === child.nodeName) {
       if (match === next) next = next.nextSibling;
-      else old.insertBefore(match, next);
-      if (match.nodeType === Node.ELEMENT_NODE) update(match, child);
+      else current.insertBefore(match, next);
+      if (match.nodeType === Node.ELEMENT_NODE) patchElement(match, child);
       else if (match.data !== child.data) match.data = child.data;
     } else {
-      old.insertBefore(child, next);
+      current.insertBefore(child, next);
     }
   }
   while (next) {
-    const gone = next;
+    const obsolete = next;
     next = next.nextSibling;
-    gone.remove();
+    obsolete.remove();
   }
 }

@@ -1,47 +1,63 @@
-// Formats figures for people. An unknown figure is shown as unknown, never as 0.
+// Formats numbers, times and names for display. An unknown value is shown as unknown, never as 0.
 import { h } from "./dom.js";
 
-const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const INTEGER_FORMAT = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const COMPACT_FORMAT = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 
-export const unknown = () => h("span.unknown", { title: "not known" }, h("span", { "aria-hidden": "true" }, "?"), h("span.unseen", null, "not known"));
+export const unknownValue = () =>
+  h(
+    "span.unknown",
+    { title: "unknown" },
+    h("span", { "aria-hidden": "true" }, "?"),
+    h("span.visually-hidden", null, "unknown"),
+  );
 
-export const known = (value, words) => (value === null || value === undefined ? unknown() : words(value));
+export const notApplicable = () => h("span.muted", null, "–");
 
-export const count = (number) => (number < 100000 ? whole.format(number) : short.format(number));
+export const formatOrUnknown = (value, format) =>
+  value === null || value === undefined ? unknownValue() : format(value);
 
-export function rate(number) {
-  if (number === 0) return "0";
-  if (number < 0.1) return number < 0.01 ? "<0.01" : number.toFixed(2);
-  return number < 10 ? number.toFixed(1) : count(number);
+export const formatCount = (count) => (count < 100000 ? INTEGER_FORMAT.format(count) : COMPACT_FORMAT.format(count));
+
+export function formatRate(rate) {
+  if (rate === 0) return "0";
+  if (rate < 0.1) return rate < 0.01 ? "<0.01" : rate.toFixed(2);
+  return rate < 10 ? rate.toFixed(1) : formatCount(rate);
 }
 
-export function seconds(number) {
-  if (number < 0.0995) return `${Math.max(1, Math.round(number * 1000))} ms`;
-  if (number < 10) return `${Number(number.toFixed(1))} s`;
-  if (number < 120) return `${Math.round(number)} s`;
-  if (number < 7200) return `${Math.round(number / 60)} min`;
-  return number < 172800 ? `${Math.round(number / 3600)} h` : `${Math.round(number / 86400)} days`;
+export function formatDuration(seconds) {
+  if (seconds < 0.0995) return `${Math.max(1, Math.round(seconds * 1000))} ms`;
+  if (seconds < 10) return `${Number(seconds.toFixed(1))} s`;
+  if (seconds < 120) return `${Math.round(seconds)} s`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
 
-export const share = (part) => `${part > 0 && part < 0.01 ? "<1" : Math.round(part * 100)} %`;
+export const formatPercent = (fraction) => `${fraction > 0 && fraction < 0.01 ? "<1" : Math.round(fraction * 100)} %`;
 
-export const many = (number, one, several = `${one}s`) => `${count(number)} ${number === 1 ? one : several}`;
+export const pluralize = (count, singular, plural = `${singular}s`) =>
+  `${formatCount(count)} ${count === 1 ? singular : plural}`;
 
-export const sum = (rows, name) => rows.reduce((total, row) => total + row[name], 0);
+export const sumField = (rows, field) => rows.reduce((total, row) => total + row[field], 0);
 
-export function time(text) {
-  if (!text) return unknown();
-  const at = new Date(text);
-  const today = at.toDateString() === new Date().toDateString();
-  const words = today ? at.toLocaleTimeString() : at.toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
-  return h("time", { datetime: text, title: at.toLocaleString() }, words);
+// Returns a <time> element for an RFC 3339 timestamp. The date is omitted if it is today's.
+export function formatTimestamp(timestamp) {
+  if (!timestamp) return unknownValue();
+  const date = new Date(timestamp);
+  const isToday = date.toDateString() === new Date().toDateString();
+  const label = isToday
+    ? date.toLocaleTimeString()
+    : date.toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
+  return h("time", { datetime: timestamp, title: date.toLocaleString() }, label);
 }
 
-export const since = (text, now) => seconds(Math.max(1, Math.round((now - Date.parse(text)) / 1000)));
+export const formatAge = (timestamp, nowMs) =>
+  formatDuration(Math.max(1, Math.round((nowMs - Date.parse(timestamp)) / 1000)));
 
-// orders.v2 -> orders v2
-export const called = (topic) => (topic === "meshq.lost" ? "Messages without a queue" : topic.replace(/\.v(\d+)$/, " v$1"));
+// "orders.v2" becomes "orders v2".
+export const formatTopic = (topic) =>
+  topic === "meshq.lost" ? "Unroutable messages" : topic.replace(/\.v(\d+)$/, " v$1");
 
-// Text with `commands` in it.
-export const prose = (text) => text.split("`").map((part, place) => (place % 2 ? h("code", null, part) : part));
+// Converts the parts of `text` that are enclosed in backticks to <code> elements.
+export const formatInlineCode = (text) =>
+  text.split("`").map((part, index) => (index % 2 ? h("code", null, part) : part));

@@ -1,158 +1,168 @@
-// Places the services of the picture: callers left of their callees, with few crossing lines (Sugiyama's method: break
-// cycles, assign columns, order each column, then align). Pure: cards and lines in, places out.
+// Lays out the service graph with callers to the left of their callees and few edge crossings. It uses Sugiyama's
+// method: break cycles, assign columns, order each column, then assign y coordinates. It does not touch the DOM.
 
-export const CARD = 224;
-const GAP = 128; // between columns, where the rates are shown
-const APART = 18; // between cards of a column
-const LANE = 14; // the height of a line that passes through a column
+// In pixels.
+export const CARD_WIDTH = 224;
+const COLUMN_GAP = 128; // leaves space for the rate labels
+const NODE_GAP = 18;
+const DUMMY_NODE_HEIGHT = 14; // the space for an edge that passes through a column
 
-// `cards`: [{name, height}], `lines`: [[caller, called], ...]. Returns {width, height, places: name -> {x, y}, ways: [[{x, y}, ...]]}, where a
-// way has the points at which its line passes columns between its two ends.
-export function arrange(cards, lines) {
+// `cards` is [{name, height}], and `edges` is [[caller, callee], ...].
+//
+// Returns {width, height, positions, waypoints}. `positions` maps each card's name to {x, y}. `waypoints` has, for each
+// edge, the points {x, y} at which it passes through the columns between its two ends.
+export function computeLayout(cards, edges) {
   const heights = new Map(cards.map((card) => [card.name, card.height]));
-  const forward = withoutCircles([...heights.keys()], lines);
-  const column = columns([...heights.keys()], forward);
-  const { slots, links, passing } = withLanes(column, heights, lines);
-  order(slots, links);
-  const y = align(slots, links);
-  const x = (place) => place * (CARD + GAP);
-  const places = new Map([...heights.keys()].map((name) => [name, { x: x(column.get(name)), y: y.get(name) }]));
-  const ways = passing.map((lanes) => lanes.map(([lane, place]) => ({ x: x(place), y: y.get(lane) + LANE / 2 })));
-  const bottom = Math.max(0, ...slots.flat().map((slot) => y.get(slot.name) + slot.height));
-  return { width: x(slots.length) - GAP, height: bottom, places, ways };
+  const acyclicEdges = breakCycles([...heights.keys()], edges);
+  const columnByName = assignColumns([...heights.keys()], acyclicEdges);
+  const { columns, segments, dummiesByEdge } = insertDummyNodes(columnByName, heights, edges);
+  reduceCrossings(columns, segments);
+  const y = assignYCoordinates(columns, segments);
+  const x = (columnIndex) => columnIndex * (CARD_WIDTH + COLUMN_GAP);
+  const positions = new Map(
+    [...heights.keys()].map((name) => [name, { x: x(columnByName.get(name)), y: y.get(name) }]),
+  );
+  const waypoints = dummiesByEdge.map((dummies) =>
+    dummies.map(([dummy, columnIndex]) => ({ x: x(columnIndex), y: y.get(dummy) + DUMMY_NODE_HEIGHT / 2 })),
+  );
+  const bottom = Math.max(0, ...columns.flat().map((node) => y.get(node.name) + node.height));
+  return { width: x(columns.length) - COLUMN_GAP, height: bottom, positions, waypoints };
 }
 
-// The lines as they count for the columns: a line that closes a cycle is reversed.
-function withoutCircles(names, lines) {
-  const called = new Map(names.map((name) => [name, []]));
-  const callers = new Map(names.map((name) => [name, 0]));
-  lines.forEach(([from, to], place) => {
-    called.get(from).push([to, place]);
-    callers.set(to, callers.get(to) + 1);
+// Returns the edges without self-loops, and with every edge that closes a cycle reversed.
+function breakCycles(names, edges) {
+  const outgoing = new Map(names.map((name) => [name, []]));
+  const inDegree = new Map(names.map((name) => [name, 0]));
+  edges.forEach(([from, to], index) => {
+    outgoing.get(from).push([to, index]);
+    inDegree.set(to, inDegree.get(to) + 1);
   });
-  const forward = lines.map((line) => line);
+  const acyclicEdges = [...edges];
   const state = new Map();
   const visit = (name) => {
-    state.set(name, "open");
-    for (const [to, place] of called.get(name)) {
-      if (state.get(to) === "open") forward[place] = [to, name];
+    state.set(name, "visiting");
+    for (const [to, index] of outgoing.get(name)) {
+      if (state.get(to) === "visiting") acyclicEdges[index] = [to, name];
       else if (!state.has(to)) visit(to);
     }
-    state.set(name, "done");
+    state.set(name, "visited");
   };
-  for (const name of [...names].sort((a, b) => callers.get(a) - callers.get(b))) if (!state.has(name)) visit(name);
-  return forward.filter(([from, to]) => from !== to);
+  for (const name of [...names].sort((a, b) => inDegree.get(a) - inDegree.get(b))) if (!state.has(name)) visit(name);
+  return acyclicEdges.filter(([from, to]) => from !== to);
 }
 
-function columns(names, lines) {
-  const place = new Map(names.map((name) => [name, 0]));
-  for (let changed = true; changed; ) {
+function assignColumns(names, edges) {
+  const columnByName = new Map(names.map((name) => [name, 0]));
+  for (let changed = true; changed;) {
     changed = false;
-    for (const [from, to] of lines) {
-      if (place.get(to) <= place.get(from)) {
-        place.set(to, place.get(from) + 1);
+    for (const [from, to] of edges) {
+      if (columnByName.get(to) <= columnByName.get(from)) {
+        columnByName.set(to, columnByName.get(from) + 1);
         changed = true;
       }
     }
   }
-  // A service without callers goes next to its nearest callee.
+  // Move a service without callers next to its nearest callee.
   for (const name of names) {
-    if (lines.some(([, to]) => to === name)) continue;
-    const nearest = Math.min(...lines.filter(([from]) => from === name).map(([, to]) => place.get(to)));
-    if (Number.isFinite(nearest)) place.set(name, nearest - 1);
+    if (edges.some(([, to]) => to === name)) continue;
+    const nearest = Math.min(...edges.filter(([from]) => from === name).map(([, to]) => columnByName.get(to)));
+    if (Number.isFinite(nearest)) columnByName.set(name, nearest - 1);
   }
-  return place;
+  return columnByName;
 }
 
-function withLanes(column, heights, lines) {
-  const slots = Array.from({ length: Math.max(0, ...column.values()) + 1 }, () => []);
-  for (const [name, place] of column) slots[place].push({ name, height: heights.get(name) });
-  const links = [];
-  const passing = lines.map(([from, to], number) => {
-    const [left, right] = column.get(from) < column.get(to) ? [from, to] : [to, from];
-    const lanes = [];
-    let before = left;
-    for (let place = column.get(left) + 1; place < column.get(right); place++) {
-      const lane = `${number}/${place}`;
-      slots[place].push({ name: lane, height: LANE });
-      links.push([before, lane]);
-      lanes.push([lane, place]);
-      before = lane;
+// Splits each edge into segments between adjacent columns, with a dummy node in every column that it passes through.
+function insertDummyNodes(columnByName, heights, edges) {
+  const columns = Array.from({ length: Math.max(0, ...columnByName.values()) + 1 }, () => []);
+  for (const [name, columnIndex] of columnByName) columns[columnIndex].push({ name, height: heights.get(name) });
+  const segments = [];
+  const dummiesByEdge = edges.map(([from, to], edgeIndex) => {
+    const [left, right] = columnByName.get(from) < columnByName.get(to) ? [from, to] : [to, from];
+    const dummies = [];
+    let previous = left;
+    for (let columnIndex = columnByName.get(left) + 1; columnIndex < columnByName.get(right); columnIndex++) {
+      const dummy = `${edgeIndex}/${columnIndex}`;
+      columns[columnIndex].push({ name: dummy, height: DUMMY_NODE_HEIGHT });
+      segments.push([previous, dummy]);
+      dummies.push([dummy, columnIndex]);
+      previous = dummy;
     }
-    if (from !== to) links.push([before, right]);
-    return left === from ? lanes : lanes.reverse();
+    if (from !== to) segments.push([previous, right]);
+    return left === from ? dummies : dummies.reverse();
   });
-  return { slots, links, passing };
+  return { columns, segments, dummiesByEdge };
 }
 
-function neighbours(links) {
-  const found = new Map();
-  for (const [one, other] of links) {
-    found.set(one, [...(found.get(one) ?? []), other]);
-    found.set(other, [...(found.get(other) ?? []), one]);
+function buildNeighbourLookup(segments) {
+  const neighbours = new Map();
+  for (const [a, b] of segments) {
+    neighbours.set(a, [...(neighbours.get(a) ?? []), b]);
+    neighbours.set(b, [...(neighbours.get(b) ?? []), a]);
   }
-  return (name) => found.get(name) ?? [];
+  return (name) => neighbours.get(name) ?? [];
 }
 
 const mean = (numbers) => numbers.reduce((sum, number) => sum + number, 0) / numbers.length;
 
-function order(slots, links) {
-  const near = neighbours(links);
+// Sorts each column in place by the mean rank of each node's neighbours (the barycentre heuristic).
+function reduceCrossings(columns, segments) {
+  const getNeighbours = buildNeighbourLookup(segments);
   for (let sweep = 0; sweep < 8; sweep++) {
-    const turn = sweep % 2 ? [...slots].reverse() : slots;
-    for (const slot of turn) {
-      const rank = new Map(slots.flatMap((each) => each.map(({ name }, place) => [name, place / each.length])));
-      const own = new Set(slot.map(({ name }) => name));
-      const wish = new Map(
-        slot.map(({ name }) => {
-          const others = near(name).filter((other) => !own.has(other));
-          if (!near(name).length) return [name, Infinity]; // alone, below the others
-          return [name, others.length ? mean(others.map((other) => rank.get(other))) : rank.get(name)];
+    for (const column of sweep % 2 ? [...columns].reverse() : columns) {
+      const rank = new Map(columns.flatMap((nodes) => nodes.map(({ name }, index) => [name, index / nodes.length])));
+      const namesInColumn = new Set(column.map(({ name }) => name));
+      const barycentres = new Map(
+        column.map(({ name }) => {
+          const neighbours = getNeighbours(name).filter((neighbour) => !namesInColumn.has(neighbour));
+          if (!getNeighbours(name).length) return [name, Infinity]; // isolated nodes go to the bottom
+          return [name, neighbours.length ? mean(neighbours.map((neighbour) => rank.get(neighbour))) : rank.get(name)];
         }),
       );
-      slot.sort((a, b) => wish.get(a.name) - wish.get(b.name) || 0); // both alone: the difference is NaN
+      // For two isolated nodes, the difference is NaN.
+      column.sort((a, b) => barycentres.get(a.name) - barycentres.get(b.name) || 0);
     }
   }
 }
 
-function align(slots, links) {
-  const near = neighbours(links);
+// Returns the y coordinate of each node by name. Each sweep moves the nodes towards their neighbours' mean centre.
+function assignYCoordinates(columns, segments) {
+  const getNeighbours = buildNeighbourLookup(segments);
   const y = new Map();
-  const height = new Map(slots.flat().map((slot) => [slot.name, slot.height]));
-  const middle = (name) => y.get(name) + height.get(name) / 2;
-  for (const slot of slots) stack(slot, () => 0, y);
+  const heights = new Map(columns.flat().map((node) => [node.name, node.height]));
+  const getCentre = (name) => y.get(name) + heights.get(name) / 2;
+  const getTargetY = ({ name, height }) =>
+    getNeighbours(name).length ? mean(getNeighbours(name).map(getCentre)) - height / 2 : y.get(name);
+  for (const column of columns) stackColumn(column, () => 0, y);
   for (let sweep = 0; sweep < 12; sweep++) {
-    for (const slot of sweep % 2 ? [...slots].reverse() : slots) {
-      stack(slot, ({ name, height }) => (near(name).length ? mean(near(name).map(middle)) - height / 2 : y.get(name)), y);
-    }
+    for (const column of sweep % 2 ? [...columns].reverse() : columns) stackColumn(column, getTargetY, y);
   }
   const top = Math.min(...y.values());
-  for (const [name, at] of y) y.set(name, Math.round(at - top));
+  for (const [name, nodeY] of y) y.set(name, Math.round(nodeY - top));
   return y;
 }
 
-// Places each item as near to its wish as the order and the heights allow: neighbours that would overlap form a block,
-// placed at the average of their wishes.
-function stack(slot, wish, y) {
+// Places each node as close to its target as the order and the heights allow, and stores the result in `y`. Adjacent
+// nodes that would overlap are merged into a block, which is placed at the mean of their targets.
+function stackColumn(column, getTargetY, y) {
   const blocks = [];
-  for (const each of slot) {
-    let block = { members: [each], size: each.height + APART, wishes: [wish(each)] };
-    while (blocks.length && blocks.at(-1).top + blocks.at(-1).size > mean(block.wishes)) {
+  for (const node of column) {
+    let block = { nodes: [node], size: node.height + NODE_GAP, targets: [getTargetY(node)] };
+    while (blocks.length && blocks.at(-1).top + blocks.at(-1).size > mean(block.targets)) {
       const above = blocks.pop();
       block = {
-        members: [...above.members, ...block.members],
+        nodes: [...above.nodes, ...block.nodes],
         size: above.size + block.size,
-        wishes: [...above.wishes, ...block.wishes.map((at) => at - above.size)],
+        targets: [...above.targets, ...block.targets.map((target) => target - above.size)],
       };
     }
-    block.top = mean(block.wishes);
+    block.top = mean(block.targets);
     blocks.push(block);
   }
-  for (const { members, top } of blocks) {
-    let at = top;
-    for (const { name, height } of members) {
-      y.set(name, at);
-      at += height + APART;
+  for (const { nodes, top } of blocks) {
+    let nextY = top;
+    for (const { name, height } of nodes) {
+      y.set(name, nextY);
+      nextY += height + NODE_GAP;
     }
   }
 }

@@ -1,76 +1,81 @@
-// The state of the mesh, as the control API streams it: everything once, then the records that have changed.
-import { Failed, askForToken, fields } from "./api.js";
+// The state of the mesh, kept current by the control API's event stream: one full overview, then the changed records.
+import { ApiError, buildHeaders, promptForToken } from "./api.js";
 
-const HISTORY = ["waiting", "inRate", "outRate"];
-const AGAIN = 2000;
-const SILENT = 40000; // milliseconds without a byte after which the stream counts as lost
+const HISTORY_FIELDS = ["waiting", "inRate", "outRate"];
+const HISTORY_SECONDS = 600;
+const RECONNECT_DELAY_MS = 2000;
+const IDLE_TIMEOUT_MS = 40000; // the stream is aborted if no data arrives for this long
 
 export const live = {
-  at: 0, // the time of the last overview, in mesh time
-  state: null, // {mesh, services, topics, calls, problems}: records by name
-  times: [],
-  history: new Map(), // topic -> {waiting, inRate, outRate}: a value for each of `times`
-  fault: "", // why there is no stream
+  at: 0, // the mesh time of the latest update, in Unix milliseconds
+  state: null, // {mesh, services, topics, calls, problems}, each with records by name
+  times: [], // the sample times of the history
+  maxSamples: 0,
+  history: new Map(), // maps each topic to {waiting, inRate, outRate}, each with one value per sample time
+  error: "", // why the stream is disconnected; "" while it is connected
 };
 
-// Calls back with the first state, with every change, and when the stream is lost or back.
-export async function follow(changed) {
+// Calls `onUpdate` for the initial state, for every change, and for every disconnect. Reconnects automatically.
+export async function subscribe(onUpdate) {
   for (;;) {
     try {
-      await read(changed);
-      live.fault = "The control API has ended the stream.";
+      await readStream(onUpdate);
+      live.error = "The control API closed the stream.";
     } catch (error) {
-      live.fault = error instanceof Failed ? error.message : "The control API does not answer.";
+      live.error = error instanceof ApiError ? error.message : "The control API is unreachable.";
       if (error.status === 403) {
-        if (await askForToken(error.message)) continue;
-        live.fault = "This control API shows nothing without a token. Reload the page to give one.";
-        return changed();
+        if (await promptForToken(error.message)) continue;
+        live.error = "This control API requires a token. Reload the page to enter one.";
+        return onUpdate();
       }
     }
-    changed();
-    await new Promise((resolve) => setTimeout(resolve, AGAIN));
+    onUpdate();
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_DELAY_MS));
   }
 }
 
-async function read(changed) {
-  const stop = new AbortController();
-  let patience = setTimeout(() => stop.abort(), SILENT);
-  const answer = await fetch("v1/overview", {
-    headers: fields({ Accept: "text/event-stream" }),
+async function readStream(onUpdate) {
+  const controller = new AbortController();
+  let idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
+  const response = await fetch("v1/overview", {
+    headers: buildHeaders({ Accept: "text/event-stream" }),
     cache: "no-store",
-    signal: stop.signal,
+    signal: controller.signal,
   });
-  if (!answer.ok) throw new Failed(answer.status, (await answer.json().catch(() => null))?.detail ?? `It answers ${answer.status}.`);
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
+  if (!response.ok) {
+    const problem = await response.json().catch(() => null);
+    throw new ApiError(response.status, problem?.detail ?? `The control API returned status ${response.status}.`);
+  }
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let buffer = "";
   for (;;) {
     const { value, done } = await reader.read();
     if (done) return;
-    clearTimeout(patience);
-    patience = setTimeout(() => stop.abort(), SILENT);
-    const events = (rest + value).split("\n\n");
-    rest = events.pop();
-    for (const event of events) take(event);
-    live.fault = "";
-    if (events.length) changed();
+    clearTimeout(idleTimer);
+    idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
+    const events = (buffer + value).split("\n\n");
+    buffer = events.pop();
+    for (const event of events) handleEvent(event);
+    live.error = "";
+    if (events.length) onUpdate();
   }
 }
 
-function take(event) {
-  const lines = Object.fromEntries(event.split("\n").map((line) => line.split(/: (.*)/s, 2)));
-  if (lines.event === "overview") begin(JSON.parse(lines.data));
-  if (lines.event === "change") change(JSON.parse(lines.data));
+function handleEvent(event) {
+  const fields = Object.fromEntries(event.split("\n").map((line) => line.split(/: (.*)/s, 2)));
+  if (fields.event === "overview") applyOverview(JSON.parse(fields.data));
+  if (fields.event === "change") applyChanges(JSON.parse(fields.data));
 }
 
-function begin({ at, overview, history, intervalSeconds: every }) {
+function applyOverview({ at, overview, history, intervalSeconds }) {
   live.at = at;
   live.state = overview;
-  live.most = Math.round(600 / every);
+  live.maxSamples = Math.round(HISTORY_SECONDS / intervalSeconds);
   live.times = history.times;
   live.history = new Map(Object.entries(history.topics));
 }
 
-function change({ at, changes }) {
+function applyChanges({ at, changes }) {
   live.at = at;
   for (const [kind, records] of Object.entries(changes)) {
     for (const [name, record] of Object.entries(records)) {
@@ -78,26 +83,26 @@ function change({ at, changes }) {
       else live.state[kind][name] = record;
     }
   }
-  remember(at);
+  appendSample(at);
 }
 
-function remember(at) {
+function appendSample(at) {
   live.times.push(at);
-  const gone = live.times.length > live.most;
-  if (gone) live.times.shift();
+  const isFull = live.times.length > live.maxSamples;
+  if (isFull) live.times.shift();
   for (const topic of live.history.keys()) if (!(topic in live.state.topics)) live.history.delete(topic);
   for (const [topic, record] of Object.entries(live.state.topics)) {
     if (!live.history.has(topic)) {
-      const before = Array(live.times.length - 1 + gone).fill(null);
-      live.history.set(topic, Object.fromEntries(HISTORY.map((name) => [name, [...before]])));
+      const padding = Array(live.times.length - 1 + isFull).fill(null);
+      live.history.set(topic, Object.fromEntries(HISTORY_FIELDS.map((field) => [field, [...padding]])));
     }
     const series = live.history.get(topic);
-    for (const name of HISTORY) {
-      series[name].push(record[name]);
-      if (gone) series[name].shift();
+    for (const field of HISTORY_FIELDS) {
+      series[field].push(record[field]);
+      if (isFull) series[field].shift();
     }
   }
 }
 
-// The records of one kind, as [name, record] pairs.
-export const records = (kind) => Object.entries(live.state[kind]);
+// Returns the records of one kind as [name, record] pairs.
+export const getRecords = (kind) => Object.entries(live.state[kind]);

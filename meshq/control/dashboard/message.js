@@ -1,103 +1,134 @@
-// One message by its id: its trace, and its dead letter if it has one.
-import { get } from "./api.js";
-import { REASONS, actions } from "./dead_letters.js";
+// The page of one message: its trace, and its dead letter if it has one.
+import { getJson } from "./api.js";
+import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
 import { h } from "./dom.js";
-import { called, known, many, prose, seconds, time } from "./format.js";
+import {
+  formatDuration,
+  formatInlineCode,
+  formatOrUnknown,
+  formatTimestamp,
+  formatTopic,
+  pluralize,
+} from "./format.js";
 
-export function message(render, id) {
-  const doing = actions(render);
-  let letters = null;
-  let way = null;
-  let fault = "";
-  let gone = false;
+const NOT_FOUND_TEXT =
+  "No dead letter and no sidecar's journal has a message with this id. " +
+  "You can search for a service name, a queue name, or a message id " +
+  "(the `Meshq-Message-Id` header of any mesh response). " +
+  "Application ids, such as order numbers, and trace ids are not searchable.";
 
-  const read = () =>
-    get(`/v1/dead?id=${encodeURIComponent(id)}&full=true`)
-      .then((found) => (letters = found))
-      .catch((error) => (fault = error.message))
-      .finally(render);
-  read();
-  get(`/v1/trace/${encodeURIComponent(id)}`)
-    .then((found) => (way = found))
-    .catch(() => {}) // no sidecar remembers it, or the user may not ask
+const MAX_INDENT_DEPTH = 20; // otherwise a body with thousands of nesting levels would become far too long
+
+export function messagePage(render, id) {
+  const actions = deadLetterActions(render);
+  let deadLetters = null;
+  let trace = null;
+  let errorMessage = "";
+  let isRemoved = false;
+
+  getJson(`/v1/dead?id=${encodeURIComponent(id)}&full=true`)
+    .then((body) => (deadLetters = body))
+    .catch((error) => (errorMessage = error.message))
+    .finally(render);
+  getJson(`/v1/trace/${encodeURIComponent(id)}`)
+    .then((body) => (trace = body))
+    .catch(() => {}) // no sidecar has a record of the message, or the user lacks the permission
     .finally(render);
 
-  const act = async (what, letter) => {
-    gone = await doing[what](letter.topic ?? "lost", [letter.id]);
+  const runAction = async (action, deadLetter) => {
+    isRemoved = await actions[action](deadLetter.topic ?? "lost", [deadLetter.id]);
     render();
   };
   return {
     title: () => "Message",
     draw: () => [
-      h("p.way", null, letters?.[0]?.topic ? h("a", { href: `#/topic/${letters[0].topic}` }, called(letters[0].topic)) : h("a", { href: "#/queues" }, "Queues")),
-      h("h1", null, letters?.length ? title(letters[0]) : "Message"),
+      h(
+        "p.breadcrumb",
+        null,
+        deadLetters?.[0]?.topic
+          ? h("a", { href: `#/topic/${deadLetters[0].topic}` }, formatTopic(deadLetters[0].topic))
+          : h("a", { href: "#/queues" }, "Queues"),
+      ),
+      h("h1", null, deadLetters?.length ? formatTitle(deadLetters[0]) : "Message"),
       h("p.id", null, id),
-      doing.draw(),
-      fault && h("p.fault", null, fault),
-      !letters && !fault && h("p.empty", null, "Looking for it among the dead letters."),
-      letters?.length === 0 && !way && h("p.empty", null, prose(UNKNOWN)),
-      way && theWay(way, letters?.length > 0),
-      !gone && letters?.map((letter) => shown(letter, act)),
+      actions.draw(),
+      errorMessage && h("p.error", null, errorMessage),
+      !deadLetters && !errorMessage && h("p.empty", null, "Searching the dead letters…"),
+      deadLetters?.length === 0 && !trace && h("p.empty", null, formatInlineCode(NOT_FOUND_TEXT)),
+      trace && drawTrace(trace, deadLetters?.length > 0),
+      !isRemoved && deadLetters?.map((deadLetter) => drawDeadLetter(deadLetter, runAction)),
     ],
   };
 }
 
-const UNKNOWN =
-  "No dead letter has this id, and no sidecar remembers it. " +
-  "Find takes the name of a service or a queue, or the id of a message: `Meshq-Message-Id` of any answer of the mesh. " +
-  "It does not know your own ids, such as those of orders, nor those of traces.";
-
-const theWay = (way, isDead) =>
+const drawTrace = (trace, isDeadLettered) =>
   h(
     "section",
-    { "aria-label": "Its way" },
-    !isDead && h("p", null, prose(`${way.state}: ${way.summary}`)), // the dead letter is shown below
-    h("dl", null, way.steps.map((step) => [h("dt", null, time(step.at)), h("dd", null, [step.by ?? step.topic, step.text, step.seconds && seconds(step.seconds)].filter(Boolean).join(" · "))])),
+    { "aria-label": "Trace" },
+    !isDeadLettered && h("p", null, formatInlineCode(`${trace.state}: ${trace.summary}`)), // a dead letter is shown below
+    h(
+      "dl",
+      null,
+      trace.steps.map((step) => [
+        h("dt", null, formatTimestamp(step.at)),
+        h(
+          "dd",
+          null,
+          [step.by ?? step.topic, step.text, step.seconds && formatDuration(step.seconds)].filter(Boolean).join(" · "),
+        ),
+      ]),
+    ),
   );
 
-const title = (letter) => [letter.method, letter.path ?? letter.event ?? "unreadable"].filter(Boolean).join(" ");
+const formatTitle = ({ method, path, event }) => [method, path ?? event ?? "undecodable"].filter(Boolean).join(" ");
 
-const DEEPEST = 20; // levels that are indented: a body with thousands of them would become far too long
-
-// JSON with a line for each value, and any other text as it is. Only white space changes: JavaScript would round large numbers.
-export function indented(text) {
+// Pretty-prints JSON, and returns any other text unchanged. It edits only white space, because parsing and serialising
+// again would round large numbers.
+export function indentJson(text) {
   try {
     JSON.parse(text);
   } catch {
     return text;
   }
   let depth = 0;
-  const line = () => `\n${"  ".repeat(Math.min(depth, DEEPEST))}`;
-  return text.replace(/"(?:[^"\\]+|\\.)*"|[{[]\s*[}\]]|[{}[\],:]|\s+/g, (part) => {
-    switch (part) {
+  const newline = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT_DEPTH))}`;
+  return text.replace(/"(?:[^"\\]+|\\.)*"|[{[]\s*[}\]]|[{}[\],:]|\s+/g, (token) => {
+    switch (token) {
       case "{":
       case "[":
         depth += 1;
-        return part + line();
+        return token + newline();
       case "}":
       case "]":
         depth -= 1;
-        return line() + part;
+        return newline() + token;
       case ",":
-        return part + line();
+        return token + newline();
       case ":":
         return ": ";
     }
-    return part.startsWith('"') ? part : part.replace(/\s/g, ""); // a text, an empty list or object, white space
+    // The token is a string, an empty array or object, or white space.
+    return token.startsWith('"') ? token : token.replace(/\s/g, "");
   });
 }
 
-function shown(letter, act) {
-  const facts = [
-    ["Dead because", `${REASONS[letter.reason] ?? letter.reason}${letter.detail ? `: ${letter.detail}` : ""}`],
-    ["The app answered", letter.status && `${letter.status}${letter.excerpt ? `: ${letter.excerpt}` : ""}`],
-    ["Attempts", known(letter.attempts, String)],
-    ["Accepted", time(letter.acceptedAt)],
-    ["Dead since", time(letter.at)],
-    ["Sent by", letter.sender ?? (letter.claimedCaller && `${letter.claimedCaller} (it says so; the broker does not prove it)`)],
-    ["Last tried by", letter.servedBy],
-    ["Replayed before", letter.replays ? many(letter.replays, "time") : null],
-    ["Queue", letter.queue],
+function drawDeadLetter(deadLetter, runAction) {
+  const details = [
+    [
+      "Reason",
+      `${REASON_LABELS[deadLetter.reason] ?? deadLetter.reason}${deadLetter.detail ? `: ${deadLetter.detail}` : ""}`,
+    ],
+    ["App response", deadLetter.status && `${deadLetter.status}${deadLetter.excerpt ? `: ${deadLetter.excerpt}` : ""}`],
+    ["Attempts", formatOrUnknown(deadLetter.attempts, String)],
+    ["Accepted", formatTimestamp(deadLetter.acceptedAt)],
+    ["Dead-lettered", formatTimestamp(deadLetter.at)],
+    [
+      "Sender",
+      deadLetter.sender ?? (deadLetter.claimedCaller && `${deadLetter.claimedCaller} (not verified by the broker)`),
+    ],
+    ["Last handled by", deadLetter.servedBy],
+    ["Replayed", deadLetter.replays ? pluralize(deadLetter.replays, "time") : null],
+    ["Queue", deadLetter.queue],
   ];
   return h(
     "section",
@@ -105,14 +136,37 @@ function shown(letter, act) {
     h(
       "p.buttons",
       null,
-      h("button.main", { type: "button", onclick: () => act("replay", letter) }, "Replay"),
-      h("button.apart", { type: "button", onclick: () => act("drop", letter) }, "Drop"),
+      h("button.primary", { type: "button", onclick: () => runAction("replay", deadLetter) }, "Replay"),
+      h("button.align-end", { type: "button", onclick: () => runAction("drop", deadLetter) }, "Drop"),
     ),
-    h("dl", null, facts.filter(([, value]) => value).map(([name, value]) => [h("dt", null, name), h("dd", null, value)])),
+    h(
+      "dl",
+      null,
+      details.filter(([, value]) => value).map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
+    ),
     h("h2", null, "Body"),
-    letter.body ? h("pre", { tabindex: "0" }, indented(letter.body)) : h("p.empty", null, "It has none."),
-    letter.bodyEncoding === "base64" && h("p.quiet", null, "It is not text, so it is shown as Base64."),
-    letter.bodyTruncated && h("p.quiet", null, "This is its beginning. ", h("code", null, `meshq dead show --all ${letter.topic ?? "lost"} ${letter.id}`), " shows all of it."),
-    letter.headers?.length > 0 && h("details", null, h("summary", null, many(letter.headers.length, "header")), h("dl", null, letter.headers.map(([name, value]) => [h("dt", null, name), h("dd", null, value)]))),
+    deadLetter.body
+      ? h("pre", { tabindex: "0" }, indentJson(deadLetter.body))
+      : h("p.empty", null, "The body is empty."),
+    deadLetter.bodyEncoding === "base64" && h("p.muted", null, "The body is binary, so it is shown as Base64."),
+    deadLetter.bodyTruncated &&
+      h(
+        "p.muted",
+        null,
+        "The body is truncated. ",
+        h("code", null, `meshq dead show --all ${deadLetter.topic ?? "lost"} ${deadLetter.id}`),
+        " shows all of it.",
+      ),
+    deadLetter.headers?.length > 0 &&
+      h(
+        "details",
+        null,
+        h("summary", null, pluralize(deadLetter.headers.length, "header")),
+        h(
+          "dl",
+          null,
+          deadLetter.headers.map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
+        ),
+      ),
   );
 }

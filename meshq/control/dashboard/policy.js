@@ -1,96 +1,138 @@
-// The route policy of a service: edited as text, and stored only after the user has seen the changes.
+// The route policy editor. A policy is edited as YAML, and saved only after the user has previewed the changes.
 import { request } from "./api.js";
 import { h } from "./dom.js";
-import { share } from "./format.js";
+import { formatPercent } from "./format.js";
 
-// YAML with a line for each part of the policy; the rest of a line is JSON, which is YAML too.
-const text = (policy) =>
+// Writes one line per top-level key. Each value is JSON, which is valid YAML.
+const toYaml = (policy) =>
   Object.entries(policy)
     .filter(([key]) => key !== "service")
-    .map(([key, value]) => `${key}: ${line(value)}\n`)
+    .map(([key, value]) => `${key}: ${toInlineJson(value)}\n`)
     .join("");
 
-const line = (value) => JSON.stringify(value, null, 1).replace(/\n */g, " ");
+const toInlineJson = (value) => JSON.stringify(value, null, 1).replace(/\n */g, " ");
 
-const words = (value) => (value === undefined ? "not set" : line(value).replace(/^[{[] | [}\]]$|"/g, ""));
+const formatValue = (value) => (value === undefined ? "not set" : toInlineJson(value).replace(/^[{[] | [}\]]$|"/g, ""));
 
-const EXAMPLE = 'current: 2\nweights: {"1": 90, "2": 10}\nwhenAbsent: fail\ntimeout: 10s';
+const EXAMPLE_POLICY = 'current: 2\nweights: {"1": 90, "2": 10}\nwhenAbsent: fail\ntimeout: 10s';
 
-export function editor(render, service) {
+export function policyEditor(render, service) {
   const path = `/v1/routes/${service}`;
-  let stored = null; // as it is now
-  let wanted = null; // {policy, doubts}: what would be stored
-  let open = false;
-  let said = "";
+  let savedPolicy = null;
+  let preview = null; // the result of a dry run: {policy, warnings}
+  let isEditing = false;
+  let status = "";
 
-  async function read() {
+  async function load() {
     try {
       const { body } = await request("GET", "/v1/routes");
-      stored = body.find((policy) => policy.service === service) ?? {};
+      savedPolicy = body.find((policy) => policy.service === service) ?? {};
     } catch (error) {
-      said = error.message;
+      status = error.message;
     }
     render();
   }
 
-  async function send(dry) {
+  async function putPolicy({ dryRun }) {
     const body = document.getElementById("policy").value.trim() || "{}";
-    const answer = await request("PUT", dry ? `${path}?dryRun=true` : path, body, "application/yaml");
-    return { policy: answer.body, doubts: answer.headers.get("Meshq-Warnings") };
+    const response = await request("PUT", dryRun ? `${path}?dryRun=true` : path, body, "application/yaml");
+    return { policy: response.body, warnings: response.headers.get("Meshq-Warnings") };
   }
 
-  const attempt = (work) => async () => {
-    said = "";
+  const withErrorStatus = (action) => async () => {
+    status = "";
     try {
-      await work();
+      await action();
     } catch (error) {
-      said = error.message;
+      status = error.message;
     }
     render();
   };
-  const preview = attempt(async () => (wanted = await send(true)));
-  const store = attempt(async () => {
-    stored = (await send(false)).policy;
-    wanted = null;
-    open = false;
-    said = "Stored. Every sidecar follows it within two seconds.";
+  const onPreview = withErrorStatus(async () => (preview = await putPolicy({ dryRun: true })));
+  const onSave = withErrorStatus(async () => {
+    savedPolicy = (await putPolicy({ dryRun: false })).policy;
+    preview = null;
+    isEditing = false;
+    status = "Saved. Every sidecar applies it within two seconds.";
   });
 
-  function changes() {
-    const keys = [...new Set([...Object.keys(stored), ...Object.keys(wanted.policy)])].filter((key) => key !== "service");
-    const others = keys.filter((key) => JSON.stringify(stored[key]) !== JSON.stringify(wanted.policy[key]));
-    if (!others.length) return h("p", null, "Nothing would change.");
-    return h("dl.changes", null, others.map((key) => [h("dt", null, key), h("dd", null, h("del", null, words(stored[key])), " ", h("ins", null, words(wanted.policy[key])))]));
+  function drawDiff() {
+    const keys = [...new Set([...Object.keys(savedPolicy), ...Object.keys(preview.policy)])].filter(
+      (key) => key !== "service",
+    );
+    const changedKeys = keys.filter((key) => JSON.stringify(savedPolicy[key]) !== JSON.stringify(preview.policy[key]));
+    if (!changedKeys.length) return h("p", null, "No changes.");
+    return h(
+      "dl.changes",
+      null,
+      changedKeys.map((key) => [
+        h("dt", null, key),
+        h(
+          "dd",
+          null,
+          h("del", null, formatValue(savedPolicy[key])),
+          " ",
+          h("ins", null, formatValue(preview.policy[key])),
+        ),
+      ]),
+    );
   }
 
-  read();
+  load();
   return {
     draw: ({ weights, current }) => [
       h("h2", null, "Route policy"),
-      h("p.result", { id: "stored", role: "status" }, said),
-      h("p", null, split(weights, current)),
-      !open && stored && [text(stored) && h("pre", null, text(stored)), h("button", { type: "button", onclick: () => ((open = true), (said = ""), render()) }, "Change")],
-      open &&
+      h("p.result", { id: "policy-status", role: "status" }, status),
+      h("p", null, describeTrafficSplit(weights, current)),
+      !isEditing &&
+        savedPolicy && [
+          toYaml(savedPolicy) && h("pre", null, toYaml(savedPolicy)),
+          h("button", { type: "button", onclick: () => ((isEditing = true), (status = ""), render()) }, "Edit"),
+        ],
+      isEditing &&
         h(
           "div.editor",
           null,
-          h("label", { for: "policy" }, "Policy, as ", h("code", null, "meshq route show"), " has it"),
-          h("textarea", { id: "policy", rows: "8", spellcheck: "false", placeholder: EXAMPLE, oninput: () => wanted && ((wanted = null), render()) }, text(stored)),
-          wanted && h("section", { "aria-label": "What will change", role: "status" }, changes(), wanted.doubts && h("p.fault", null, wanted.doubts)),
+          h("label", { for: "policy" }, "Policy, in the format of ", h("code", null, "meshq route show")),
+          h(
+            "textarea",
+            {
+              id: "policy",
+              rows: "8",
+              spellcheck: "false",
+              placeholder: EXAMPLE_POLICY,
+              oninput: () => preview && ((preview = null), render()),
+            },
+            toYaml(savedPolicy),
+          ),
+          preview &&
+            h(
+              "section",
+              { "aria-label": "Changes", role: "status" },
+              drawDiff(),
+              preview.warnings && h("p.error", null, preview.warnings),
+            ),
           h(
             "p.buttons",
             null,
-            h("button", { type: "button", onclick: () => ((open = false), (wanted = null), render()) }, "Cancel"),
-            wanted ? h("button.main", { type: "button", id: "store", onclick: store }, "Store it") : h("button.main", { type: "button", id: "preview", onclick: preview }, "Show what will change"),
+            h("button", { type: "button", onclick: () => ((isEditing = false), (preview = null), render()) }, "Cancel"),
+            preview
+              ? h("button.primary", { type: "button", id: "save", onclick: onSave }, "Save")
+              : h("button.primary", { type: "button", id: "preview", onclick: onPreview }, "Preview changes"),
           ),
         ),
     ],
   };
 }
 
-function split(weights, current) {
-  const all = Object.entries(weights ?? {});
-  const total = all.reduce((sum, [, weight]) => sum + weight, 0);
-  if (total) return `Calls that name no version: ${all.map(([major, weight]) => `${share(weight / total)} to v${major}`).join(", ")}.`;
-  return current === undefined || current === null ? "Calls that name no version go to its only major version." : `Calls that name no version go to v${current}.`;
+function describeTrafficSplit(weights, current) {
+  const entries = Object.entries(weights ?? {});
+  const total = entries.reduce((sum, [, weight]) => sum + weight, 0);
+  if (total) {
+    const shares = entries.map(([major, weight]) => `${formatPercent(weight / total)} to v${major}`);
+    return `Unversioned calls: ${shares.join(", ")}.`;
+  }
+  return current === undefined || current === null
+    ? "Unversioned calls go to the only major version."
+    : `Unversioned calls go to v${current}.`;
 }

@@ -1,48 +1,55 @@
-// What is wrong now, in words, with what to do.
+// The list of current problems, and the health of services and topics that follows from them.
 import { h } from "./dom.js";
-import { live, records } from "./live.js";
-import { prose, since } from "./format.js";
+import { getRecords, live } from "./live.js";
+import { formatAge, formatInlineCode } from "./format.js";
 
-let sorted = { at: null, all: [], worst: new Map() }; // of the last look; `worst`: service or topic -> severity
+const HEALTH_LABELS = { bad: "critical:", warning: "warning:", unknown: "unknown:", good: "healthy:" };
 
-function problems() {
-  if (sorted.at === live.at) return sorted;
-  const all = records("problems").sort(([, a], [, b]) => a.severity.localeCompare(b.severity) || a.since.localeCompare(b.since));
-  const worst = new Map();
-  for (const [, { service, topic, severity }] of all) {
-    for (const name of [topic, service ?? live.state.topics[topic]?.service]) if (name && !worst.has(name)) worst.set(name, severity);
+// Computed once per update. `worstSeverity` maps each service or topic to the severity of its worst problem.
+let cachedIndex = { at: null, sorted: [], worstSeverity: new Map() };
+
+function getProblemIndex() {
+  if (cachedIndex.at === live.at) return cachedIndex;
+  const sorted = getRecords("problems").sort(
+    ([, a], [, b]) => a.severity.localeCompare(b.severity) || a.since.localeCompare(b.since),
+  );
+  const worstSeverity = new Map();
+  for (const [, { service, topic, severity }] of sorted) {
+    for (const name of [topic, service ?? live.state.topics[topic]?.service]) {
+      if (name && !worstSeverity.has(name)) worstSeverity.set(name, severity);
+    }
   }
-  return (sorted = { at: live.at, all, worst });
+  return (cachedIndex = { at: live.at, sorted, worstSeverity });
 }
 
-// Bad problems first, then the oldest.
-export const wrong = (test = () => true) => problems().all.filter(([, problem]) => test(problem));
+// Returns [name, problem] pairs: critical problems first, and the oldest first within each severity.
+export const getProblems = (predicate = () => true) =>
+  getProblemIndex().sorted.filter(([, problem]) => predicate(problem));
 
-// The worst severity of a service and its queues, or of one topic.
-export const health = (name) => problems().worst.get(name) ?? (blind() ? "unknown" : "good");
+// Returns the worst severity among the problems of a service (including its topics) or of one topic. Without any
+// problem, the health is "good", or "unknown" while the broker or the registry is unavailable.
+export const getHealth = (name) =>
+  getProblemIndex().worstSeverity.get(name) ?? (hasServerOutage() ? "unknown" : "good");
 
-// While the broker or the registry is away, the state of the rest is unknown.
-const blind = () => ["broker", "registry"].some((name) => name in live.state.problems);
+const hasServerOutage = () => ["broker", "registry"].some((name) => name in live.state.problems);
 
-const WORDS = { bad: "bad:", warning: "warning:", unknown: "not known:", good: "well:" };
+export const healthIcon = (health) =>
+  h("span", { class: `health-icon ${health}`, role: "img", "aria-label": HEALTH_LABELS[health] });
 
-export const mark = (severity) =>
-  h("span", { class: `mark ${severity}`, role: "img", "aria-label": WORDS[severity] });
+export const problemList = (problems) => problems.length > 0 && h("ul.problems", null, problems.map(drawProblem));
 
-export const list = (problems) => problems.length > 0 && h("ul.problems", null, problems.map(item));
-
-function item([name, { severity, summary: what, detail, remedy: todo, service, topic, since: begun }]) {
-  const where = service ? `#/service/${service}` : topic && `#/topic/${encodeURIComponent(topic)}`;
+function drawProblem([name, { severity, summary, detail, remedy, service, topic, since }]) {
+  const href = service ? `#/service/${service}` : topic && `#/topic/${encodeURIComponent(topic)}`;
   return h(
     "li",
     { id: `problem-${name}`, class: severity },
-    mark(severity),
+    healthIcon(severity),
     h(
       "div",
       null,
-      h("p.what", null, where && location.hash !== where ? h("a", { href: where }, what) : what),
-      h("p", null, detail && [prose(detail), " "], prose(todo)),
+      h("p.summary", null, href && location.hash !== href ? h("a", { href }, summary) : summary),
+      h("p", null, detail && [formatInlineCode(detail), " "], formatInlineCode(remedy)),
     ),
-    h("span.quiet", { title: new Date(begun).toLocaleString() }, since(begun, live.at)),
+    h("span.muted", { title: new Date(since).toLocaleString() }, formatAge(since, live.at)),
   );
 }

@@ -1,53 +1,82 @@
-// Every topic with what waits in its queues.
-import { sparkline, span } from "./chart.js";
+// The queues page: a table of all topics with their queue statistics.
+import { sparkline, timeSpanMs } from "./chart.js";
 import { h } from "./dom.js";
-import { live, records } from "./live.js";
-import { health, mark } from "./problems.js";
-import { table } from "./table.js";
-import { called, count, known, rate, seconds } from "./format.js";
+import { getRecords, live } from "./live.js";
+import { getHealth, healthIcon } from "./problems.js";
+import { createTable } from "./table.js";
+import { formatCount, formatDuration, formatOrUnknown, formatRate, formatTopic, notApplicable } from "./format.js";
 
-export const figure = (name, words) => ({ number: true, key: (row) => row[name], cell: (row) => known(row[name], words) });
+export const numericColumn = (field, format) => ({
+  numeric: true,
+  sortKey: (row) => row[field],
+  cell: (row) => formatOrUnknown(row[field], format),
+});
 
-export function queues(render) {
+export function queuesPage(render) {
   let filter = "";
-  const rows = table(
+  const drawTable = createTable(
     render,
     "Topics and their queues",
     [
-      { name: "Topic", key: (row) => row.name, cell: (row) => [mark(health(row.name)), h("a", { href: `#/topic/${encodeURIComponent(row.name)}` }, called(row.name))] },
-      { name: "Waiting", ...figure("waiting", count) },
-      { name: "Lately", cell: (row) => sparkline(row.name) },
-      { name: "Oldest", ...figure("oldestAgeSeconds", seconds), wide: true, cell: oldest },
-      { name: "In flight", ...figure("inFlight", count), wide: true },
-      { name: "In /s", ...figure("inRate", rate), wide: true },
-      { name: "Out /s", ...figure("outRate", rate), wide: true },
-      { name: "Consumers", ...figure("consumers", count), wide: true },
-      { name: "Dead", ...figure("dead", count) },
+      {
+        name: "Topic",
+        sortKey: (row) => row.name,
+        cell: (row) => [
+          healthIcon(getHealth(row.name)),
+          h("a", { href: `#/topic/${encodeURIComponent(row.name)}` }, formatTopic(row.name)),
+        ],
+      },
+      { name: "Waiting", ...numericColumn("waiting", formatCount) },
+      { name: "Trend", cell: (row) => sparkline(row.name) },
+      { name: "Oldest", ...numericColumn("oldestAgeSeconds", formatDuration), wideOnly: true, cell: formatOldestAge },
+      { name: "In flight", ...numericColumn("inFlight", formatCount), wideOnly: true },
+      { name: "In /s", ...numericColumn("inRate", formatRate), wideOnly: true },
+      { name: "Out /s", ...numericColumn("outRate", formatRate), wideOnly: true },
+      { name: "Consumers", ...numericColumn("consumers", formatCount), wideOnly: true },
+      { name: "Dead letters", ...numericColumn("dead", formatCount) },
     ],
     "Topic",
   );
   return {
     title: () => "Queues",
     draw: () => {
-      const all = records("topics").map(([name, topic]) => ({ ...topic, name, id: `topic-${name}` })).filter(matters);
-      const shown = all.filter(({ name }) => name.includes(filter));
+      const topics = getRecords("topics")
+        .map(([name, topic]) => ({ ...topic, name, id: `topic-${name}` }))
+        .filter(shouldList);
+      const matches = topics.filter(({ name }) => name.includes(filter));
       return [
         h("h1", null, "Queues"),
         h(
-          "p.facts",
+          "p.subtitle",
           null,
           h("label", { for: "filter" }, "Show "),
-          h("input", { id: "filter", type: "search", placeholder: "all topics", value: filter, oninput: (event) => ((filter = event.target.value.trim().toLowerCase()), render()) }),
-          ` ${shown.length} of ${all.length}. The lines show the last ${seconds(span() / 1000)}.`,
+          h("input", {
+            id: "filter",
+            type: "search",
+            placeholder: "all topics",
+            value: filter,
+            oninput: (event) => ((filter = event.target.value.trim().toLowerCase()), render()),
+          }),
+          ` ${matches.length} of ${topics.length}. The trends cover the last ${formatDuration(timeSpanMs() / 1000)}.`,
         ),
-        all.length ? rows(shown) : h("p.empty", null, live.state.mesh.mesh.broker.publishing ? "There is no queue yet." : "The broker does not answer."),
+        topics.length
+          ? drawTable(matches)
+          : h(
+              "p.empty",
+              null,
+              live.state.mesh.mesh.broker.publishing ? "There are no queues yet." : "The broker is unavailable.",
+            ),
       ];
     },
   };
 }
 
-// Other queues, such as those for answers, matter only while they hold messages.
-const ALWAYS = ["call", "work", "key", "event", "log"];
-const matters = ({ queues, waiting, dead }) => !queues.length || waiting || dead || queues.some(({ kind }) => ALWAYS.includes(kind));
+// Other kinds of queues, such as results queues, are listed only while they hold messages.
+const ALWAYS_LISTED_KINDS = ["call", "work", "key", "event", "log"];
+const shouldList = ({ queues, waiting, dead }) =>
+  !queues.length || waiting || dead || queues.some(({ kind }) => ALWAYS_LISTED_KINDS.includes(kind));
 
-export const oldest = (row) => (row.oldestAgeSeconds === null && row.waiting === 0 ? h("span.quiet", null, "–") : known(row.oldestAgeSeconds, seconds));
+export const formatOldestAge = (row) =>
+  row.oldestAgeSeconds === null && row.waiting === 0
+    ? notApplicable()
+    : formatOrUnknown(row.oldestAgeSeconds, formatDuration);

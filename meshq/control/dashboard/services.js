@@ -1,67 +1,111 @@
-// All services, and one of them: its versions, instances, route policy and scaling.
-import { get, request } from "./api.js";
-import { chart } from "./chart.js";
-import { ask } from "./dialog.js";
+// The list of services, and the page of one service with its versions, instances, route policy and scaling decisions.
+import { getJson, request } from "./api.js";
+import { lineChart } from "./chart.js";
+import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { live, records } from "./live.js";
-import { editor } from "./policy.js";
-import { health, list, mark, wrong } from "./problems.js";
-import { table } from "./table.js";
-import { called, count, known, many, rate, seconds, share, since, sum, time } from "./format.js";
+import { getRecords, live } from "./live.js";
+import { policyEditor } from "./policy.js";
+import { getHealth, getProblems, healthIcon, problemList } from "./problems.js";
+import { createTable } from "./table.js";
+import {
+  formatAge,
+  formatCount,
+  formatDuration,
+  formatOrUnknown,
+  formatPercent,
+  formatRate,
+  formatTimestamp,
+  formatTopic,
+  notApplicable,
+  sumField,
+} from "./format.js";
 
-const none = () => h("span.quiet", null, "–");
-
-export function services(render) {
-  const rows = table(
+export function servicesPage(render) {
+  const drawTable = createTable(
     render,
     "Services",
     [
-      { name: "Service", key: ({ name }) => name, cell: ({ name }) => [mark(health(name)), h("a", { href: `#/service/${name}` }, name)] },
+      {
+        name: "Service",
+        sortKey: ({ name }) => name,
+        cell: ({ name }) => [healthIcon(getHealth(name)), h("a", { href: `#/service/${name}` }, name)],
+      },
       { name: "Versions", cell: ({ versions }) => versions.map(({ version }) => version).join(", ") },
-      { name: "Ready", number: true, key: ({ versions }) => sum(versions, "ready"), cell: ({ versions }) => `${sum(versions, "ready")} of ${sum(versions, "instances")}` },
-      { name: "Messages /s", number: true, wide: true, key: handled, cell: (row) => known(handled(row), rate) },
+      {
+        name: "Ready",
+        numeric: true,
+        sortKey: ({ versions }) => sumField(versions, "ready"),
+        cell: ({ versions }) => `${sumField(versions, "ready")} of ${sumField(versions, "instances")}`,
+      },
+      {
+        name: "Messages /s",
+        numeric: true,
+        wideOnly: true,
+        sortKey: getTotalRate,
+        cell: (row) => formatOrUnknown(getTotalRate(row), formatRate),
+      },
     ],
     "Service",
   );
   return {
     title: () => "Services",
     draw: () => {
-      const all = records("services").map(([name, record]) => ({ ...record, name, id: `service-${name}` }));
-      return [h("h1", null, "Services"), all.length ? rows(all) : h("p.empty", null, "No service has registered yet.")];
+      const services = getRecords("services").map(([name, record]) => ({ ...record, name, id: `service-${name}` }));
+      return [
+        h("h1", null, "Services"),
+        services.length ? drawTable(services) : h("p.empty", null, "No service has registered yet."),
+      ];
     },
   };
 }
 
-function handled({ versions }) {
-  const rates = versions.map((version) => version.rate).filter((each) => each !== null);
-  return rates.length ? rates.reduce((total, each) => total + each, 0) : null;
+function getTotalRate({ versions }) {
+  const rates = versions.map((version) => version.rate).filter((rate) => rate !== null);
+  return rates.length ? rates.reduce((total, rate) => total + rate, 0) : null;
 }
 
-export function service(render, name) {
-  const instances = members(render, name);
-  const policy = editor(render, name);
-  const scaling = decisions(render, name);
-  const versions = table(render, "Versions", [
+export function servicePage(render, name) {
+  const instances = instancesSection(render, name);
+  const policy = policyEditor(render, name);
+  const scaling = scalingSection(render, name);
+  const drawVersions = createTable(render, "Versions", [
     { name: "Version", cell: ({ version }) => version },
-    { name: "Ready", number: true, cell: ({ ready, instances }) => `${ready} of ${instances}` },
-    { name: "Queue", cell: ({ topic }) => (topic ? h("a", { href: `#/topic/${topic}` }, called(topic)) : none()) },
-    { name: "Messages /s", number: true, cell: (row) => known(row.rate, rate) },
-    { name: "Each takes", number: true, wide: true, cell: (row) => (row.rate === 0 ? none() : known(row.seconds, seconds)) },
-    { name: "Failed", number: true, cell: (row) => (row.rate ? known(row.failedRate, (failed) => share(failed / row.rate)) : none()) },
+    { name: "Ready", numeric: true, cell: ({ ready, instances }) => `${ready} of ${instances}` },
+    {
+      name: "Queue",
+      cell: ({ topic }) => (topic ? h("a", { href: `#/topic/${topic}` }, formatTopic(topic)) : notApplicable()),
+    },
+    { name: "Messages /s", numeric: true, cell: (row) => formatOrUnknown(row.rate, formatRate) },
+    {
+      name: "Service time",
+      numeric: true,
+      wideOnly: true,
+      cell: (row) => (row.rate === 0 ? notApplicable() : formatOrUnknown(row.seconds, formatDuration)),
+    },
+    {
+      name: "Failed",
+      numeric: true,
+      cell: (row) =>
+        row.rate
+          ? formatOrUnknown(row.failedRate, (failedRate) => formatPercent(failedRate / row.rate))
+          : notApplicable(),
+    },
   ]);
   return {
     title: () => name,
     draw: () => {
       const record = live.state.services[name];
-      const head = [h("p.way", null, h("a", { href: "#/services" }, "Services")), h("h1", null, name)];
-      if (!record) return [...head, h("p.empty", null, "No such service is registered now.")];
-      instances.see();
-      scaling.see();
+      const header = [h("p.breadcrumb", null, h("a", { href: "#/services" }, "Services")), h("h1", null, name)];
+      if (!record) return [...header, h("p.empty", null, "This service is not registered.")];
+      instances.refresh();
+      scaling.refresh();
       return [
-        ...head,
-        h("p.facts", null, traffic(name)),
-        list(wrong((problem) => problem.service === name || live.state.topics[problem.topic]?.service === name)),
-        versions(record.versions.map((version) => ({ ...version, id: `version-${version.version}` }))),
+        ...header,
+        h("p.subtitle", null, drawCallersAndCallees(name)),
+        problemList(
+          getProblems((problem) => problem.service === name || live.state.topics[problem.topic]?.service === name),
+        ),
+        drawVersions(record.versions.map((version) => ({ ...version, id: `version-${version.version}` }))),
         instances.draw(),
         policy.draw(record),
         scaling.draw(),
@@ -70,146 +114,222 @@ export function service(render, name) {
   };
 }
 
-function traffic(name) {
-  const calls = records("calls").map(([, call]) => call);
+function drawCallersAndCallees(name) {
+  const calls = getRecords("calls").map(([, call]) => call);
   const unique = (names) => [...new Set(names)].filter(Boolean).sort();
   const callers = unique(calls.filter((call) => live.state.topics[call.to]?.service === name).map(({ from }) => from));
-  const others = unique(calls.filter((call) => call.from === name).map(({ to }) => live.state.topics[to]?.service));
-  const links = (names) => names.map((each, place) => [place > 0 && ", ", h("a", { href: `#/service/${each}` }, each)]);
-  return [callers.length ? ["Called by ", links(callers)] : "Called by nobody", others.length ? [". Calls ", links(others)] : "", "."];
+  const callees = unique(calls.filter((call) => call.from === name).map(({ to }) => live.state.topics[to]?.service));
+  const drawLinks = (services) =>
+    services.map((service, index) => [index > 0 && ", ", h("a", { href: `#/service/${service}` }, service)]);
+  return [
+    callers.length ? ["Called by ", drawLinks(callers)] : "No recent callers",
+    callees.length ? [". Calls ", drawLinks(callees)] : "",
+    ".",
+  ];
 }
 
-// --- instances --------------------------------------------------------------------------------------------------------------
+// --- Instances ---
 
-const EVERY = 2000; // milliseconds between two questions while the page is open
+const MIN_POLL_INTERVAL_MS = 2000;
 
-// The JSON at `path`, polled while the page is open.
-function asked(render, path) {
-  const found = { body: null, fault: "" };
-  let at = -Infinity;
-  let asking = false;
-  found.see = async (now = false) => {
-    if (asking || (!now && performance.now() - at < EVERY)) return;
-    asking = true;
+// Returns {body, error, refresh} for the JSON at `path`. The page calls `refresh` on every draw; it is throttled unless
+// `force` is true.
+function createPoller(render, path) {
+  const poller = { body: null, error: "" };
+  let loadedAt = -Infinity;
+  let isLoading = false;
+  poller.refresh = async (force = false) => {
+    if (isLoading || (!force && performance.now() - loadedAt < MIN_POLL_INTERVAL_MS)) return;
+    isLoading = true;
     try {
-      found.body = await get(path);
-      found.fault = "";
+      poller.body = await getJson(path);
+      poller.error = "";
     } catch (error) {
-      found.fault = error.message;
+      poller.error = error.message;
     }
-    asking = false;
-    at = performance.now();
+    isLoading = false;
+    loadedAt = performance.now();
     render();
   };
-  return found;
+  return poller;
 }
 
-function members(render, name) {
-  const found = asked(render, `/v1/instances?service=${name}`);
-  let said = "";
-  const order = async (instance, what) => {
-    const more = what === "pause" ? await why(instance) : what === "drain" ? await sure(instance) : {};
-    if (more === null) return;
+function instancesSection(render, name) {
+  const poller = createPoller(render, `/v1/instances?service=${name}`);
+  let status = "";
+  const sendCommand = async (instance, command) => {
+    const options =
+      command === "pause"
+        ? await promptForPauseOptions(instance)
+        : command === "drain"
+          ? await confirmDrain(instance)
+          : {};
+    if (options === null) return;
     try {
-      await request("POST", `/v1/instances/${encodeURIComponent(instance.id)}/${what}?service=${name}`, more);
-      said = `${instance.id} is told to ${what}.`;
+      await request("POST", `/v1/instances/${encodeURIComponent(instance.id)}/${command}?service=${name}`, options);
+      status = `Sent the ${command} command to ${instance.id}.`;
     } catch (error) {
-      said = error.message;
+      status = error.message;
     }
-    found.see(true);
+    poller.refresh(true);
   };
-  const button = (instance, what, words) => h("button", { type: "button", onclick: () => order(instance, what), "aria-label": `${words} ${instance.id}` }, words);
-  const rows = table(
+  const commandButton = (instance, command, label) =>
+    h(
+      "button",
+      { type: "button", onclick: () => sendCommand(instance, command), "aria-label": `${label} ${instance.id}` },
+      label,
+    );
+  const drawTable = createTable(
     render,
     "Instances",
     [
-      { name: "Instance", key: ({ id }) => id, cell: ({ id }) => id },
-      { name: "Version", key: ({ version }) => version, wide: true, cell: ({ version }) => version },
-      { name: "State", key: ({ state }) => state, cell: state },
-      { name: "In flight", number: true, wide: true, key: ({ inFlight }) => inFlight, cell: ({ inFlight, capacity }) => (capacity ? `${inFlight} of ${capacity}` : count(inFlight)) },
-      { name: "Heard", number: true, wide: true, key: ({ lastSeen }) => lastSeen, cell: ({ lastSeen }) => (lastSeen ? `${since(lastSeen, live.at)} ago` : none()) },
+      { name: "Instance", sortKey: ({ id }) => id, cell: ({ id }) => id },
+      { name: "Version", sortKey: ({ version }) => version, wideOnly: true, cell: ({ version }) => version },
+      { name: "State", sortKey: ({ state }) => state, cell: drawInstanceState },
       {
-        name: "Tell it to",
+        name: "In flight",
+        numeric: true,
+        wideOnly: true,
+        sortKey: ({ inFlight }) => inFlight,
+        cell: ({ inFlight, capacity }) => (capacity ? `${inFlight} of ${capacity}` : formatCount(inFlight)),
+      },
+      {
+        name: "Last seen",
+        numeric: true,
+        wideOnly: true,
+        sortKey: ({ lastSeen }) => lastSeen,
+        cell: ({ lastSeen }) => (lastSeen ? `${formatAge(lastSeen, live.at)} ago` : notApplicable()),
+      },
+      {
+        name: "Actions",
         cell: (instance) => [
-          instance.pause?.by === "operator" ? button(instance, "resume", "Resume") : button(instance, "pause", "Pause"),
+          instance.pause?.by === "operator"
+            ? commandButton(instance, "resume", "Resume")
+            : commandButton(instance, "pause", "Pause"),
           " ",
-          instance.state !== "draining" && button(instance, "drain", "Drain"),
+          instance.state !== "draining" && commandButton(instance, "drain", "Drain"),
         ],
       },
     ],
     "Instance",
   );
   return {
-    see: found.see,
+    refresh: poller.refresh,
     draw: () => [
       h("h2", null, "Instances"),
-      h("p.result", { id: "ordered", role: "status" }, said),
-      found.fault && h("p.fault", null, found.fault),
-      found.body?.length ? rows(found.body) : found.body && h("p.empty", null, "There are none now."),
+      h("p.result", { id: "command-status", role: "status" }, status),
+      poller.error && h("p.error", null, poller.error),
+      poller.body?.length ? drawTable(poller.body) : poller.body && h("p.empty", null, "No instances are registered."),
     ],
   };
 }
 
-const state = ({ state, pause, error }) => [
-  state === "unhealthy" && mark("bad"),
+const drawInstanceState = ({ state, pause, error }) => [
+  state === "unhealthy" && healthIcon("bad"),
   state,
-  pause && h("span.quiet", null, ` ${pause.reason || `by ${pause.by}`}`, pause.until && [" until ", time(pause.until)]),
-  error && h("span.quiet", null, error.since && ` for ${since(error.since, live.at)}`, `: ${error.reason}`),
+  pause &&
+    h(
+      "span.muted",
+      null,
+      ` ${pause.reason || `by ${pause.by}`}`,
+      pause.until && [" until ", formatTimestamp(pause.until)],
+    ),
+  error && h("span.muted", null, error.since && ` for ${formatAge(error.since, live.at)}`, `: ${error.reason}`),
 ];
 
-async function why(instance) {
-  const said = await ask({
+// Resolves to the body of the pause request, or to null if the user cancels.
+async function promptForPauseOptions(instance) {
+  const formData = await openDialog({
     title: `Pause ${instance.id}`,
-    text: "It takes no new messages, and finishes those that it has.",
+    text: "The instance finishes its in-flight messages and accepts no new ones.",
     fields: [
-      h("label", { for: "reason" }, "Reason, for other operators"),
+      h("label", { for: "reason" }, "Reason (shown to other operators)"),
       h("input", { id: "reason", name: "reason", maxlength: "200", autocomplete: "off" }),
-      h("label", { for: "for" }, "For how long"),
-      h("select", { id: "for", name: "for" }, [["", "until it is resumed"], ["5m", "5 minutes"], ["1h", "an hour"]].map(([value, words]) => h("option", { value }, words))),
+      h("label", { for: "for" }, "Duration"),
+      h(
+        "select",
+        { id: "for", name: "for" },
+        [
+          ["", "until resumed"],
+          ["5m", "5 minutes"],
+          ["1h", "1 hour"],
+        ].map(([value, label]) => h("option", { value }, label)),
+      ),
     ],
-    yes: "Pause",
+    confirmLabel: "Pause",
   });
-  return said && Object.fromEntries([...said].filter(([, value]) => value));
+  return formData && Object.fromEntries([...formData].filter(([, value]) => value));
 }
 
-async function sure(instance) {
-  const text = "It finishes what it has, and takes nothing more until its process is started again.";
-  return (await ask({ title: `Drain ${instance.id}`, text, yes: "Drain", danger: true })) && {};
+// Resolves to the (empty) body of the drain request, or to null if the user cancels.
+async function confirmDrain(instance) {
+  const text = "The instance finishes its in-flight messages and accepts no new ones until it is restarted.";
+  return (await openDialog({ title: `Drain ${instance.id}`, text, confirmLabel: "Drain", isDestructive: true })) && {};
 }
 
-// --- scaling ----------------------------------------------------------------------------------------------------------------
+// --- Scaling ---
 
-function decisions(render, name) {
-  const found = asked(render, `/v1/scale/${name}`);
-  const rows = table(render, "Scaling", [
+function scalingSection(render, name) {
+  const poller = createPoller(render, `/v1/scale/${name}`);
+  const drawDecisions = createTable(render, "Scaling", [
     { name: "Version", cell: ({ version }) => version },
-    { name: "Replicas", number: true, cell: ({ replicas }) => known(replicas, count) },
-    { name: "Should be", number: true, cell: ({ desired }) => known(desired, count) },
-    { name: "Because", cell: ({ reason }) => reason },
+    { name: "Replicas", numeric: true, cell: ({ replicas }) => formatOrUnknown(replicas, formatCount) },
+    { name: "Desired", numeric: true, cell: ({ desired }) => formatOrUnknown(desired, formatCount) },
+    { name: "Reason", cell: ({ reason }) => reason },
   ]);
-  const changes = table(render, "Decisions that changed something", [
-    { name: "At", cell: ({ at }) => time(at) },
-    { name: "Replicas", number: true, cell: ({ replicas }) => known(replicas, count) },
-    { name: "Should be", number: true, cell: ({ desired }) => known(desired, count) },
-    { name: "Waiting", number: true, cell: ({ ready }) => known(ready, count) },
-    { name: "New /s", number: true, wide: true, cell: ({ arrivalRate }) => known(arrivalRate, rate) },
-    { name: "Each takes", number: true, wide: true, cell: (row) => known(row.serviceSeconds, seconds) },
-    { name: "Because", cell: ({ reason }) => reason },
+  const drawHistory = createTable(render, "Scaling history", [
+    { name: "Time", cell: ({ at }) => formatTimestamp(at) },
+    { name: "Replicas", numeric: true, cell: ({ replicas }) => formatOrUnknown(replicas, formatCount) },
+    { name: "Desired", numeric: true, cell: ({ desired }) => formatOrUnknown(desired, formatCount) },
+    { name: "Waiting", numeric: true, cell: ({ ready }) => formatOrUnknown(ready, formatCount) },
+    {
+      name: "Arrivals /s",
+      numeric: true,
+      wideOnly: true,
+      cell: ({ arrivalRate }) => formatOrUnknown(arrivalRate, formatRate),
+    },
+    {
+      name: "Service time",
+      numeric: true,
+      wideOnly: true,
+      cell: (row) => formatOrUnknown(row.serviceSeconds, formatDuration),
+    },
+    { name: "Reason", cell: ({ reason }) => reason },
   ]);
-  const changed = () => (found.body ?? []).filter(({ past }) => past.length > 1);
+  const versionsWithHistory = () => (poller.body ?? []).filter(({ past }) => past.length > 1);
   return {
-    see: found.see,
+    refresh: poller.refresh,
     draw: () => [
       h("h2", null, "Scaling"),
-      found.fault && h("p.empty", null, found.fault),
-      found.body?.length > 0 && rows(found.body),
-      changed().length > 0 && h("div.charts", null, changed().map(({ version, past }) => chart(`Replicas of ${version}`, [["there", steps(past, "replicas")], ["should be", steps(past, "desired")]], count))),
-      changed().map(({ version, past }) =>
-        h("details", { id: `decisions-${version}` }, h("summary", null, `When and why the replicas of ${version} changed`), changes([...past].reverse())),
+      poller.error && h("p.empty", null, poller.error),
+      poller.body?.length > 0 && drawDecisions(poller.body),
+      versionsWithHistory().length > 0 &&
+        h(
+          "div.charts",
+          null,
+          versionsWithHistory().map(({ version, past }) =>
+            lineChart(
+              `Replicas of ${version}`,
+              [
+                ["current", toStepSeries(past, "replicas")],
+                ["desired", toStepSeries(past, "desired")],
+              ],
+              formatCount,
+            ),
+          ),
+        ),
+      versionsWithHistory().map(({ version, past }) =>
+        h(
+          "details",
+          { id: `decisions-${version}` },
+          h("summary", null, `Scaling history of ${version}`),
+          drawHistory([...past].reverse()),
+        ),
       ),
     ],
   };
 }
 
-// The value at each sample time, from the decisions that changed it.
-const steps = (past, name) => live.times.map((at) => past.findLast((decided) => Date.parse(decided.at) <= at)?.[name] ?? null);
+// Returns, for each sample time, the value of `field` in the latest decision up to that time.
+const toStepSeries = (decisions, field) =>
+  live.times.map((at) => decisions.findLast((decision) => Date.parse(decision.at) <= at)?.[field] ?? null);

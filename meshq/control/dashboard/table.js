@@ -1,49 +1,77 @@
-// A table that sorts by its columns and shows the first rows only, until all are wanted.
+// A sortable table that shows only its first rows until the user expands it.
 import { h } from "./dom.js";
-import { count } from "./format.js";
+import { formatCount } from "./format.js";
 
-const FIRST = 100;
+const MAX_INITIAL_ROWS = 100;
 
-// `columns`: [{name, words, key: row -> what to sort by, cell: row -> content, number, wide}]; `wide` ones are left out on narrow screens.
-export function table(render, caption, columns, sorted, down = false) {
-  let by = columns.find(({ name }) => name === sorted);
-  let all = false;
-  const head = (column) => {
-    const here = column === by;
-    const turn = () => {
-      down = here ? !down : Boolean(column.number);
-      by = column;
+// Returns a function that draws the table for a list of rows. Each column has:
+// - name: its heading.
+// - cell: returns the cell's content for a row.
+// - sortKey (optional): returns the value to sort a row by.
+// - numeric (optional): aligns the column to the right, and sorts it in descending order first.
+// - wideOnly (optional): hides the column on narrow screens.
+export function createTable(render, caption, columns, sortColumnName, isDescending = false) {
+  let sortColumn = columns.find(({ name }) => name === sortColumnName);
+  let showAll = false;
+  const drawHeading = (column) => {
+    const isSorted = column === sortColumn;
+    const toggleSort = () => {
+      isDescending = isSorted ? !isDescending : Boolean(column.numeric);
+      sortColumn = column;
       render();
     };
     return h(
       "th",
-      { scope: "col", class: style(column), "aria-sort": here ? (down ? "descending" : "ascending") : null },
-      column.key ? h("button", { type: "button", onclick: turn }, column.name) : column.name,
+      {
+        scope: "col",
+        class: getColumnClass(column),
+        "aria-sort": isSorted ? (isDescending ? "descending" : "ascending") : null,
+      },
+      column.sortKey ? h("button", { type: "button", onclick: toggleSort }, column.name) : column.name,
     );
   };
   return (rows) => {
-    if (by) rows = [...rows].sort((a, b) => compare(by.key(a), by.key(b)) * (down ? -1 : 1));
-    const shown = all ? rows : rows.slice(0, FIRST);
+    if (sortColumn)
+      rows = [...rows].sort((a, b) => compare(sortColumn.sortKey(a), sortColumn.sortKey(b)) * (isDescending ? -1 : 1));
+    const visibleRows = showAll ? rows : rows.slice(0, MAX_INITIAL_ROWS);
     return h(
       "div.scroll",
       null,
       h(
         "table",
         null,
-        h("caption.unseen", null, caption),
-        h("thead", null, h("tr", null, columns.map(head))),
-        h("tbody", null, shown.map((row) => h("tr", { id: row.id, class: row.class }, columns.map((column, place) => cell(column, place, row))))),
+        h("caption.visually-hidden", null, caption),
+        h("thead", null, h("tr", null, columns.map(drawHeading))),
+        h(
+          "tbody",
+          null,
+          visibleRows.map((row) =>
+            h(
+              "tr",
+              { id: row.id, class: row.class },
+              columns.map((column, index) => drawCell(column, index, row)),
+            ),
+          ),
+        ),
       ),
-      shown.length < rows.length && h("button.link", { type: "button", onclick: () => ((all = true), render()) }, `Show all ${count(rows.length)}`),
+      visibleRows.length < rows.length &&
+        h(
+          "button.link",
+          { type: "button", onclick: () => ((showAll = true), render()) },
+          `Show all ${formatCount(rows.length)}`,
+        ),
     );
   };
 }
 
-const style = ({ number, wide }) => [number && "number", wide && "wide"].filter(Boolean).join(" ") || null;
+const getColumnClass = ({ numeric, wideOnly }) =>
+  [numeric && "numeric", wideOnly && "wide-only"].filter(Boolean).join(" ") || null;
 
-const cell = (column, place, row) => h(place === 0 && column.head !== false ? "th" : "td", { class: style(column), scope: place === 0 && column.head !== false ? "row" : null }, column.cell(row));
+// The first cell is the row's header.
+const drawCell = (column, index, row) =>
+  h(index === 0 ? "th" : "td", { class: getColumnClass(column), scope: index === 0 ? "row" : null }, column.cell(row));
 
-// Unknown is less than everything.
+// Unknown values sort before all others.
 function compare(a, b) {
   if (a === b) return 0;
   if (a === null || a === undefined) return -1;

@@ -1,162 +1,237 @@
-// One topic: its queues over the last minutes, who takes from them, and its dead letters.
+// The page of one topic: charts, its queues and their consumers, its callers, and its dead letters.
 import { request } from "./api.js";
-import { chart, series } from "./chart.js";
-import { REASONS, actions } from "./dead_letters.js";
+import { lineChart, sumSeries } from "./chart.js";
+import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
 import { h } from "./dom.js";
-import { live, records } from "./live.js";
-import { list, wrong } from "./problems.js";
-import { figure, oldest } from "./queues.js";
-import { table } from "./table.js";
-import { called, count, known, many, rate, sum, time } from "./format.js";
+import { getRecords, live } from "./live.js";
+import { getProblems, problemList } from "./problems.js";
+import { formatOldestAge, numericColumn } from "./queues.js";
+import { createTable } from "./table.js";
+import {
+  formatCount,
+  formatOrUnknown,
+  formatRate,
+  formatTimestamp,
+  formatTopic,
+  notApplicable,
+  pluralize,
+  sumField,
+} from "./format.js";
 
-const KINDS = {
-  call: "calls that wait for an answer",
+const QUEUE_KIND_LABELS = {
+  call: "request-reply calls",
   work: "durable calls",
-  key: "calls in order, by key",
-  event: "events of a subscription",
-  results: "answers to durable calls",
-  delay: "waits for another attempt",
+  key: "calls ordered by key",
+  event: "subscribed events",
+  results: "results of durable calls",
+  delay: "waiting for a retry",
   dead: "dead letters",
-  lost: "messages that found no queue",
-  log: "log of an event, for replay",
+  lost: "unroutable messages",
+  log: "event log, for replay",
 };
-const KEPT = new Set(["delay", "dead", "lost", "log"]); // queues that are meant to have no consumer
-const MOST = 1000; // dead letters that are listed
-const AGAIN = 10000; // milliseconds between two reads: each takes the letters off their queue for a moment
+const KINDS_WITHOUT_CONSUMERS = new Set(["delay", "dead", "lost", "log"]);
+const MAX_LISTED_DEAD_LETTERS = 1000;
+// Listing dead letters briefly takes them off their queue, so it is throttled.
+const MIN_RELOAD_INTERVAL_MS = 10000;
 
-export function topic(render, name) {
-  const letters = deadLetters(render, name);
-  const queues = table(render, "Queues of this topic", [
-    { name: "Queue", cell: (row) => [KINDS[row.kind] ?? row.kind, h("span.id", null, row.queue)] },
-    { name: "Waiting", ...figure("ready", count), key: null },
-    { name: "Oldest", number: true, wide: true, cell: (row) => oldest({ ...row, waiting: row.ready }) },
-    { name: "In flight", ...figure("inFlight", count), key: null, wide: true },
-    { name: "In /s", ...figure("inRate", rate), key: null, wide: true },
-    { name: "Out /s", ...figure("outRate", rate), key: null, wide: true },
-    { name: "Consumers", number: true, cell: ({ kind, consumers }) => (KEPT.has(kind) ? h("span.quiet", null, "–") : known(consumers, count)) },
+export function topicPage(render, name) {
+  const deadLetters = deadLettersSection(render, name);
+  const drawQueues = createTable(render, "Queues of this topic", [
+    { name: "Queue", cell: (row) => [QUEUE_KIND_LABELS[row.kind] ?? row.kind, h("span.id", null, row.queue)] },
+    { name: "Waiting", ...numericColumn("ready", formatCount), sortKey: null },
+    { name: "Oldest", numeric: true, wideOnly: true, cell: (row) => formatOldestAge({ ...row, waiting: row.ready }) },
+    { name: "In flight", ...numericColumn("inFlight", formatCount), sortKey: null, wideOnly: true },
+    { name: "In /s", ...numericColumn("inRate", formatRate), sortKey: null, wideOnly: true },
+    { name: "Out /s", ...numericColumn("outRate", formatRate), sortKey: null, wideOnly: true },
+    {
+      name: "Consumers",
+      numeric: true,
+      cell: ({ kind, consumers }) =>
+        KINDS_WITHOUT_CONSUMERS.has(kind) ? notApplicable() : formatOrUnknown(consumers, formatCount),
+    },
   ]);
   return {
-    title: () => called(name),
+    title: () => formatTopic(name),
     draw: () => {
       const record = live.state.topics[name];
-      const head = [h("p.way", null, h("a", { href: "#/queues" }, "Queues")), h("h1", null, called(name))];
-      if (!record) return [...head, h("p.empty", null, "There is no such topic now.")];
-      letters.see(record.dead);
+      const header = [
+        h("p.breadcrumb", null, h("a", { href: "#/queues" }, "Queues")),
+        h("h1", null, formatTopic(name)),
+      ];
+      if (!record) return [...header, h("p.empty", null, "This topic does not exist.")];
+      deadLetters.refresh(record.dead);
       return [
-        ...head,
-        h("p.facts", null, facts(name, record)),
-        list(wrong((problem) => problem.topic === name)),
+        ...header,
+        h("p.subtitle", null, drawSummary(name, record)),
+        problemList(getProblems((problem) => problem.topic === name)),
         record.queues.some(({ kind }) => kind !== "lost") &&
           h(
             "div.charts",
             null,
-            chart("Waiting", [["waiting", series("waiting", [name])]], count),
-            chart("Messages a second", [["in", series("inRate", [name])], ["out", series("outRate", [name])]]),
+            lineChart("Waiting", [["waiting", sumSeries("waiting", [name])]], formatCount),
+            lineChart("Messages per second", [
+              ["in", sumSeries("inRate", [name])],
+              ["out", sumSeries("outRate", [name])],
+            ]),
           ),
-        record.queues.length ? queues(record.queues) : h("p.empty", null, "Nothing is known of its queues."),
-        record.service && callers(name),
-        letters.draw(record.dead),
+        record.queues.length ? drawQueues(record.queues) : h("p.empty", null, "No queue statistics are available."),
+        record.service && drawCallers(name),
+        deadLetters.draw(record.dead),
       ];
     },
   };
 }
 
-function facts(name, { service, waiting, retrying, failures }) {
+function drawSummary(name, { service, waiting, retrying, failures }) {
   const versions = (live.state.services[service]?.versions ?? []).filter(({ topic }) => topic === name);
-  const there = `${sum(versions, "ready")} of ${many(sum(versions, "instances"), "instance")} ready`;
-  const handled = service && ["Handled by ", h("a", { href: `#/service/${service}` }, service), `, ${there}. `];
-  const last = failures.length > 0 && ` (the last one failed with ${failures.join(", ")})`;
-  return [handled, waits(waiting), retrying > 0 && [`, ${count(retrying)} to be tried again`, last], "."];
+  const readiness = `${sumField(versions, "ready")} of ${pluralize(sumField(versions, "instances"), "instance")} ready`;
+  const handledBy = service && ["Handled by ", h("a", { href: `#/service/${service}` }, service), `, ${readiness}. `];
+  const lastFailure = failures.length > 0 && ` (latest failure: ${failures.join(", ")})`;
+  return [
+    handledBy,
+    formatBacklog(waiting),
+    retrying > 0 && [`, ${formatCount(retrying)} awaiting a retry`, lastFailure],
+    ".",
+  ];
 }
 
-function waits(number) {
-  if (number === null) return "How many messages wait is not known";
-  return number ? `${many(number, "message")} waiting` : "Nothing waits";
+function formatBacklog(count) {
+  if (count === null) return "The backlog is unknown";
+  return count ? `${pluralize(count, "message")} waiting` : "No messages waiting";
 }
 
-function callers(name) {
-  const found = records("calls").map(([, call]) => call).filter(({ to }) => to === name);
+function drawCallers(name) {
+  const calls = getRecords("calls")
+    .map(([, call]) => call)
+    .filter(({ to }) => to === name);
   return h(
-    "p.facts",
+    "p.subtitle",
     null,
-    found.length ? "Called by " : "Nobody has called it in the last hour.",
-    found.map((call, place) => [place > 0 && ", ", h("a", { href: `#/service/${call.from}` }, call.from), call.rate === null ? "" : ` (${rate(call.rate)}/s)`]),
+    calls.length ? "Called by " : "No callers in the last hour.",
+    calls.map((call, index) => [
+      index > 0 && ", ",
+      h("a", { href: `#/service/${call.from}` }, call.from),
+      call.rate === null ? "" : ` (${formatRate(call.rate)}/s)`,
+    ]),
   );
 }
 
-// --- dead letters -----------------------------------------------------------------------------------------------------------
+// --- Dead letters ---
 
-function deadLetters(render, name) {
+function deadLettersSection(render, name) {
   const topic = name === "meshq.lost" ? "lost" : name;
-  const doing = actions(render);
-  const chosen = new Set();
-  let letters = null;
-  let more = 0;
-  let fault = "";
-  let seen; // the number of dead letters when they were read
-  let reading = false;
-  let readAt = -Infinity;
+  const actions = deadLetterActions(render);
+  const selectedIds = new Set();
+  let deadLetters = null;
+  let unlistedCount = 0;
+  let errorMessage = "";
+  let countAtLastLoad;
+  let isLoading = false;
+  let loadStartedAt = -Infinity;
 
-  async function read() {
-    reading = true;
-    readAt = performance.now();
+  async function load() {
+    isLoading = true;
+    loadStartedAt = performance.now();
     try {
-      const { body, headers } = await request("GET", `/v1/dead/${encodeURIComponent(topic)}?limit=${MOST}`);
-      letters = body.reverse(); // the latest first
-      more = Number(headers.get("Meshq-Remaining"));
-      fault = "";
-      for (const id of chosen) if (!letters.some((letter) => letter.id === id)) chosen.delete(id);
+      const { body, headers } = await request(
+        "GET",
+        `/v1/dead/${encodeURIComponent(topic)}?limit=${MAX_LISTED_DEAD_LETTERS}`,
+      );
+      deadLetters = body.reverse(); // newest first
+      unlistedCount = Number(headers.get("Meshq-Remaining"));
+      errorMessage = "";
+      for (const id of selectedIds) if (!deadLetters.some((deadLetter) => deadLetter.id === id)) selectedIds.delete(id);
     } catch (error) {
-      fault = error.message;
+      errorMessage = error.message;
     }
-    reading = false;
+    isLoading = false;
     render();
   }
 
-  const act = async (what) => {
-    const ids = chosen.size ? [...chosen] : letters.map(({ id }) => id);
-    if (await doing[what](topic, ids)) await read();
+  const runAction = async (action) => {
+    const ids = selectedIds.size ? [...selectedIds] : deadLetters.map(({ id }) => id);
+    if (await actions[action](topic, ids)) await load();
   };
-  const choose = (id) => () => {
-    if (!chosen.delete(id)) chosen.add(id);
+  const toggleSelection = (id) => () => {
+    if (!selectedIds.delete(id)) selectedIds.add(id);
     render();
   };
-  const rows = table(render, "Dead letters", [
-    { name: "Message", cell: (letter) => h("a", { href: `#/message/${encodeURIComponent(letter.id)}` }, letter.path ?? letter.id) },
-    { name: "Reason", key: ({ reason }) => reason, cell: ({ reason }) => REASONS[reason] ?? reason },
-    { name: "Status", number: true, key: ({ status }) => status, cell: ({ status }) => status ?? h("span.quiet", null, "–") },
-    { name: "Attempts", number: true, wide: true, key: ({ attempts }) => attempts, cell: ({ attempts }) => known(attempts, count) },
-    { name: "Since", key: ({ at }) => at, cell: ({ at }) => time(at) },
-    { name: "Instance", wide: true, key: ({ instance }) => instance, cell: ({ instance }) => instance ?? h("span.quiet", null, "–") },
-    { name: "Choose", cell: (letter) => h("input", { type: "checkbox", checked: chosen.has(letter.id), onchange: choose(letter.id), "aria-label": `Choose ${letter.path ?? letter.id}` }) },
+  const drawTable = createTable(render, "Dead letters", [
+    { name: "Message", cell: ({ id, path }) => h("a", { href: `#/message/${encodeURIComponent(id)}` }, path ?? id) },
+    { name: "Reason", sortKey: ({ reason }) => reason, cell: ({ reason }) => REASON_LABELS[reason] ?? reason },
+    { name: "Status", numeric: true, sortKey: ({ status }) => status, cell: ({ status }) => status ?? notApplicable() },
+    {
+      name: "Attempts",
+      numeric: true,
+      wideOnly: true,
+      sortKey: ({ attempts }) => attempts,
+      cell: ({ attempts }) => formatOrUnknown(attempts, formatCount),
+    },
+    { name: "Time", sortKey: ({ at }) => at, cell: ({ at }) => formatTimestamp(at) },
+    {
+      name: "Instance",
+      wideOnly: true,
+      sortKey: ({ instance }) => instance,
+      cell: ({ instance }) => instance ?? notApplicable(),
+    },
+    {
+      name: "Select",
+      cell: ({ id, path }) =>
+        h("input", {
+          type: "checkbox",
+          checked: selectedIds.has(id),
+          onchange: toggleSelection(id),
+          "aria-label": `Select ${path ?? id}`,
+        }),
+    },
   ]);
 
   return {
-    see(number) {
-      if (reading || number === seen || number === null || performance.now() - readAt < AGAIN) return;
-      seen = number;
-      if (number || letters?.length) read();
+    // Reloads the list if `count`, the number of dead letters in the overview, has changed.
+    refresh(count) {
+      if (
+        isLoading ||
+        count === countAtLastLoad ||
+        count === null ||
+        performance.now() - loadStartedAt < MIN_RELOAD_INTERVAL_MS
+      )
+        return;
+      countAtLastLoad = count;
+      if (count || deadLetters?.length) load();
     },
-    draw: (number) => {
-      if (number === null && !letters) return null;
+    draw: (count) => {
+      if (count === null && !deadLetters) return null;
       return h(
         "section",
-        { "aria-labelledby": "dead" },
-        h("h2", { id: "dead" }, "Dead letters"),
-        doing.draw(),
-        fault && h("p.fault", null, fault),
-        letters?.length
+        { "aria-labelledby": "dead-letters" },
+        h("h2", { id: "dead-letters" }, "Dead letters"),
+        actions.draw(),
+        errorMessage && h("p.error", null, errorMessage),
+        deadLetters?.length
           ? [
               h(
                 "p.buttons",
                 null,
-                h("button", { type: "button", onclick: () => act("replay") }, chosen.size ? `Replay ${chosen.size} chosen` : `Replay all ${letters.length}`),
-                h("button.apart", { type: "button", onclick: () => act("drop") }, chosen.size ? `Drop ${chosen.size} chosen` : `Drop all ${letters.length}`),
+                h(
+                  "button",
+                  { type: "button", onclick: () => runAction("replay") },
+                  selectedIds.size ? `Replay ${selectedIds.size} selected` : `Replay all ${deadLetters.length}`,
+                ),
+                h(
+                  "button.align-end",
+                  { type: "button", onclick: () => runAction("drop") },
+                  selectedIds.size ? `Drop ${selectedIds.size} selected` : `Drop all ${deadLetters.length}`,
+                ),
               ),
-              rows(letters),
-              more > 0 && h("p.quiet", null, `There are ${count(more)} more. They show when these are gone.`),
+              drawTable(deadLetters),
+              unlistedCount > 0 &&
+                h(
+                  "p.muted",
+                  null,
+                  `${formatCount(unlistedCount)} more will be listed once these are replayed or dropped.`,
+                ),
             ]
-          : !fault && h("p.empty", null, number ? "They are being read." : "There are none."),
+          : !errorMessage && h("p.empty", null, count ? "Loading…" : "No dead letters."),
       );
     },
   };

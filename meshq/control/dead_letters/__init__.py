@@ -1,1 +1,1 @@
-"""Dead letters: read, replayed, dropped."""
+"""Listing, replaying, returning and dropping dead letters."""

@@ -1,9 +1,9 @@
-"""Reads, replays, returns and drops dead letters.
+"""Lists, replays, returns and drops dead letters.
 
-Reading never loses a letter: letters are fetched and then requeued. A control API serves one such request at a time.
-Letters that another process has fetched are invisible here until it requeues them.
+Listing never loses a dead letter: messages are fetched and then requeued. A control API serves one such request at a
+time. Messages that another process has fetched are invisible until that process requeues them.
 
-Each topic has a queue for its dead letters. One more queue has the messages of all topics that found no queue.
+Each topic has its own dead-letter queue. One shared queue holds the unroutable messages of all topics.
 """
 
 import asyncio
@@ -35,45 +35,57 @@ from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Pu
 from meshq.messaging.durable_publisher import OutcomeCallback
 
 READ_TIMEOUT_SECONDS = 30.0
-"""Timeout of a read, including the wait for earlier requests."""
+"""Timeout of a listing, including the wait for earlier requests."""
 READ_BUDGET_SECONDS = 15.0
-"""Seconds after which no further queue is read. The messages of the remaining queues are only counted."""
+"""After this time, a listing fetches from no further queues and only counts their messages."""
 MAX_CONCURRENT_QUEUES = 4
 MAX_FETCHED_MESSAGES = 10_000
-"""The most messages fetched from one queue for one request. The broker's adapter limits their size to 64 MiB."""
+"""The maximum number of messages fetched per queue and request. The broker adapter also limits them to 64 MiB."""
 CHANGE_TIMEOUT_SECONDS = 150.0
-"""Timeout of a replay or a drop. A replay stops earlier by itself (replay.SECONDS)."""
+"""Timeout of a replay, return or drop. A replay normally stops earlier, after `REPLAY_BUDGET_SECONDS`."""
 
 RowBuilder = Callable[[DeadLetterEntry], dict[str, Any]]
 ChangeAction = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
 
 
 class DeadLetterListing(NamedTuple):
+    """The JSON rows of the matching dead letters."""
+
     rows: list[dict[str, Any]]
     remaining: int
-    """The number of further dead letters that match, or may match because they were not read."""
+    """The number of unlisted dead letters that match, or that were not fetched and so may match."""
 
 
 class ChangeResult(NamedTuple):
+    """The result of a replay, return or drop, with one `outcome_row` for each selected dead letter."""
+
     outcomes: list[dict[str, Any]]
     remaining: int
     missing_ids: list[str]
     error: str
-    """Why some letters were not read; "" if all were."""
+    """The broker error that interrupted the operation, or "" if there was none."""
 
 
 class TopicQueues(NamedTuple):
+    """The names of the queues that can hold a topic's dead letters."""
+
     names: list[str]
     unknown_topic: str = ""
-    """The topic, if the mesh does not know it: a message in topology.LOST may still belong to it."""
+    """The topic, if it has no dead-letter queue, else "". `LOST_QUEUE` may still hold messages of such a topic."""
 
 
 class DeadLetterManager:
-    """`publish` is Handover.publish. `get_snapshot` returns the picture of the mesh (raises Unreachable), `listed` all
-    queues of the broker.
+    """Performs operations on dead letters, one at a time.
 
-    Every method may raise meshq.core.errors.ProblemError and Unreachable. `topic` is the topic of a service or an event,
-    meshq.core.protocol.dead_letters.LOST_TOPIC for messages that found no queue, or None for all.
+    Every public method may raise `ProblemError` or `UnavailableError`. Their `topic` argument is the topic of a service
+    or an event, `LOST_TOPIC` for unroutable messages, or None for all topics.
+
+    Args:
+        broker: The broker that holds the dead-letter queues.
+        clock: The time source.
+        publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
+        get_snapshot: Returns the registry snapshot, or raises `UnavailableError`.
+        list_queues: Returns all queues of the broker.
     """
 
     def __init__(
@@ -130,8 +142,14 @@ class DeadLetterManager:
     async def _browse(
         self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
     ) -> AsyncIterator[tuple[DeadLetterListing, list[Delivery]]]:
-        """The wanted letters of one queue, oldest first, and their deliveries. All are requeued in their place when the
-        block ends; to delete a letter, acknowledge its delivery inside the block. Raises BrokerUnavailableError."""
+        """Fetch the selected dead letters of one queue, oldest first, and yield their rows and deliveries.
+
+        When the block ends, all messages are requeued in their original order. To delete one, acknowledge its delivery
+        inside the block.
+
+        Raises:
+            BrokerUnavailableError: The connection to the broker was lost.
+        """
         if selection.limit == 0:
             yield DeadLetterListing([], sum(stats.ready or 0 for stats in await self._broker.stats([queue]))), []
             return
@@ -165,7 +183,7 @@ class DeadLetterManager:
         dry_run: bool = False,
         force: bool = False,
     ) -> ChangeResult:
-        """Replay the wanted dead letters, to their own queues or to another address. `force` as in replay.py."""
+        """Replay the selected dead letters. See `plan_replay` for `to` and `force`."""
         target_route = None if to is None else await self._resolve_route(to)
         return await self._republish(
             topic,
@@ -177,7 +195,7 @@ class DeadLetterManager:
     async def return_to_queue(
         self, topic: str | None, selection: DeadLetterFilter, queue: str, *, dry_run: bool = False
     ) -> ChangeResult:
-        """Return native AMQP messages to the external `queue`, or if that is empty, to the queues they came from."""
+        """Return native AMQP messages to the external `queue`, or to their original queues if `queue` is empty."""
         return await self._republish(topic, selection, lambda dead_letter: plan_return(dead_letter, queue), dry_run)
 
     async def _republish(
@@ -197,7 +215,7 @@ class DeadLetterManager:
         return await self._apply_change(topic, selection, drop)
 
     async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ChangeAction) -> ChangeResult:
-        """After an error the answer still lists the letters that were handled before."""
+        """Apply `action` to the selected dead letters. If the broker fails midway, return the partial result."""
         outcomes: list[dict[str, Any]] = []
         remaining, error = 0, ""
         async with self._exclusive_access(CHANGE_TIMEOUT_SECONDS):
@@ -221,7 +239,11 @@ class DeadLetterManager:
         return ChangeResult(outcomes, remaining, selection.find_missing_ids(entry["id"] for entry in outcomes), error)
 
     async def _resolve_queues(self, topic: str | None) -> TopicQueues:
-        """`topic` None: all topics. Raises ProblemError for a malformed topic."""
+        """Return the queues to search for `topic`, or for all topics if it is None.
+
+        Raises:
+            ProblemError: The topic is malformed.
+        """
         if topic is None:
             # Only queues that have messages, or whose length is unknown.
             non_empty = [
@@ -235,9 +257,7 @@ class DeadLetterManager:
         try:
             names.parse_topic(topic)
         except InvalidNameError as error:
-            raise problem_error(
-                Code.BAD_REQUEST, f"{error}; {LOST_TOPIC} stands for messages that found no queue"
-            ) from error
+            raise problem_error(Code.BAD_REQUEST, f"{error}; use {LOST_TOPIC} for unroutable messages") from error
         topic_queue = topology.dead_letter_queue(topic)
         if await self._broker.stats([topic_queue]):
             return TopicQueues([topic_queue, topology.LOST_QUEUE])
@@ -250,9 +270,7 @@ class DeadLetterManager:
             if (name := parse_queue_name(queue)) and name.topic
         ]
         known_topics = abbreviate_list(topics, 20) or "none yet"
-        return problem_error(
-            Code.UNKNOWN_SERVICE, f"there are no dead letters of {topic}; topics known: {known_topics}"
-        )
+        return problem_error(Code.UNKNOWN_SERVICE, f"{topic} has no dead-letter queue; known topics: {known_topics}")
 
     async def _list_dead_letter_queues(self) -> list[str]:
         listed = {
@@ -265,9 +283,8 @@ class DeadLetterManager:
         return sorted(listed.union(map(topology.dead_letter_queue, topics)))
 
     async def _resolve_route(self, to: Address) -> Route:
-        result = resolve_route(
-            to, await self._get_snapshot_or_empty()
-        )  # an address with a major version needs no picture
+        # An address with a major version resolves even without a registry snapshot.
+        result = resolve_route(to, await self._get_snapshot_or_empty())
         if isinstance(result, Problem):
             raise ProblemError(result)
         return result
@@ -289,12 +306,12 @@ class DeadLetterManager:
             raise UnavailableError(str(unavailable)) from unavailable
         except TimeoutError as timeout_error:
             raise UnavailableError(
-                f"the broker did not answer within {timeout:g} s; try a smaller --limit"
+                f"the broker did not respond within {timeout:g} s; try a smaller --limit"
             ) from timeout_error
 
 
 async def _gather_listings(reads: Iterable[Awaitable[DeadLetterListing]]) -> list[DeadLetterListing]:
-    """Waits for all reads, so that every letter is requeued even if one read fails."""
+    """Wait for all reads before raising an error, so that every fetched message is requeued."""
     results = await asyncio.gather(*reads, return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):
@@ -306,7 +323,8 @@ def _check_unambiguous_ids(selection: DeadLetterFilter, matched_ids: Iterable[st
     if ambiguous := selection.find_ambiguous_ids(matched_ids):
         raise problem_error(
             Code.BAD_REQUEST,
-            f"several dead letters have ids that begin with {ambiguous[0]}: give more of the id (`dead list -o json` shows all of it)",
+            f"the id prefix {ambiguous[0]} matches several dead letters: use a longer prefix "
+            "(`dead list -o json` shows full ids)",
         )
 
 

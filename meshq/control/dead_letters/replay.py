@@ -1,18 +1,14 @@
-"""Replaying dead letters: which message is published, and to which queue, or why a letter stays dead.
+"""Decides how to replay a dead letter: which message to publish to which queue, or why to skip it.
 
-Each message is published first, and its dead letter acknowledged only after the broker has confirmed the message. If
-anything is lost in between, the letter is still there and may be replayed twice.
+A replay goes to the message's original queue, or to the work queue of another address. It keeps its id, key and
+acceptance time, and restarts at attempt 1. Its replay count is incremented, so that replay loops are detected.
 
-A replay goes to the queue that the message came from, or to the work queue of another address. It keeps its id, its key
-and the time at which it was accepted, begins again with attempt 1, and counts its replays, so that a message that fails
-again and again is noticed.
-
-The publisher of a replay is not the sender of the message. Therefore a replay names the first sender, as far as the
-letter proves it. The service that owned the dead letter believes this if the broker proves that `meshq-control`
-published the replay (names.OPERATOR); `Meshq-Caller` and `allow` in the route policy then use the first sender's name.
-For every other receiver the name is only a claim. For the same reason a letter that names a queue of another topic
-stays dead unless the operator uses --force: otherwise its sender could have us publish a message that the sender itself
-may not publish.
+A replay is published by the operator, not by the original sender, so it records the original sender if the dead letter
+authenticates one. The service that owned the dead letter trusts that name if the broker authenticates the publisher as
+`meshq-control` (`OPERATOR_NAME`); `Meshq-Caller` and the route policy's `allow` then use the original sender. Every
+other receiver treats the name as an unverified claim. For the same reason, a dead letter that names a queue of another
+topic is skipped unless the operator uses --force: otherwise a service could use the operator's permissions to publish
+where it may not publish itself.
 
 A native AMQP message can also be returned: the original message is published to the external queue that it came from.
 """
@@ -44,6 +40,8 @@ KIND_REPLAY, KIND_RESULT, KIND_RETURN = "replay", "result", "return"
 
 
 class ReplayMessage(NamedTuple):
+    """The message to publish for a replay or return, and its destination."""
+
     exchange: str
     routing_key: str
     body: bytes
@@ -51,13 +49,18 @@ class ReplayMessage(NamedTuple):
     reply_to: str
     queue: str
     note: str
-    """A change to the message that the operator should know about; "" if there is none."""
+    """Describes a modification of the message that the operator should know about; "" if there is none."""
     encoded_properties: bytes | None = None
     """The properties of a native message that is returned to an external queue."""
 
 
 class ReplaySkipped(NamedTuple):
-    """The letter stays dead. `reason` is a reason from meshq.core.protocol.dead_letters, or ""."""
+    """The decision to leave a dead letter in its queue.
+
+    Attributes:
+        detail: The explanation for the operator.
+        reason: A reason code from `meshq.core.protocol.dead_letters`, or "".
+    """
 
     detail: str
     reason: str = ""
@@ -66,15 +69,21 @@ class ReplaySkipped(NamedTuple):
 def plan_replay(
     dead_letter: DeadLetterEntry, to: Route | None, now_ms: int, force: bool
 ) -> ReplayMessage | ReplaySkipped:
-    """Decides how to replay a letter. `to` is another address, or None for the letter's own queue. `force` also replays
-    letters that were replayed too often, or that name a queue of another topic."""
+    """Decide how to replay a dead letter.
+
+    Args:
+        dead_letter: The dead letter to replay.
+        to: The route to another address, or None for the message's original queue.
+        now_ms: The current mesh time, in Unix milliseconds.
+        force: Replay even if the message has reached `MAX_REPLAYS` or names a queue of another topic.
+    """
     if dead_letter.truncated:
         return ReplaySkipped(
-            "it cannot be replayed: it was too large for the broker, which kept only its beginning. You can show it and drop it"
+            "cannot replay: the message was too large for the broker and was truncated. You can show or drop it"
         )
     if (native := dead_letter.native) is not None and native.error:
         return ReplaySkipped(
-            "it cannot be replayed: its properties cannot be decoded. `meshq dead return` sends it back to its queue",
+            "cannot replay: its AMQP properties cannot be decoded. `meshq dead return` sends it back to its queue",
             UNDECODABLE,
         )
     requests = [record for record in dead_letter.records if isinstance(record, Request)]
@@ -83,10 +92,10 @@ def plan_replay(
     replies = [record for record in dead_letter.records if isinstance(record, Response | ErrorReply)]
     if not replies or len(replies) < len(dead_letter.records):
         return ReplaySkipped(
-            "it cannot be replayed: this version of meshq cannot read it. You can show it and drop it", UNDECODABLE
+            "cannot replay: this version of meshq cannot decode the message. You can show or drop it", UNDECODABLE
         )
     if to is not None:
-        return ReplaySkipped("it is an answer, which can only go to the service that waits for it: leave out --to")
+        return ReplaySkipped("the message is a reply, which can only go to the service that made the call: omit --to")
     return _plan_reply_replay(dead_letter, replies, force)
 
 
@@ -95,7 +104,7 @@ def _plan_request_replay(
 ) -> ReplayMessage | ReplaySkipped:
     replay_count = max(request.replays for request in requests)
     if replay_count >= MAX_REPLAYS and not force:
-        return ReplaySkipped(f"it was replayed {replay_count} times already: --force replays it again", REPLAY_LOOP)
+        return ReplaySkipped(f"already replayed {replay_count} times: use --force to replay it again", REPLAY_LOOP)
     destination = _find_destination(dead_letter, force) if to is None else _work_destination(to.topic)
     if isinstance(destination, ReplaySkipped):
         return destination
@@ -118,8 +127,10 @@ def _plan_request_replay(
 
 
 def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
-    """Whether `stored_in` is a dead-letter queue of the service that owns `queue`. Only that service could have put the
-    letter there."""
+    """Return whether `dead_letter_queue` and `queue` belong to the same service.
+
+    If so, only the owner of `queue` can have published the dead letter.
+    """
     source, target = parse_queue_name(dead_letter_queue), parse_queue_name(queue)
     if source is None or target is None or not (target.topic or target.kind == "event") or target.kind == "log":
         return False
@@ -127,8 +138,10 @@ def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
 
 
 def _reset_request(request: Request, to: Route | None, now_ms: int, sender: str) -> Request:
-    """The message as it was when it was accepted. Its caller no longer waits, so a waited call becomes a durable one,
-    and a deadline that has passed is removed."""
+    """Return the request as it was when first accepted, with its replay count incremented.
+
+    The caller is no longer waiting, so a request-reply call becomes a durable call, and an expired deadline is removed.
+    """
     deadline_ms = request.deadline_ms
     if deadline_ms is not None and deadline_ms <= now_ms:
         deadline_ms = None
@@ -143,7 +156,7 @@ def _reset_request(request: Request, to: Route | None, now_ms: int, sender: str)
         deadline_ms=deadline_ms,
         remaining_ms=None if deadline_ms is None else deadline_ms - now_ms,
     )
-    # A work queue has no subscription that gives an event its path.
+    # Clear `event`: only a subscription can map an event to a path, and a work queue has none.
     return reset if to is None else reset._replace(selector=to.selector, event="")
 
 
@@ -154,7 +167,7 @@ def _describe_deadline_change(before: Request, after: Request) -> str:
 
 
 def _get_reply_to(dead_letter: DeadLetterEntry, request: Request) -> str:
-    """The answer goes to the first sender, as before. An event has no answer."""
+    """Return the reply address of the original sender, or "" for an event, which has no reply."""
     caller = dead_letter.sender or request.caller
     if request.event or not caller:
         return ""
@@ -162,7 +175,7 @@ def _get_reply_to(dead_letter: DeadLetterEntry, request: Request) -> str:
 
 
 _Destination = tuple[str, str, str]
-"""(exchange, routing key, queue)"""
+"""The exchange, the routing key, and the queue that they lead to."""
 
 
 def _work_destination(topic: str) -> _Destination:
@@ -174,7 +187,7 @@ def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination
     name = parse_queue_name(dead_letter.queue)
     if event is None and (name is None or name.kind not in ("call", "work", "key", "event")):
         return ReplaySkipped(
-            f"its queue ({dead_letter.queue or 'unknown'}) does not take messages: name an address with --to"
+            f"its queue ({dead_letter.queue or 'unknown'}) is not a valid replay target: specify an address with --to"
         )
     if name is not None and name.kind == "event":  # a subscription belongs to all major versions
         is_same_owner = _has_same_owner(dead_letter.stored_in, dead_letter.queue)
@@ -188,8 +201,8 @@ def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination
     if name.kind == "event":
         parsed = topology.parse_subscription_queue(dead_letter.queue)
         queue = dead_letter.queue if parsed is None or parsed.major is None else parsed.base
-        # Only the delay queues lead to a single subscription. There must be a delay: if the queue disappears at this
-        # moment, only the x-death header of the last delay queue says where the message was to go.
+        # Only the delay queues can route to a single subscription. The delay must not be zero: if the subscription's
+        # queue is deleted just now, only the x-death header of the last delay queue records the intended destination.
         return topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), queue
     assert name.topic is not None
     partition_index = parse_partition(dead_letter.queue)
@@ -200,7 +213,8 @@ def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination
 
 def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
     return ReplaySkipped(
-        f"it names the queue {dead_letter.queue}, which does not belong to {dead_letter.topic}: --force sends it there with your rights; --to names another address"
+        f"it names the queue {dead_letter.queue}, which does not belong to {dead_letter.topic}: "
+        "use --force to send it there with your permissions, or --to for another address"
     )
 
 
@@ -209,7 +223,7 @@ def _plan_reply_replay(
 ) -> ReplayMessage | ReplaySkipped:
     service = parse_results_service(dead_letter.queue)
     if service is None:
-        return ReplaySkipped(f"it is an answer, and its queue ({dead_letter.queue or 'unknown'}) does not take answers")
+        return ReplaySkipped(f"it is a reply, but its queue ({dead_letter.queue or 'unknown'}) is not a results queue")
     if (
         dead_letter.stored_in != topology.LOST_QUEUE
         and (dead_letter.topic or "").rpartition(".v")[0] != service
@@ -225,27 +239,28 @@ def _plan_reply_replay(
 
 
 def plan_return(dead_letter: DeadLetterEntry, queue: str) -> ReplayMessage | ReplaySkipped:
-    """Decide how to return a native message to an external queue: to `queue`, or by default to the one it came from."""
+    """Decide how to return a native AMQP message to `queue`, or to its original queue if `queue` is empty."""
     native = dead_letter.native
     if dead_letter.truncated:
-        return ReplaySkipped("it cannot be returned: it was too large for the broker, which kept only its beginning")
+        return ReplaySkipped("cannot return: the message was too large for the broker and was truncated")
     if native is None:
-        return ReplaySkipped("it is not a message of an external AMQP client: use `meshq dead replay`")
+        return ReplaySkipped("the message is not from an external AMQP client: use `meshq dead replay`")
     queue = queue or native.queue
     if not queue:
         return ReplaySkipped(
             "it came from an exchange, a stream or a mesh queue, not from an external queue: name one with --queue"
         )
-    # The service wrote the letter, and must not reach the queues of other services with the operator's permissions.
+    # The queue name may come from the service that wrote the dead letter. That service must not reach other services'
+    # queues through the operator's permissions.
     if not is_external_queue(queue):
         return ReplaySkipped(f"it names {queue}, which is not an external queue: name one with --queue")
     try:
         properties = AmqpProperties(native.properties)
-        properties.remove("user_id")  # the broker accepts only the publisher's own name
+        properties.remove("user_id")  # the broker rejects a user_id other than the publisher's
         properties.edit_headers(DELIVERY_HEADERS)
         encoded = properties.encode()
     except ValueError as error:
-        return ReplaySkipped(f"it cannot be returned: {error}")
+        return ReplaySkipped(f"cannot return: {error}")
     # The default exchange would also deliver it to every queue that CC names. A fanout exchange ignores routing keys.
     exchange = _fanout_exchange(queue) if properties.header_names() & ROUTING_HEADERS else ""
     return ReplayMessage(exchange, queue, native.body or b"", KIND_RETURN, "", queue, "", encoded)
@@ -264,9 +279,9 @@ def _fanout_exchange(queue: str) -> str:
 
 
 MAX_UNCONFIRMED_REPLAYS = 200
-"""The most replays that await their confirms at a time."""
+"""The maximum number of replays that await their publisher confirms concurrently."""
 REPLAY_BUDGET_SECONDS = 60.0
-"""Seconds after which the remaining letters of a queue are not replayed."""
+"""After this time, the remaining dead letters of a queue are skipped."""
 
 
 class _Plan(NamedTuple):
@@ -277,19 +292,27 @@ class _Plan(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterReplayer:
-    """One request to replay or return letters. `publish` is Handover.publish; `list_queues` returns every queue."""
+    """Executes one request to replay or return dead letters.
+
+    Attributes:
+        publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
+        list_queues: Returns all queues of the broker.
+        decide: `plan_replay` or `plan_return`, bound to the request's options.
+        dry_run: Report the expected outcomes without publishing or deleting anything.
+    """
 
     broker: Broker
     clock: Clock
     publish: Callable[[Publication, OutcomeCallback], None]
     list_queues: Callable[[], Awaitable[list[QueueStats]]]
     decide: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
-    """`plan_replay` or `plan_return`, with the request's options."""
     dry_run: bool
 
     async def replay(self, deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
-        """Replays AT_ONCE letters at a time, and stops when the broker refuses one or SECONDS have passed. Returns an
-        `outcome_row` row for each letter."""
+        """Replay the deliveries in batches of `MAX_UNCONFIRMED_REPLAYS`, and return an `outcome_row` for each.
+
+        Once a publish has failed or `REPLAY_BUDGET_SECONDS` have passed, the remaining batches are skipped.
+        """
         deadline = self.clock.monotonic() + REPLAY_BUDGET_SECONDS
         rows: list[dict[str, Any]] = []
         stop_reason = ""
@@ -297,7 +320,8 @@ class DeadLetterReplayer:
             group = deliveries[start : start + MAX_UNCONFIRMED_REPLAYS]
             if stop_reason:
                 rows += [
-                    outcome_row(decode_delivery(delivery), "skipped", f"not tried: {stop_reason}") for delivery in group
+                    outcome_row(decode_delivery(delivery), "skipped", f"not attempted: {stop_reason}")
+                    for delivery in group
                 ]
                 continue
             plans = await self._build_plans(group)
@@ -309,7 +333,7 @@ class DeadLetterReplayer:
                         stop_reason = publish_outcome.detail
                     rows.append(_settle_replay(plan, publish_outcome))
             if self.clock.monotonic() > deadline:
-                stop_reason = f"{REPLAY_BUDGET_SECONDS:g} s have passed"
+                stop_reason = f"the time limit of {REPLAY_BUDGET_SECONDS:g} s was reached"
         return rows
 
     @asynccontextmanager
@@ -334,7 +358,8 @@ class DeadLetterReplayer:
             _Plan(dead_letter, delivery, self.decide(dead_letter))
             for dead_letter, delivery in zip(dead_letters, deliveries, strict=True)
         ]
-        # The broker confirms a delayed message even if its target queue is gone. It would become a dead letter again.
+        # The broker confirms a delayed message even if its target queue does not exist, and the message would then be
+        # dead-lettered again. So check those targets first.
         delayed_targets = {
             p.action.queue
             for p in plans
@@ -344,19 +369,21 @@ class DeadLetterReplayer:
             delayed_targets - await self._find_existing_queues(delayed_targets) if delayed_targets else delayed_targets
         )
         return [
-            plan._replace(action=ReplaySkipped(f"{plan.action.queue} does not exist; --to names an address"))
+            plan._replace(action=ReplaySkipped(f"{plan.action.queue} does not exist: specify an address with --to"))
             if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing
             else plan
             for plan in plans
         ]
 
     async def _find_existing_queues(self, queues: set[str]) -> set[str]:
-        """Those of `queues` that exist. `stats` misses the exclusive queues of other connections, so the listing is
-        read too."""
+        """Return a set of queue names that includes every existing queue in `queues`.
+
+        `Broker.stats` misses the exclusive queues of other connections, so the broker's queue list is added.
+        """
         return {stats.queue for stats in [*await self.broker.stats(sorted(queues)), *await self.list_queues()]}
 
     def _publish(self, plan: _Plan) -> "asyncio.Future[AcceptOutcome | Problem] | None":
-        """The future of the confirm; None if nothing is published."""
+        """Publish the planned message and return a future for its confirm, or None if nothing is published."""
         action = plan.action
         if self.dry_run or isinstance(action, ReplaySkipped):
             return None
@@ -373,13 +400,22 @@ class DeadLetterReplayer:
 def outcome_row(
     dead_letter: DeadLetterEntry, outcome: str, detail: str = "", queue: str | None = None
 ) -> dict[str, Any]:
-    """The row of one letter. `outcome_row`: `replayed`, `returned`, `dropped` or `kept` (for a dry run, the expected
-    one); `queue`: the target queue, if any; `detail`: why it was kept, or another remark, "" for none."""
+    """Return the JSON row that reports the result of an action on one dead letter.
+
+    Args:
+        dead_letter: The dead letter.
+        outcome: `replayed`, `returned`, `dropped` or `skipped`. In a dry run, the expected outcome.
+        detail: The reason for skipping it, or another note; "" if there is none.
+        queue: The destination queue, if any.
+    """
     return {**summary_row(dead_letter), "outcome": outcome, "queue": queue, "detail": detail}
 
 
 def _settle_replay(plan: _Plan, publish_outcome: AcceptOutcome | Problem | None) -> dict[str, Any]:
-    """Deletes the dead letter if the replay was confirmed. `publish_outcome` is None if nothing was published."""
+    """Acknowledge the dead letter if its replay was confirmed, and return its outcome row.
+
+    `publish_outcome` is None if nothing was published.
+    """
     dead_letter, action = plan.dead_letter, plan.action
     if isinstance(action, ReplaySkipped):
         return outcome_row(
@@ -394,7 +430,7 @@ def _settle_replay(plan: _Plan, publish_outcome: AcceptOutcome | Problem | None)
         case None:
             return outcome_row(dead_letter, outcome, action.note, action.queue)
     if not plan.delivery.can_settle:
-        detail = f"it was {outcome}, but the connection was lost before it could be taken out of the dead letters"
+        detail = f"{outcome}, but the connection was lost before it could be removed from the dead-letter queue"
         return outcome_row(dead_letter, "skipped", detail, action.queue)
     plan.delivery.ack()
     return outcome_row(dead_letter, outcome, action.note, action.queue)

@@ -1,5 +1,7 @@
-"""Dead letters as they are read from the broker, the options that choose them, and their JSON in `meshq dead`. Keys are
-in camelCase. Unknown values are None, never 0 or an empty text."""
+"""Decodes and filters dead letters, and builds their JSON for `meshq dead`.
+
+Keys are in camelCase. Unknown values are None, never 0 or an empty string.
+"""
 
 import base64
 import re
@@ -17,22 +19,22 @@ from meshq.core.units import parse_duration_ms
 from meshq.interfaces import Delivery
 
 MAX_BODY_PREVIEW_BYTES = 64 * 1024
-"""The most bytes of a body that are shown by default."""
+"""The size at which a body is truncated for display, unless the full body is requested."""
 
 SHORT_ID_LENGTH = 12
 MIN_ID_PREFIX_LENGTH = 4
-"""A shorter prefix matches no letter, so that a typing error cannot drop one."""
+"""A shorter id prefix matches nothing, so that a typo cannot drop a dead letter."""
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
-"""The ids of durable calls end with a code (core/durable_ids.py)."""
+"""Matches ids that meshq generates. The ids of durable calls have a 16-digit suffix (see core/durable_ids.py)."""
 
 _CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
-"""Control characters except tab and line ends: a terminal would obey them."""
+"""Control characters other than tab and line breaks. A terminal would interpret them."""
 
 
 def decode_delivery(delivery: Delivery) -> DeadLetterEntry:
     try:
         headers = delivery.properties().get("headers")
-    except DecodeError:  # the body says the same
+    except DecodeError:  # parsing the body reports the message as undecodable
         headers = None
     dead_letter = parse_dead_letter(
         delivery.body,
@@ -48,14 +50,14 @@ def decode_delivery(delivery: Delivery) -> DeadLetterEntry:
 
 
 class DeadLetterFilter(NamedTuple):
-    """Selects dead letters. Each field narrows the selection."""
+    """Criteria that select dead letters. A dead letter must match all that are set."""
 
     ids: frozenset[str] = frozenset()
-    """Whole ids, or prefixes of ids made by meshq, of at least MIN_ID_PREFIX_LENGTH characters."""
+    """Full ids, or prefixes of meshq-generated ids with at least `MIN_ID_PREFIX_LENGTH` characters."""
     reason: str = ""
     since_ms: int | None = None
     limit: int | None = None
-    """The most letters to select, oldest first."""
+    """The maximum number of dead letters to select, oldest first."""
 
     @property
     def matches_all(self) -> bool:
@@ -65,7 +67,7 @@ class DeadLetterFilter(NamedTuple):
         return sorted(self.ids.difference(*map(_id_prefixes, matched_ids)))
 
     def find_ambiguous_ids(self, matched_ids: Iterable[str]) -> list[str]:
-        """The `ids` that match several letters."""
+        """Return the prefixes in `ids` that match more than one of `matched_ids`."""
         ids_by_prefix: dict[str, set[str]] = {}
         for message_id in matched_ids:
             for prefix in self.ids.intersection(_id_prefixes(message_id)):
@@ -73,7 +75,7 @@ class DeadLetterFilter(NamedTuple):
         return sorted(prefix for prefix, message_ids in ids_by_prefix.items() if len(message_ids) > 1)
 
     def matches(self, dead_letter: DeadLetterEntry) -> bool:
-        """A letter without a known time matches no `since_ms`."""
+        """Return whether the dead letter is selected. One without a timestamp never matches `since_ms`."""
         if self.ids and self.ids.isdisjoint(_id_prefixes(dead_letter.id)):
             return False
         if self.reason and dead_letter.reason != self.reason:
@@ -82,14 +84,14 @@ class DeadLetterFilter(NamedTuple):
 
 
 def shorten_id(message_id: str) -> str:
-    """Shortens an id made by meshq; other ids stay whole."""
+    """Shorten a meshq-generated id for display. Other ids are returned unchanged."""
     return message_id[:SHORT_ID_LENGTH] if _GENERATED_ID.fullmatch(message_id) else message_id
 
 
 def short_id_hint(ids: Iterable[str]) -> str:
-    """A hint if any of these ids is too short to match, else ""."""
+    """Return a suffix for an error message if any of `ids` is too short to match as a prefix, else ""."""
     return (
-        f"; give at least {MIN_ID_PREFIX_LENGTH} characters of an id"
+        f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
         if any(len(i) < MIN_ID_PREFIX_LENGTH for i in ids)
         else ""
     )
@@ -104,13 +106,16 @@ def _id_prefixes(message_id: str) -> list[str]:
 
 
 def matches_topic(dead_letter: DeadLetterEntry, topic: str | None) -> bool:
-    """None and LOST_TOPIC match every letter."""
+    """Return whether the dead letter belongs to `topic`. None and `LOST_TOPIC` match every dead letter."""
     return topic is None or topic == LOST_TOPIC or dead_letter.topic == topic
 
 
 def parse_since(text: str, now_ms: int) -> int:
-    """`2h` (that long ago) or `2026-11-01T10:00:00Z` (UTC if it has no zone) -> Unix milliseconds. Raises
-    ValueError."""
+    """Parse an age (`2h`) or a timestamp (`2026-11-01T10:00:00Z`, UTC by default) into Unix milliseconds.
+
+    Raises:
+        ValueError: `text` is neither.
+    """
     try:
         return now_ms - parse_duration_ms(text)
     except ValueError:
@@ -120,12 +125,12 @@ def parse_since(text: str, now_ms: int) -> int:
         return int((time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000)
     except (ValueError, OverflowError):
         raise ValueError(
-            f"{text[:40]!r} is neither how long ago (30m, 2h, 1d) nor a time such as 2026-11-01T10:00:00Z"
+            f"{text[:40]!r} is neither an age (30m, 2h, 1d) nor a timestamp such as 2026-11-01T10:00:00Z"
         ) from None
 
 
 def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
-    """JSON of `dead list`. `path` is the path at the app with its query, or the topic of an event."""
+    """Return the JSON row for `meshq dead list`. `path` is the request path with its query, or an event's topic."""
     return {
         "id": dead_letter.id,
         "topic": dead_letter.topic,
@@ -140,8 +145,10 @@ def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
 
 
 def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
-    """JSON of `dead show`. At most MAX_BODY_PREVIEW_BYTES bytes of the body, unless `full_body`; `bodyEncoding` is `text` or
-    `base64`."""
+    """Return the JSON for `meshq dead show`.
+
+    The body is truncated to `MAX_BODY_PREVIEW_BYTES` unless `full_body` is set. `bodyEncoding` is `text` or `base64`.
+    """
     request = dead_letter.request
     request_fields = {} if request is None else _request_fields(request)
     return {
@@ -183,7 +190,7 @@ def _get_path(dead_letter: DeadLetterEntry) -> str | None:
 
 
 def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
-    """The sender's own bytes, if they can be told apart from the mesh's."""
+    """Return the sender's payload, or the raw message body if it does not hold exactly one record."""
     if len(dead_letter.records) != 1:
         return dead_letter.body
     (record,) = dead_letter.records
@@ -202,7 +209,7 @@ def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[st
 
 
 def _decode_if_text(data: bytes, is_truncated: bool) -> str | None:
-    """None if the bytes are not text. `cut`: they may end in the middle of a character."""
+    """Decode UTF-8 text, or return None for binary data. Truncated data may end in the middle of a character."""
     for end in range(len(data), len(data) - (4 if is_truncated else 1), -1):
         try:
             text = data[: max(end, 0)].decode()
@@ -213,5 +220,5 @@ def _decode_if_text(data: bytes, is_truncated: bool) -> str | None:
 
 
 def _decode_for_display(data: bytes) -> str | None:
-    """Decodes for display: invalid bytes are replaced."""
+    """Decode UTF-8, replacing invalid bytes. Return None for empty data."""
     return data.decode("utf-8", "replace") if data else None

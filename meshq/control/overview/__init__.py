@@ -1,1 +1,1 @@
-"""The live state of the mesh: `GET /v1/overview`, once or as a stream."""
+"""The live state of the mesh behind `GET /v1/overview`, as a single response or an event stream."""

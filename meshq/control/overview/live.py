@@ -1,7 +1,10 @@
-"""The overview of a running mesh, rebuilt every few seconds and shared by all viewers. Rebuilding starts with the first
-request and stops some minutes after the last one. Only the instances' reports are read all the time.
+"""Maintains the overview of a running mesh, which is refreshed every few seconds and shared by all clients.
 
-`build_overview` and `changes` have records by kind and name (state.py); in `changes` null means that a record is gone.
+Refreshing starts with the first request and stops `RETENTION_SECONDS` after the last one. Only the instances' load
+reports are polled continuously.
+
+The `overview` and `change` events contain records by kind and name (see state.py). In a `change` event, null means that
+the record was removed.
 """
 
 import asyncio
@@ -27,23 +30,29 @@ from meshq.tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 RETENTION_SECONDS = 600.0
-"""Seconds that rebuilding goes on after the last request; also the length of the history."""
+"""How long refreshing continues after the last request. Also the length of the history."""
 MAX_VIEWERS = 200
 RESERVED_OPERATOR_VIEWERS = 20
-"""So many of MAX_VIEWERS are reserved for clients with the operators' token."""
+"""The number of `MAX_VIEWERS` slots that are reserved for clients with the operator token."""
 IDLE_REPORT_INTERVAL_SECONDS = 10.0
-"""Seconds between two reads of the reports while nobody watches."""
+"""The interval at which load reports are polled while the overview is not being refreshed."""
 MAX_CALLER_QUERIES_PER_REFRESH = 20
-"""The most services whose callers are read for one overview; the services take turns."""
+"""The maximum number of services whose callers are queried per refresh. Services are queried round-robin."""
 CALLER_TTL_MS = 3_600_000
-"""A service that has not called for so long no longer counts as a caller."""
+"""A service stops counting as a caller this long after its last call."""
 HISTORY_FIELDS = ("waiting", "inRate", "outRate")
 KEEP_ALIVE_SECONDS = 15.0
-"""Seconds of silence after which a stream sends a comment, so that proxies keep the connection open."""
+"""The idle time after which a stream sends a comment, so that proxies keep the connection open."""
 
 
 class LiveOverview:
-    """`about` returns the mesh's name and meshq's version; `refresh_interval` is the seconds between two overviews."""
+    """Builds the overview periodically and streams its changes to subscribed clients.
+
+    Args:
+        mesh: The mesh to observe.
+        get_extra_status: Returns a dict with the mesh's name (`mesh`) and the meshq version (`meshq`).
+        refresh_interval: Time between refreshes, in seconds.
+    """
 
     def __init__(
         self, mesh: ControlledMesh, get_extra_status: Callable[[], dict[str, Any]], refresh_interval: float
@@ -59,16 +68,16 @@ class LiveOverview:
         self._revision = 0
         self._updated = asyncio.Event()
         self._change_event = b""
-        """The encoded event that leads from the previous revision to this one."""
+        """The encoded `change` event from the previous revision to the current one."""
         self._rates = RateTracker()
         self._callers: dict[str, set[str]] = {}
-        """Service -> `caller>topic` for each of its callers."""
+        """Maps each service to a `caller>topic` entry for each of its callers."""
         self._problem_started_ms: dict[str, int] = {}
-        """Problem -> when it began, in mesh time."""
+        """Maps each problem's name to the mesh time at which it was first detected."""
         self._updated_at_ms = 0
         self._overview: Overview = {}
         self._overview_event = b""
-        """The encoded `build_overview` event, built on demand."""
+        """The encoded `overview` event, built on demand."""
         self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(
             maxlen=round(RETENTION_SECONDS / refresh_interval)
         )
@@ -77,8 +86,8 @@ class LiveOverview:
         await self._tasks.close()
 
     def start_polling(self) -> None:
-        """Read the reports also while nobody watches, so that the first overview has rates."""
-        self._tasks.start(self._poll_reports(), "look at the reports")
+        """Poll the load reports even without clients, so that the first overview already has rates."""
+        self._tasks.start(self._poll_reports(), "poll the load reports")
 
     async def _poll_reports(self) -> None:
         while True:
@@ -96,14 +105,14 @@ class LiveOverview:
         """Subscribe to the overview as server-sent events.
 
         Raises:
-            Refused: Too many clients are subscribed, or there is no overview.
+            ProblemError: Too many clients are subscribed, or the overview could not be built.
         """
         await self._ensure_available()
-        message = f"{self._viewers} clients watch already"
+        message = f"{self._viewers} clients are already subscribed to the overview"
         if self._viewers >= MAX_VIEWERS:
             raise problem_error(Code.OVERLOADED, message)
         if self._viewers >= MAX_VIEWERS - RESERVED_OPERATOR_VIEWERS and not is_operator:
-            raise problem_error(Code.DENIED, f"{message}: send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
+            raise problem_error(Code.DENIED, f"{message}: send the operator token (MESHQ_API_TOKEN) in Meshq-Token")
         self._viewers += 1
         try:
             yield self._stream_events()
@@ -111,7 +120,10 @@ class LiveOverview:
             self._viewers -= 1
 
     async def _stream_events(self) -> AsyncIterator[bytes]:
-        """Nothing is queued for a slow client: if it has missed a change, it gets the whole overview again."""
+        """Yield the encoded events for one client.
+
+        Events are not queued for a slow client: if it has missed a change, it gets the whole overview again.
+        """
         sent_revision: int | None = None
         while self._overview:
             if sent_revision == self._revision:
@@ -148,12 +160,10 @@ class LiveOverview:
         if not self._is_refreshing:
             self._is_refreshing = True
             self._refreshed.clear()
-            self._tasks.start(self._refresh_loop(), "look at the whole mesh")
+            self._tasks.start(self._refresh_loop(), "refresh the overview")
         await self._refreshed.wait()
         if not self._overview:
-            raise problem_error(
-                Code.UNAVAILABLE, "the mesh could not be looked at; the log of the control API says why"
-            )
+            raise problem_error(Code.UNAVAILABLE, "failed to build the overview; see the control API's log")
 
     async def _refresh_loop(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -162,7 +172,7 @@ class LiveOverview:
                 try:
                     self._publish(await self._build_overview())
                 except Exception:
-                    logger.exception("the overview of the mesh failed; the next try is in %g s", self._refresh_interval)
+                    logger.exception("failed to build the overview; retrying in %g s", self._refresh_interval)
                     self.end_streams()
                 self._refreshed.set()
                 if self._viewers:
@@ -210,7 +220,11 @@ class LiveOverview:
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:
-        """Raises UnavailableError. Services take turns in the order of `_callers`."""
+        """Query the callers of the next batch of services, round-robin in the order of `_callers`.
+
+        Raises:
+            UnavailableError: The registry is unavailable.
+        """
         services = self._mesh.registry_cache.snapshot.services
         self._callers = {service: callers for service, callers in self._callers.items() if service in services}
         batch = [*(service for service in services if service not in self._callers), *self._callers][

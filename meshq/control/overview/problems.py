@@ -1,7 +1,7 @@
 """Derives the mesh's current problems from an overview, each with a description and a remedy.
 
-A problem keeps its name while it lasts, so that its start can be tracked. Some problems count only after a while: a
-starting instance is normal, but one that is still starting after half a minute is not.
+A problem keeps the same name while it lasts, so that its start time can be tracked. Some problems are reported only
+after a grace period: a starting instance is normal, but one that is still starting after 30 s is not.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -13,31 +13,33 @@ from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
 from meshq.core.units import pluralize
 
 CRITICAL, WARNING = "bad", "warning"
-"""Bad: messages wait, fail or cannot be sent now."""
+"""The severities. Critical means that messages are stuck, failing, or cannot be sent."""
 
 MAX_BACKLOG_AGE_SECONDS = 30.0
-"""If a message waits longer than this despite consumers, the service is falling behind."""
+"""A service is falling behind if it has consumers and its oldest message is older than this."""
 CRITICAL_FAILURE_RATIO, WARNING_FAILURE_RATIO = 0.1, 0.01
-"""The shares of failed or late messages that make a problem BAD, and a WARNING."""
+"""The fractions of failed or timed-out messages at which a problem is critical or a warning."""
 SLOW_VERSION_FACTOR = 5.0
-"""A version is slow if it takes this many times as long as the fastest one..."""
+"""A version is slow if its mean service time is at least this multiple of the fastest version's."""
 SLOW_VERSION_MIN_SECONDS = 0.1
-"""...and at least this long."""
+"""A version with a lower mean service time than this is never reported as slow."""
 
 
 class MeshProblem(NamedTuple):
+    """A problem that the dashboard, `meshq top` and `meshq check` report."""
+
     name: str
-    """Stable while the problem lasts."""
+    """An identifier that stays the same while the problem lasts."""
     severity: str
     summary: str
     detail: str
     remedy: str
-    """What to do. Commands stand in `backquotes`."""
+    """The suggested action. Commands are enclosed in backticks."""
     service: str | None = None
-    """The service whose dashboard page has the details; if None, the page of `topic` has them."""
+    """The service whose dashboard page has the details. If None, the page of `topic` has them."""
     topic: str | None = None
     after: float = 0.0
-    """Seconds that the problem must last before it counts."""
+    """The grace period: how long the problem must last before it is reported, in seconds."""
 
 
 def find_problems(overview: Overview) -> list[MeshProblem]:
@@ -46,7 +48,8 @@ def find_problems(overview: Overview) -> list[MeshProblem]:
         for finder in (_find_server_problems, _find_topic_problems, _find_service_problems, _find_call_problems)
         for problem in finder(overview)
     ]
-    # "Messages wait and nothing takes them" says more than "no instance takes messages", so it replaces that problem.
+    # "Messages are waiting without a consumer" is more informative than "no instance is ready", so it replaces that
+    # problem.
     unconsumed_topics = {problem.topic for problem in problems if problem.name.startswith("no-consumers:")}
     return [
         problem
@@ -62,23 +65,25 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
         yield MeshProblem(
             "broker",
             CRITICAL,
-            "The broker cannot be reached from here.",
+            "The broker is unreachable from the control API.",
             _as_sentence(broker["error"]),
-            "Look whether RabbitMQ runs: `rabbitmqctl cluster_status`. If only this control API is cut off, the mesh goes on.",
+            "Check that RabbitMQ is running: `rabbitmqctl cluster_status`. "
+            "If only the control API is disconnected, the mesh keeps working.",
         )
     if registry["stale"]:
         yield MeshProblem(
             "registry",
             CRITICAL,
-            "The registry does not answer.",
+            "The registry is unavailable.",
             _as_sentence(registry["error"]),
-            "Look whether Redis runs. Calls go on with what the sidecars know; what starts or stops now is not seen.",
+            "Check that Redis is running. Calls continue with the sidecars' cached snapshots, "
+            "but instances that start or stop now are not detected.",
         )
     if mesh["queueStats"] != "ok" and broker["publishing"]:
         yield MeshProblem(
             "queue-stats",
             WARNING,
-            "Rates and ages of queues are not known.",
+            "Queue rates and message ages are unavailable.",
             _as_sentence(mesh["queueStats"]),
             "Messages are not affected.",
         )
@@ -96,10 +101,11 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
             yield MeshProblem(
                 f"backlog:{name}",
                 WARNING,
-                f"{_format_topic(name)} falls behind.",
-                f"{pluralize(topic['waiting'], 'message')} wait{_verb_suffix(topic['waiting'])}, the oldest for {_format_duration(topic['oldestAgeSeconds'])}. "
-                f"{_format_rate(topic['inRate'])} come and {_format_rate(topic['outRate'])} go a second.",
-                f"Start more instances, or look why each takes long: `meshq scale explain {topic['service']}`.",
+                f"{_format_topic(name)} is falling behind.",
+                f"{_format_waiting(topic['waiting'], 'message')}, "
+                f"the oldest for {_format_duration(topic['oldestAgeSeconds'])}. "
+                f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out.",
+                f"Start more instances, or find out why messages are slow: `meshq scale explain {topic['service']}`.",
                 topic=name,
             )
         if topic["dead"]:
@@ -107,31 +113,33 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
-    """`queues` is one queue, or several of one subscription."""
+    """Describe a backlog without a consumer. `queues` is a single queue, or the queues of one subscription."""
     count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
     age = max((item["oldestAgeSeconds"] for item in queues if item["oldestAgeSeconds"] is not None), default=None)
     subscription = parse_subscription_name(queues[0]["queue"])
-    service = (
-        parse_topic(name)[0] if subscription is None else subscription[0]
-    )  # the queue has no topic if its service is not registered
+    # A subscription's queue has no topic if its service is not registered.
+    service = parse_topic(name)[0] if subscription is None else subscription[0]
     record = overview["services"].get(service)
     versions = [] if record is None else [version for version in record["versions"] if version["topic"] == name]
-    oldest = "" if age is None else f"The oldest waits for {_format_duration(age)}."
+    oldest = "" if age is None else f"The oldest has been waiting for {_format_duration(age)}."
     detail = f"{oldest} {_describe_not_ready(versions)}".strip()
     if subscription is not None:
         default_remedy = (
-            f"Start an instance that has it, or remove it: `meshq subscriptions remove {service} {subscription[1]}`."
+            "Start an instance with this subscription, or remove it: "
+            f"`meshq subscriptions remove {service} {subscription[1]}`."
         )
         if record is not None and any(item["topic"] != name and item["states"] for item in record["versions"]):
             default_remedy = (
-                f"If another version has it, send the events there with `meshq route set {service}`. {default_remedy}"
+                f"If another version subscribes, route the events to it with `meshq route set {service}`. "
+                f"{default_remedy}"
             )
         remedy = _choose_remedy(versions, default_remedy)
         return MeshProblem(
             problem_name,
             WARNING if remedy is default_remedy else CRITICAL,
-            f"{pluralize(count, 'event')} wait{_verb_suffix(count)} for the subscription {subscription[1]} of {_format_topic(name) if versions else service}, which no instance "
-            f"{'uses' if remedy is default_remedy else 'can take now'}.",
+            f"{_format_waiting(count, 'event')} for the subscription {subscription[1]} of "
+            f"{_format_topic(name) if versions else service}, which no instance "
+            f"{'uses' if remedy is default_remedy else 'can consume now'}.",
             detail,
             remedy,
             topic=name,
@@ -139,7 +147,7 @@ def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: O
     return MeshProblem(
         problem_name,
         CRITICAL,
-        f"{pluralize(count, 'message')} wait{_verb_suffix(count)} for {_format_topic(name)}, and nothing takes {'it' if count == 1 else 'them'}.",
+        f"{_format_waiting(count, 'message')} for {_format_topic(name)}, which has no consumer.",
         detail,
         _choose_remedy(versions, f"Start an instance of {service} {parse_topic(name)[1]}.x."),
         topic=name,
@@ -147,7 +155,7 @@ def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: O
 
 
 def _describe_not_ready(versions: Iterable[Mapping[str, Any]]) -> str:
-    """Why instances of these versions are not ready, as the sidecars report it."""
+    """Return the reasons that the sidecars of these versions report for not being ready, as a sentence."""
     reasons = dict.fromkeys(reason for version in versions for reason in version.get("notReadyReasons", ()))
     return _as_sentence(f"Not ready: {'; '.join(reasons)}") if reasons else ""
 
@@ -158,12 +166,12 @@ def _choose_remedy(versions: Iterable[Mapping[str, Any]], default: str) -> str:
 
 
 _REMEDIES = {
-    "unhealthy": "Its app fails the health check: look at the app's log.",
-    "paused": "Its instances are paused: the service's page in the dashboard, or `meshq resume ID`, ends an operator's pause.",
-    "starting": "Its app has not answered a health check yet, or waits for another service: look at the app's log.",
-    "draining": "Its instances are ending: start a new one.",
+    "unhealthy": "The app is failing its health check: see the app's log.",
+    "paused": "The instances are paused: resume an operator's pause on the service's page or with `meshq resume ID`.",
+    "starting": "The app has not passed a health check yet, or is waiting for another service: see the app's log.",
+    "draining": "The instances are draining: start a new one.",
 }
-"""Instance state -> remedy, the most important first."""
+"""The remedy for each instance state, in order of priority."""
 
 
 def _dead_letter_problem(name: str, count: int) -> MeshProblem:
@@ -171,17 +179,17 @@ def _dead_letter_problem(name: str, count: int) -> MeshProblem:
         return MeshProblem(
             f"dead:{name}",
             WARNING,
-            f"{pluralize(count, 'message')} found no queue.",
-            "A queue was deleted while messages were on their way to it.",
-            "Open them to see where they were to go; replay them to another address, or drop them.",
+            f"{pluralize(count, 'message')} could not be routed.",
+            "A queue was deleted while messages were in transit to it.",
+            "Inspect their intended destination, then replay them to another address, or drop them.",
             topic=name,
         )
     return MeshProblem(
         f"dead:{name}",
         WARNING,
         f"{_format_topic(name)} has {pluralize(count, 'dead letter')}.",
-        "Each failed too often, or its app refused it.",
-        f"See what the app said (`meshq dead show {name}`), and replay them when the cause is mended.",
+        "Each one ran out of attempts or was rejected by the app.",
+        f"Inspect the app's responses (`meshq dead show {name}`), fix the cause, and replay them.",
         topic=name,
     )
 
@@ -203,7 +211,7 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
         state_counts = f"{', '.join(f'{count} {state}' for state, count in states.items())}."
         detail = f"{state_counts} {_describe_not_ready([version])}".rstrip()
         grace_seconds = 30.0 if blocking_state == "starting" else 5.0
-        summary = f"No instance of {label} takes messages."
+        summary = f"No instance of {label} is ready."
         yield MeshProblem(
             f"not-ready:{label}",
             CRITICAL,
@@ -222,23 +230,25 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
         )
     failure_ratio = _ratio(version["failedRate"], version["rate"])
     if failure_ratio >= WARNING_FAILURE_RATIO:
-        last_failure = f"The last one failed with {', '.join(version['failures'])}. " if version.get("failures") else ""
+        last_failure = f"The latest failure was {', '.join(version['failures'])}. " if version.get("failures") else ""
         yield MeshProblem(
             f"failures:{label}",
             CRITICAL if failure_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
-            f"{label} fails at {_format_percent(failure_ratio)} of its messages.",
-            f"{last_failure}Durable calls are tried again, and are dead letters once every attempt has failed.",
-            f"`meshq tap {name} --status 5xx --payload` shows what the app answers to which message; its log says why.",
+            f"{label} is failing {_format_percent(failure_ratio)} of its messages.",
+            f"{last_failure}Durable calls are retried, and dead-lettered once every attempt has failed.",
+            f"Run `meshq tap {name} --status 5xx --payload` to see the failing requests, and check the app's log.",
             topic=version["topic"],
         )
 
 
 def _find_reported_errors(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """Faults in instance metadata. A gateway reports those of its file and its ports; an app may report its own with
-    `PATCH /v1/self`."""
+    """Yield a problem for the errors that the service's instances report in their metadata.
+
+    A gateway reports errors in its configuration file and its ports. An app can report its own with `PATCH /v1/self`.
+    """
     if errors := service.get("errors"):
-        summary, detail = f"{name} reports a fault.", " ".join(map(_as_sentence, errors))
-        yield MeshProblem(f"error:{name}", WARNING, summary, detail, "Its log says more.", service=name, after=10.0)
+        summary, detail = f"{name} reports an error.", " ".join(map(_as_sentence, errors))
+        yield MeshProblem(f"error:{name}", WARNING, summary, detail, "See its log.", service=name, after=10.0)
 
 
 def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
@@ -249,15 +259,15 @@ def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[M
         yield MeshProblem(
             f"heartbeats:{name}",
             WARNING,
-            f"{pluralize(unresponsive, 'instance')} of {name} {'is' if unresponsive == 1 else 'are'} silent.",
-            "The registry has heard nothing from there for more than 15 s.",
-            "What you stopped yourself is forgotten after 10 min. Otherwise look at the instance's log and its node.",
+            f"{pluralize(unresponsive, 'instance')} of {name} stopped sending heartbeats.",
+            "The registry has received no heartbeat for more than 15 s.",
+            "If you stopped the instance, its entry expires after 10 min. Otherwise check its log and its node.",
             service=name,
         )
 
 
 def _find_slow_version(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """Compares the slowest version with the fastest."""
+    """Yield a problem if the service's slowest version is much slower than its fastest."""
     measured = [version for version in service["versions"] if version["seconds"] and version["rate"]]
     if len(measured) < 2:
         return
@@ -270,8 +280,9 @@ def _find_slow_version(name: str, service: Mapping[str, Any]) -> Iterator[MeshPr
             f"slow:{name}",
             WARNING,
             f"{name} {slowest['version']} is much slower than {fastest['version']}.",
-            f"A message takes {_format_duration(slowest['seconds'])}, and {_format_duration(fastest['seconds'])} with {fastest['version']}.",
-            f"Look at the app, or send fewer calls to it: `meshq route set {name} --weight …`.",
+            f"A message takes {_format_duration(slowest['seconds'])}, "
+            f"compared with {_format_duration(fastest['seconds'])} on {fastest['version']}.",
+            f"Investigate the app, or send fewer calls to it: `meshq route set {name} --weight …`.",
             service=name,
             topic=slowest["topic"],
         )
@@ -284,20 +295,21 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
             yield MeshProblem(
                 f"timeouts:{name}",
                 CRITICAL if timeout_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
-                f"{_format_percent(timeout_ratio)} of the calls from {call['from']} to {_format_topic(call['to'])} get no answer in time.",
-                f"There are {_format_rate(call['rate'])} calls a second.",
-                f"Look whether messages wait for {_format_topic(call['to'])}, and how long its app takes.",
+                f"{_format_percent(timeout_ratio)} of the calls from {call['from']} to "
+                f"{_format_topic(call['to'])} time out.",
+                f"There are {_format_rate(call['rate'])} calls per second.",
+                f"Check the backlog of {_format_topic(call['to'])} and its app's response time.",
                 topic=call["to"],
             )
 
 
 def _ratio(part: float | None, total: float | None) -> float:
-    """0 if a rate is unknown, so that no problem is reported."""
+    """Return `part / total`, or 0 if either rate is unknown, so that no problem is reported."""
     return part / total if part and total else 0.0
 
 
 def _format_topic(topic: str) -> str:
-    """`orders.v2` -> `orders v2`."""
+    """Format a topic for display: `orders.v2` becomes `orders v2`."""
     try:
         name, major = parse_topic(topic)
     except InvalidNameError:
@@ -309,13 +321,13 @@ def _as_sentence(text: str) -> str:
     return text if text.endswith((".", "?")) or not text else f"{text}."
 
 
-def _verb_suffix(number: int) -> str:
-    """The ending of a verb whose subject is `number` things."""
-    return "s" if number == 1 else ""
+def _format_waiting(count: int, noun: str) -> str:
+    """Return text such as `1 message is waiting` or `2 messages are waiting`."""
+    return f"{pluralize(count, noun)} {'is' if count == 1 else 'are'} waiting"
 
 
 def _format_rate(rate: float | None) -> str:
-    return "an unknown number" if rate is None else f"{rate:,.1f}" if rate < 10 else f"{rate:,.0f}"
+    return "unknown" if rate is None else f"{rate:,.1f}" if rate < 10 else f"{rate:,.0f}"
 
 
 def _format_percent(share: float) -> str:

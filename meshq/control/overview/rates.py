@@ -1,7 +1,7 @@
-"""Aggregates the sidecars' reports (core/registry/load_reports.py) for operators: who calls which topic how often, how each version
-handles its messages, and why its instances are not ready.
+"""Aggregates the sidecars' load reports (core/registry/load_reports.py) for the overview.
 
-Rates cover about the last half minute. An unknown rate is None, never 0.
+The results are the call rate from each service to each topic, the throughput of each version, and the reasons why
+instances are not ready. Rates cover roughly the last 30 s. An unknown rate is None, never 0.
 """
 
 from collections import defaultdict
@@ -15,11 +15,12 @@ from meshq.core.registry.views import NOT_READY_STATES
 
 HALF_WINDOW_MS = 15_000
 MAX_ERRORS_PER_VERSION = 3
-"""The most faults, and the most failures, shown for one version. Its instances usually share the same one."""
+"""The maximum number of not-ready reasons, and of failures, shown per version. Its instances usually report the same.
+"""
 
 
 class _ReportWindow(NamedTuple):
-    """Three reports of one instance. `middle` replaces `first` once it is HALF_WINDOW_MS old."""
+    """A sliding window over one instance's reports. `middle` replaces `first` once it is `HALF_WINDOW_MS` old."""
 
     first: InstanceReport
     middle: InstanceReport
@@ -30,42 +31,44 @@ class _ReportWindow(NamedTuple):
         return (self.last.at_ms - self.first.at_ms) / 1000
 
     def per_second(self, before: object, after: object, *counters: str) -> list[float | None]:
-        """The rate of each counter; None if there is only one report, or the process restarted in between."""
+        """Return each counter's rate. All are None if there is only one report or the process has restarted."""
         deltas = [getattr(after, counter) - getattr(before, counter) for counter in counters]
         is_valid = self.seconds > 0 and min(deltas) >= 0
         return [delta / self.seconds if is_valid else None for delta in deltas]
 
 
 class CallRates(NamedTuple):
-    """Waited calls of one service to one topic."""
+    """Statistics of the request-reply calls from one service to one topic."""
 
     rate: float | None = None
-    """Calls a second."""
+    """Calls per second."""
     timeout_rate: float | None = None
-    """Calls a second that got no answer in time."""
+    """Calls per second that timed out."""
     in_flight: int = 0
-    """Calls that wait for their answer now."""
+    """The number of calls that are waiting for a reply."""
 
 
 class Throughput(NamedTuple):
-    """How the apps of one version handled the messages of one topic."""
+    """Statistics of the messages of one topic that the instances of one version handled."""
 
     rate: float | None = None
-    """Messages a second."""
+    """Messages per second."""
     failed_rate: float | None = None
-    """Messages a second that were retried, died, could not be answered, or got a status of 500 or above."""
+    """Messages per second that were retried or dead-lettered, got no response, or got a status of 500 or above."""
     busy: float | None = None
-    """Seconds of work per second, summed over all instances."""
+    """Seconds of processing per second, summed over all instances."""
     failures: frozenset[str] = frozenset()
-    """The last failure of each instance that had failures recently (reports.Work)."""
+    """The latest failure (`InboundStats.last_failure`) of each instance that had failures in the window."""
 
     @property
     def mean_seconds(self) -> float | None:
-        """The mean time per message."""
+        """The mean service time per message, or None if it is unknown."""
         return self.busy / self.rate if self.busy is not None and self.rate else None
 
 
 class RateTracker:
+    """Computes rates from successive load reports of all instances."""
+
     def __init__(self) -> None:
         self._windows: dict[tuple[str, str], _ReportWindow] = {}
 
@@ -78,7 +81,7 @@ class RateTracker:
             )
 
     def get_call_rates(self) -> Mapping[tuple[str, str], CallRates]:
-        """By caller and topic."""
+        """Return the call statistics, keyed by calling service and topic."""
         rates: dict[tuple[str, str], CallRates] = {}
         for window in self._windows.values():
             for topic, latest in window.last.report.outbound.items():
@@ -93,7 +96,7 @@ class RateTracker:
         return rates
 
     def get_throughputs(self, snapshot: Snapshot) -> Mapping[tuple[str, str], Throughput]:
-        """By topic and version of the instances."""
+        """Return the throughput statistics, keyed by topic and instance version."""
         throughputs: dict[tuple[str, str], Throughput] = {}
         for instance in (member for service in snapshot.services.values() for member in service.instances):
             window = self._windows.get((instance.service, instance.id))
@@ -117,7 +120,7 @@ class RateTracker:
         return throughputs
 
     def get_not_ready_reasons(self, service: ServiceRecord) -> Mapping[str, list[str]]:
-        """Version -> why its instances are not ready."""
+        """Return the reasons why the service's instances are not ready, keyed by version."""
         reasons_by_version: defaultdict[str, set[str]] = defaultdict(set)
         for instance in service.instances:
             window = self._windows.get((instance.service, instance.id)) if instance.state in NOT_READY_STATES else None

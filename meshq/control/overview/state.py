@@ -1,5 +1,7 @@
-"""The state of the mesh as records by name, so that a watcher can be sent only those that changed. Unknown figures are
-None, never 0."""
+"""Builds the overview as named records, so that a subscriber can be sent only the records that changed.
+
+Unknown values are None, never 0.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,10 +16,10 @@ from meshq.core.units import round_finite
 
 Records = dict[str, dict[str, Any]]
 Overview = dict[str, Records]
-"""Kind of record -> its name -> the record."""
+"""Records by kind (such as `services` or `topics`), then by name."""
 
 WORK_QUEUE_KINDS = ("call", "work", "key", "event")
-"""Kinds of queues whose messages a service has to handle."""
+"""The kinds of queues whose messages a service must handle."""
 _BACKLOG_QUEUE_KINDS = (*WORK_QUEUE_KINDS, "results", "log")
 
 
@@ -28,7 +30,15 @@ def build_overview(
     rates: RateTracker,
     callers: Iterable[str],
 ) -> Overview:
-    """The overview without `problems`. `rows`: the JSON of `meshq queues`; `callers`: every known `caller>topic`."""
+    """Build the overview, except for its `problems`.
+
+    Args:
+        mesh: The mesh's name and the status of its broker and registry.
+        snapshot: The registry snapshot.
+        queue_rows: The JSON rows of `meshq queues`.
+        rates: The aggregated load reports.
+        callers: Every known caller, as `caller>topic`.
+    """
     throughputs = rates.get_throughputs(snapshot)
     return {
         "mesh": {"mesh": mesh},
@@ -42,7 +52,7 @@ def build_overview(
 
 
 def diff_overviews(before: Overview, after: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:
-    """The records that are new or changed; None for those that are gone."""
+    """Return the new and changed records by kind and name, with None for each removed record."""
     changes: dict[str, dict[str, dict[str, Any] | None]] = {}
     for kind, records in after.items():
         previous = before.get(kind, {})
@@ -81,7 +91,7 @@ def _service_record(
 
 
 def build_topic_records(snapshot: Snapshot, rows: Iterable[dict[str, Any]]) -> Records:
-    """Keyed by topic; a queue without a topic is keyed by its own name."""
+    """Return one record per topic, keyed by topic. A queue without a topic is keyed by its own name."""
     queues_by_topic: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     for service in snapshot.services.values():
         for major in service.majors:
@@ -114,26 +124,26 @@ _QUEUE_FIELDS = ("queue", "kind", "ready", "inFlight", "consumers", "oldestAgeSe
 
 
 def _sum_if_all_known(rows: Sequence[dict[str, Any]], field: str) -> int | None:
-    """The sum of `field`; None if there are no rows, or any row lacks it."""
+    """Return the sum of `field`, or None if there are no rows or any value is unknown."""
     values = [row[field] for row in rows]
     return None if not values or None in values else sum(values)
 
 
 def _count_dead_letters(rows: Sequence[dict[str, Any]]) -> int | None:
-    """Includes letters in flight, which an operator is reading."""
+    """Count the dead letters, including those in flight because an operator is reading them."""
     dead_letter_queues = [row for row in rows if row["kind"] in ("dead", "lost")]
     ready = _sum_if_all_known(dead_letter_queues, "ready")
     return None if ready is None else ready + sum(row["inFlight"] or 0 for row in dead_letter_queues)
 
 
 def _sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
-    """The sum of the known figures: the broker has no rate for a queue that was never used."""
+    """Return the sum of the known values. The broker has no rate for a queue that has never been used."""
     values = [row[field] for row in rows if row[field] is not None]
     return round(sum(values), 3) if values else None
 
 
 def build_call_records(call_rates: Mapping[tuple[str, str], CallRates], callers: Iterable[str]) -> Records:
-    """Keyed by `caller>topic`. A caller that sends only durable calls has no rate."""
+    """Return the call records, keyed by `caller>topic`. A caller that sends only durable calls has no rate."""
     rates_by_name = {f"{caller}>{topic}": rates for (caller, topic), rates in call_rates.items()}
     return {
         name: _call_record(name, rates_by_name.get(name, CallRates())) for name in sorted({*rates_by_name, *callers})

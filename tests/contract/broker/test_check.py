@@ -40,10 +40,10 @@ def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, 
     assert "cannot" not in result.stdout
     assert list_created_objects(rabbitmq, vhost) == []
     for line in (
-        f"√ the virtual host {vhost} is there",
+        f"√ virtual host {vhost} exists",
         "√ can publish a message of 4 MiB",
-        "√ every queue has a majority",
-        "√ it keeps every key",
+        "√ every queue has a quorum",
+        "√ key eviction is off",
     ):
         assert line in result.stdout.splitlines()
     assert result.stdout.endswith("Status check results are √\n")
@@ -52,7 +52,7 @@ def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, 
     environment["MESHQ_REGISTRY_URL"] = "redis://127.0.0.1:1"
     result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
     assert result.exit_code == 1
-    assert "× there is no virtual host no-such-host" in result.stdout.splitlines()
+    assert "× virtual host no-such-host does not exist" in result.stdout.splitlines()
     assert "× cannot complete the checks" in result.stdout.splitlines()
 
 
@@ -118,7 +118,7 @@ def test_check_reports_limits_of_small_managed_broker(rabbitmq4: Cluster, redis_
     for found in (
         "‼ cannot publish a message of 4 MiB",
         "‼ the policy plan limits queues of the mesh (max-length)",
-        f"and {vhost} may have 1000",
+        f"but {vhost} is limited to 1000",
     ):
         assert found in result.stdout
 
@@ -129,7 +129,7 @@ def test_check_reports_expiring_and_untrusted_certificates() -> None:
         files = {"MESHQ_TLS_CERT": str(server.cert), "MESHQ_TLS_KEY": str(server.key)}
         for ca, expected in (
             ({"MESHQ_TLS_CA": str(server.ca)}, f"‼ the certificate of {where} expires on "),
-            ({}, f"× the certificate of {where} is not good"),
+            ({}, f"× the certificate of {where} is invalid"),
         ):
             environment = {"MESHQ_BROKER_URL": "amqp://127.0.0.1:1", "MESHQ_REGISTRY_URL": server.url, **files, **ca}
             result = CliRunner(env=environment).invoke(app, ["check", "--pre"])

@@ -487,7 +487,7 @@ async def test_migrate_plan_and_watch_show_external_and_sidecar_consumers(
 
     await harness.until(shows_both_consumers)
     code, output = await plan("invoices")
-    assert (code, "take all messages at once: 1" in output, "path: /invoices" in output) == (0, True, True)
+    assert (code, "with unlimited prefetch: 1" in output, "path: /invoices" in output) == (0, True, True)
     assert "no queue 'bills'" in (await plan("bills"))[1]
 
     command = [sys.executable, "-m", "meshq", "migrate", "watch", "invoices", "-o", "json"]

@@ -77,12 +77,12 @@ def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page",
         tab_to(page, 'a[href^="#/message/"]')
         page.keyboard.press("Enter")
         assert page.wait_for_selector("pre").inner_text() == "<b>ink</b>"
-        indent = "async ([module, text]) => (await import(module)).indented(text)"
+        indent = "async ([module, text]) => (await import(module)).indentJson(text)"
         for body, expected in ((BODY, INDENTED), (BODY[:-1], BODY[:-1])):  # the second was cut off
             assert page.evaluate(indent, [f"{dev.control_url}/dashboard/message.js", body]) == expected
-        tab_to(page, "button.main")
+        tab_to(page, "button.primary")
         page.keyboard.press("Enter")
-        tab_to(page, "dialog button.main")
+        tab_to(page, "dialog button.primary")
         page.keyboard.press("Enter")
         page.wait_for_selector("text=1 dead letter replayed.")
         dev.wait_for("operator: POST /v1/dead/orders.v2/replay")
@@ -95,13 +95,13 @@ def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_pat
         dev.wait_for("all 2 apps are ready")
         page.goto(f"{dev.control_url}/#/service/orders")
         for major in ("1", "2"):
-            page.click("button:text-is('Change')")
+            page.click("button:text-is('Edit')")
             page.fill("#policy", f'weights: {{"{major}": 100}}')
             page.click("#preview")
             page.wait_for_selector(f"ins:text-is('{major}: 100')")
-            page.click("#store")
-            page.wait_for_selector("text=Stored.")
-            page.wait_for_selector(f"text=Calls that name no version: 100 % to v{major}.")
+            page.click("#save")
+            page.wait_for_selector("text=Saved.")
+            page.wait_for_selector(f"text=Unversioned calls: 100 % to v{major}.")
             until(partial(_is_served_by, dev.control_url, f"orders/{major}.0.0/"))
 
 
@@ -113,7 +113,7 @@ def test_page_suggests_reload_when_a_script_fails_to_load(page: "Page", tmp_path
         page.goto(dev.control_url)
         page.wait_for_selector("text=reload the page")
         page.reload()
-        page.wait_for_selector("h1:text-is('Nothing is wrong')")
+        page.wait_for_selector("h1:text-is('No problems')")
         assert "reload the page" not in page.inner_text("body")
 
 
@@ -136,10 +136,10 @@ def test_dashboard_shows_broker_and_registry_outages(
         with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
             dev.wait_for("the app is ready")
             page.goto(dev.control_url)
-            page.wait_for_selector("h1:text-is('Nothing is wrong')")
+            page.wait_for_selector("h1:text-is('No problems')")
             to_broker.close()
-            page.wait_for_selector("text=The broker cannot be reached from here.")
-            page.wait_for_selector("text=what waits is not known")
+            page.wait_for_selector("text=The broker is unreachable from the control API.")
+            page.wait_for_selector("text=backlog unknown")
             to_registry.close()
-            page.wait_for_selector("text=The registry does not answer.")
+            page.wait_for_selector("text=The registry is unavailable.")
             page.wait_for_selector('main a[href="#/service/orders"]')  # what was known of the mesh

@@ -87,7 +87,7 @@ def check_trace(dev: DevProcess, shop: str) -> None:
     assert "an operator replayed it" in [step["text"] for step in again["steps"]]
 
     delayed = wait_for_trace(send(shop, "/v1/call/orders/a", Prefer="respond-async", Meshq_Delay="1h"), bool)
-    assert (delayed["state"], delayed["summary"].startswith("held back until")) == ("waiting", True)
+    assert (delayed["state"], delayed["summary"].startswith("delayed until")) == ("waiting", True)
 
 
 def check_spans(mesh: TracedDevMesh) -> None:

@@ -228,7 +228,7 @@ def test_missing_mesh_file_exits_with_64() -> None:
     result = run(app, ["dev"])
     assert (result.exit_code, result.stderr) == (
         64,
-        f"meshq: mesh.yaml: there is no such file; the least that will do is\n\n{MINIMAL_EXAMPLE}\n",
+        f"meshq: mesh.yaml: there is no such file; a minimal example is\n\n{MINIMAL_EXAMPLE}\n",
     )
 
 

@@ -133,7 +133,7 @@ async def test_dead_replay_republishes_and_skips_over_limit_unless_forced(harnes
         "1 replayed, 1 skipped",
         "meshq: 1 skipped: see `detail` for the reason\n",
     )
-    assert "--force replays it again (loop)" in result.out
+    assert "use --force to replay it again (loop)" in result.out
     result = await harness.cli("dead", "replay", "orders.v2", f"{2:032x}", "--force", "--to", "billing@1", "-o", "json")
     assert (result.code, result.json()["done"], result.json()["deadLetters"][0]["queue"]) == (
         0,
@@ -215,7 +215,7 @@ async def test_unknown_topic_exits_with_1(harness: Harness) -> None:
         ["drop", "order.v2"],
     ):
         result = await harness.cli("dead", *arguments)
-        expected = "meshq: there are no dead letters of order.v2; topics known: billing.v1, orders.v2\n"
+        expected = "meshq: order.v2 has no dead-letter queue; known topics: billing.v1, orders.v2\n"
         assert (result.code, result.out, result.err) == (1, "", expected)
 
 

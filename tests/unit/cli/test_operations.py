@@ -217,7 +217,7 @@ async def test_trace_shows_a_delayed_call_as_waiting_and_fails_for_an_unknown_id
     call_id = await (await harness.start_client("shop")).send("orders", headers={"Meshq-Delay": "1h"})
 
     trace = await run_json(harness, "trace", call_id)
-    assert (trace["state"], trace["summary"].startswith("held back until")) == ("waiting", True)
+    assert (trace["state"], trace["summary"].startswith("delayed until")) == ("waiting", True)
     unknown = await harness.cli("trace", "f" * 32)
     assert (unknown.code, "ffff" in unknown.err) == (1, True)
 

@@ -122,7 +122,7 @@ async def test_cli_reads_the_operator_token_from_the_environment(
     harness.control_options["access"] = EXPOSED_WITH_TOKEN
     await register(harness, "orders", "host-a")
     response = await harness.cli("pause", "host-a")
-    assert (response.code, "operators' token" in response.err) == (1, True)
+    assert (response.code, "operator token" in response.err) == (1, True)
     monkeypatch.setenv("MESHQ_API_TOKEN", "operators")
     assert (await harness.cli("pause", "host-a")).code == 0
 

@@ -83,14 +83,14 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
         (
             {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "running": False}]},
             CheckStatus.BAD,
-            "2 of 3 nodes run",
+            "2 of 3 nodes are running",
         ),
         (
             {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "mem_alarm": True}]},
             CheckStatus.BAD,
-            "memory runs out",
+            "a memory alarm is active",
         ),
-        ({"vhosts": [{"name": "/"}]}, CheckStatus.BAD, "there is no virtual host shop"),
+        ({"vhosts": [{"name": "/"}]}, CheckStatus.BAD, "virtual host shop does not exist"),
         (
             {"policies": [policy({"max-length": 9})]},
             CheckStatus.WARNING,
@@ -104,12 +104,12 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
         (
             {"limits": [{"vhost": "shop", "value": {"max-connections": 50}}]},
             CheckStatus.BAD,
-            "needs about 60 connections for 10 services in 30 instances, and shop may have 50",
+            "needs about 60 connections for 10 services in 30 instances, but shop is limited to 50",
         ),
         (
             {"queues": [{"name": "q", "members": ["a", "b", "c"], "online": ["a"]}]},
             CheckStatus.BAD,
-            "1 queue without a majority",
+            "1 queue without a quorum",
         ),
     ],
 )
@@ -141,10 +141,10 @@ def test_only_the_highest_priority_broker_policy_is_checked() -> None:
 @pytest.mark.parametrize(
     ("overrides", "is_open", "message"),
     [
-        ({"maxmemory_policy": "volatile-lru"}, False, "it deletes keys when it is full (volatile-lru)"),
-        ({"aof_enabled": 0}, False, "it forgets the latest changes when it restarts"),
-        ({"maxclients": 100}, False, "30 pods need up to 150 connections, and it takes 100"),
-        ({}, True, "it accepts clients without a password"),
+        ({"maxmemory_policy": "volatile-lru"}, False, "keys are evicted when memory is full (volatile-lru)"),
+        ({"aof_enabled": 0}, False, "AOF persistence is off: a restart loses recent changes"),
+        ({"maxclients": 100}, False, "30 pods need up to 150 connections, but maxclients is 100"),
+        ({}, True, "clients can connect without a password"),
         (
             {"server_time_usec": REDIS["server_time_usec"] - 90_000_000},
             False,
@@ -167,7 +167,7 @@ def test_certificate_check_reports_valid_expiring_and_invalid_certificates() -> 
     assert [(each.status, each.message) for each in check_certificates(certificates, NOW)] == [
         (CheckStatus.GOOD, "the certificate of redis:6379 is valid until 2026-08-30"),
         (CheckStatus.WARNING, "the certificate of a:5671 expires on 2026-06-10"),
-        (CheckStatus.BAD, "the certificate of b:5671 is not good"),
+        (CheckStatus.BAD, "the certificate of b:5671 is invalid"),
     ]
 
 
@@ -186,12 +186,12 @@ async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness
         return list(check_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
 
     (warning,) = await get_findings()
-    message = "it is not known yet how many messages of billing 1.0.0 fail"
+    message = "the failure rate of billing 1.0.0 is not known yet"
     assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
     while await get_findings() == [warning]:
         await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), LoadReport())
         await asyncio.sleep(1)
-    assert await get_findings() == [Finding(CheckStatus.GOOD, "nothing is wrong with 1 service in 1 instance")]
+    assert await get_findings() == [Finding(CheckStatus.GOOD, "no problems found in 1 service in 1 instance")]
 
 
 async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> None:
@@ -200,9 +200,12 @@ async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> N
     await publish(harness, "orders.v1.work")
     overview = (await harness.control("GET /v1/overview")).json()["overview"]
     (finding,) = check_mesh(overview)
-    assert (finding.status, finding.message) == (CheckStatus.BAD, "1 message waits for orders v1, and nothing takes it")
+    assert (finding.status, finding.message) == (
+        CheckStatus.BAD,
+        "1 message is waiting for orders v1, which has no consumer",
+    )
     assert "`meshq resume ID`" in finding.hint
     assert get_mesh_size(overview) == MeshSize(1, 1)
     result = await harness.cli("check")
     assert (result.code, result.err) == (1, "")
-    assert "× 1 message waits for orders v1, and nothing takes it" in result.out.splitlines()
+    assert "× 1 message is waiting for orders v1, which has no consumer" in result.out.splitlines()

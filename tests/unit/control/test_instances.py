@@ -65,7 +65,7 @@ async def test_drain_request_sets_the_drain_command(harness: Harness) -> None:
             PAUSE,
             {"for": "soon", "reason": "a\nb"},
             400,
-            "reason: give one line of printable text; for: 'soon'",
+            "reason: must be one line of printable text; for: 'soon'",
         ),
         ("POST", PAUSE, {"for": 0}, 400, "for: 0 is not between 1ms and 366d"),
         ("POST", PAUSE, {"for": -1}, 400, "for: '-1.000s' is not a duration"),

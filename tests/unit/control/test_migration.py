@@ -29,12 +29,12 @@ SINGLE_ACTIVE_CONSUMER = {"arguments": {"x-single-active-consumer": True}}
 @pytest.mark.parametrize(
     ("found", "health", "message"),
     [
-        (queue(consumer("a")), CheckStatus.GOOD, "messages in it: 7; consumers: 1"),
-        (queue(exclusive=True), CheckStatus.BAD, "only the connection that declared it"),
+        (queue(consumer("a")), CheckStatus.GOOD, "messages: 7; consumers: 1"),
+        (queue(exclusive=True), CheckStatus.BAD, "exclusive to the connection that declared it"),
         (queue(auto_delete=True), CheckStatus.WARNING, "the broker deletes it"),
-        (queue(consumer("a"), **SINGLE_ACTIVE_CONSUMER), CheckStatus.WARNING, "one consumer gets all messages"),
-        (queue(consumer("a"), consumer("b", prefetch=0)), CheckStatus.WARNING, "take all messages at once: 1"),
-        (queue(consumer("a", acks=False)), CheckStatus.WARNING, "take all messages at once: 1"),
+        (queue(consumer("a"), **SINGLE_ACTIVE_CONSUMER), CheckStatus.WARNING, "single active consumer"),
+        (queue(consumer("a"), consumer("b", prefetch=0)), CheckStatus.WARNING, "with unlimited prefetch: 1"),
+        (queue(consumer("a", acks=False)), CheckStatus.WARNING, "with unlimited prefetch: 1"),
     ],
 )
 def test_queue_check_reports_whether_a_sidecar_can_consume_it(

@@ -129,19 +129,19 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("rows", "version", "what", "todo"),
+    ("rows", "version", "summary", "remedy"),
     [
         ([], {}, None, ""),
         (
             [_queue("meshq.shop.v1.work", "work", 1204, consumers=0)],
             {"states": {"unhealthy": 2}},
-            "1,204 messages wait for shop v1, and nothing takes them.",
-            "look at the app's log",
+            "1,204 messages are waiting for shop v1, which has no consumer.",
+            "see the app's log",
         ),
         (
             [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)],
             {},
-            "1 event waits for the subscription placed of shop v1, which no instance uses.",
+            "1 event is waiting for the subscription placed of shop v1, which no instance uses.",
             "`meshq subscriptions remove shop placed`",
         ),
         (
@@ -150,33 +150,33 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
                 for partition in (".k0", ".k1")
             ],
             {"states": {"unhealthy": 1}},
-            "2 events wait for the subscription placed of shop v1, which no instance can take now.",
-            "look at the app's log",
+            "2 events are waiting for the subscription placed of shop v1, which no instance can consume now.",
+            "see the app's log",
         ),
         (
             [_queue("meshq.shop.v1.call", "call", 9, oldestAgeSeconds=200.0)],
             {},
-            "shop v1 falls behind.",
+            "shop v1 is falling behind.",
             "`meshq scale explain shop`",
         ),
         ([_queue("meshq.shop.v1.dead", "dead", 3)], {}, "shop v1 has 3 dead letters.", "replay them"),
-        ([], {"states": {"paused": 1}}, "No instance of shop 1.0.0 takes messages.", "`meshq resume ID`"),
+        ([], {"states": {"paused": 1}}, "No instance of shop 1.0.0 is ready.", "`meshq resume ID`"),
         (
             [],
             {"states": {"ready": 2, "unhealthy": 1}},
             "1 instance of shop 1.0.0 is unhealthy.",
-            "look at the app's log",
+            "see the app's log",
         ),
-        ([], {"failedRate": 1.4}, "shop 1.0.0 fails at 14 % of its messages.", "log"),
-        ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop are silent.", "node"),
+        ([], {"failedRate": 1.4}, "shop 1.0.0 is failing 14 % of its messages.", "log"),
+        ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop stopped sending heartbeats.", "node"),
     ],
 )
 def test_each_problem_has_a_summary_and_a_remedy(
-    rows: list[dict[str, Any]], version: dict[str, Any], what: str | None, todo: str
+    rows: list[dict[str, Any]], version: dict[str, Any], summary: str | None, remedy: str
 ) -> None:
     found = problems.find_problems(_overview(rows, **version))
-    assert [each.summary for each in found] == ([] if what is None else [what])
-    assert all(todo in each.remedy for each in found)
+    assert [each.summary for each in found] == ([] if summary is None else [summary])
+    assert all(remedy in each.remedy for each in found)
 
 
 def test_unconsumed_events_of_one_of_several_versions_suggest_a_route_policy() -> None:
@@ -196,7 +196,7 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     found = problems.find_problems(
         {**_overview([]), "services": build_overview({}, snapshot, [], RateTracker(), [])["services"]}
     )
-    assert [(each.summary, each.detail) for each in found] == [("gateway reports a fault.", "port 443 is taken.")]
+    assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
 
 
 def test_slow_version_problem_names_its_topic() -> None:
@@ -209,13 +209,13 @@ def test_slow_version_problem_names_its_topic() -> None:
 
 def test_failing_version_problem_lists_the_last_failures() -> None:
     (found,) = problems.find_problems(_overview([], failedRate=1.4, failures=["503", "timeout"]))
-    assert found.detail.startswith("The last one failed with 503, timeout. Durable calls are tried again")
+    assert found.detail.startswith("The latest failure was 503, timeout. Durable calls are retried")
 
 
 def test_problem_details_include_the_not_ready_reason() -> None:
     waiting = [_queue("meshq.shop.v1.work", "work", 2, consumers=0, oldestAgeSeconds=12.0)]
     for rows, states, detail in (
-        (waiting, {"unhealthy": 2}, "The oldest waits for 12 s. Not ready: GET /healthz answered 503."),
+        (waiting, {"unhealthy": 2}, "The oldest has been waiting for 12 s. Not ready: GET /healthz answered 503."),
         ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
         ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
     ):

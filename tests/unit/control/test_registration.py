@@ -132,7 +132,7 @@ async def test_instance_id_owned_by_a_sidecar_is_a_conflict(harness: Harness) ->
         await harness.control(f"DELETE {PATH}", headers={"Meshq-Token": TOKEN}, csrf=False),
     ):
         assert response.status == 409
-        assert response.json()["detail"].startswith("orders/pod-7 has a sidecar")
+        assert response.json()["detail"].startswith("orders/pod-7 is registered by a sidecar")
     assert (await get_instance(harness, "orders", "pod-7")).generation == generation
 
 
@@ -240,25 +240,25 @@ async def test_ttl_is_accepted_as_duration_or_seconds_and_sets_the_renewal_inter
         ({"metadata": {f"a{n}": "" for n in range(65)}}, "metadata: at most 64 names"),
         ({"metadata": {"": "x"}}, "metadata: '' is not a printable name"),
         ({"metadata": {"a\nb": "x"}}, "is not a printable name"),
-        ({"metadata": {"a": "\ud800"}}, "has half of a surrogate pair"),
-        ({"metadata": {"\udfff": "a"}}, "has half of a surrogate pair"),
-        ({"version": "\ud800"}, "has half of a surrogate pair"),
-        ({"endpoints": {"http": "\ud800"}}, "has half of a surrogate pair"),
-        ({"endpoints": {"\ud800": "a:1"}}, "has half of a surrogate pair"),
-        ({"endpoints": ["\ud800"]}, "has half of a surrogate pair"),
-        ({"ttl": "\ud800"}, "has half of a surrogate pair"),
-        ({"capacity": "\ud800"}, "has half of a surrogate pair"),
-        ({"state": "\ud800"}, "has half of a surrogate pair"),
-        ({"\ud800": 1}, "has half of a surrogate pair"),
+        ({"metadata": {"a": "\ud800"}}, "contains a lone surrogate"),
+        ({"metadata": {"\udfff": "a"}}, "contains a lone surrogate"),
+        ({"version": "\ud800"}, "contains a lone surrogate"),
+        ({"endpoints": {"http": "\ud800"}}, "contains a lone surrogate"),
+        ({"endpoints": {"\ud800": "a:1"}}, "contains a lone surrogate"),
+        ({"endpoints": ["\ud800"]}, "contains a lone surrogate"),
+        ({"ttl": "\ud800"}, "contains a lone surrogate"),
+        ({"capacity": "\ud800"}, "contains a lone surrogate"),
+        ({"state": "\ud800"}, "contains a lone surrogate"),
+        ({"\ud800": 1}, "contains a lone surrogate"),
         ({"metadata": []}, "metadata: give a map"),
         ({"endpoints": {"http": "10.0.0.7"}}, "endpoints: '10.0.0.7' is not an endpoint"),
         ({"endpoints": {"http": "10.0.0.7:0"}}, "endpoints: '10.0.0.7:0' is not an endpoint"),
         ({"endpoints": {"http": "user:secret@host:80"}}, "is not an endpoint"),
         ({"endpoints": {"HTTP": "a:1"}}, "endpoints: 'HTTP' is not a protocol name"),
         ({"endpoints": {"http": 8080}}, "endpoints: '8080' is not an endpoint"),
-        ({"endpoints": ["http://a:1", "http://b:1"]}, "endpoints: two endpoints are called http"),
-        ({"endpoints": {f"a{n}": "a:1" for n in range(17)}}, "endpoints: there are more than 16"),
-        ({"endpoints": 8080}, "endpoints: give a map"),
+        ({"endpoints": ["http://a:1", "http://b:1"]}, "endpoints: two endpoints are named http"),
+        ({"endpoints": {f"a{n}": "a:1" for n in range(17)}}, "endpoints: at most 16 endpoints"),
+        ({"endpoints": 8080}, "endpoints: expected a map"),
         ({"vresion": "1"}, "vresion: no such key"),
     ],
 )

@@ -149,7 +149,7 @@ async def test_snapshot_is_not_complete_after_data_loss_or_during_an_outage(harn
     harness.faults.lose_registry_data()
     with pytest.raises(UnavailableError, match="lost data"):
         await cache.fetch_complete()
-    with harness.faults.outage("registry"), pytest.raises(UnavailableError, match="does not answer"):
+    with harness.faults.outage("registry"), pytest.raises(UnavailableError, match="registry is unavailable"):
         await cache.fetch_complete()
     await cache.close()
 

@@ -233,7 +233,7 @@ async def test_retire_warns_about_delayed_messages(harness: Harness) -> None:
     await publish(harness, topology.delay_routing_key(600, topology.work_queue(OLD)), topology.DELAY_EXCHANGE)
     result = await harness.cli("retire", "orders@1", "--dry-run")
     assert result.code == 0
-    assert "1 message waits for a retry or a delay somewhere in the mesh" in result.err
+    assert "1 message in the mesh is delayed or awaiting a retry" in result.err
 
 
 async def test_retire_fails_if_queue_statistics_are_unavailable(harness: Harness) -> None:

@@ -100,21 +100,21 @@ OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 20
     ("entries", "dead_letters", "state", "now"),
     [
         ([sent_step()], [], "waiting", "in the queue of orders.v2 (meshq.orders.v2.work: 7 waiting, 0 consumers)"),
-        ([sent_step(dueAt=3_600_000)], [], "waiting", "held back until 1970-01-01T01:00:00.000Z, as its sender asked"),
-        ([sent_step(code="overloaded")], [], "failed", "POST /a was refused: overloaded"),
-        ([sent_step(durable=False, code="deadline")], [], "failed", "POST /a was answered with deadline"),
-        ([sent_step(), attempt_step()], [DEAD_LETTER], "dead", "a dead letter (rejected); `meshq dead show orders.v2 0123456789ab`"),
-        ([], [DEAD_LETTER], "dead", "a dead letter (rejected)"),
-        ([sent_step(), attempt_step()], [], "done", "its dead letter of orders.v2 is gone: it was replayed or dropped"),
-        ([sent_step(), FORWARDED_STEP | {"at": 1002}], [], "done", "out of the mesh's sight: it was sent on to the queue images"),
-        ([attempt_step(), FORWARDED_STEP], [], "done", "out of the mesh's sight"),
-        ([attempt_step(), FORWARDED_STEP], [DEAD_LETTER], "dead", "a dead letter (rejected)"),
-        ([sent_step(), attempt_step(), attempt_step(**OTHER_SUBSCRIBER)], [DEAD_LETTER], "dead", "a dead letter (rejected)"),
+        ([sent_step(dueAt=3_600_000)], [], "waiting", "delayed until 1970-01-01T01:00:00.000Z, as requested by the sender"),
+        ([sent_step(code="overloaded")], [], "failed", "POST /a was rejected: overloaded"),
+        ([sent_step(durable=False, code="deadline")], [], "failed", "POST /a returned deadline"),
+        ([sent_step(), attempt_step()], [DEAD_LETTER], "dead", "dead-lettered (rejected); `meshq dead show orders.v2 0123456789ab`"),
+        ([], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
+        ([sent_step(), attempt_step()], [], "done", "no longer in the dead-letter queue of orders.v2: it was replayed or dropped"),
+        ([sent_step(), FORWARDED_STEP | {"at": 1002}], [], "done", "left the mesh: forwarded to the queue images"),
+        ([attempt_step(), FORWARDED_STEP], [], "done", "left the mesh"),
+        ([attempt_step(), FORWARDED_STEP], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
+        ([sent_step(), attempt_step(), attempt_step(**OTHER_SUBSCRIBER)], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
         (
             [{"id": ID, "step": "record", "at": 0, "by": "", "status": "done", "code": 200, "reason": None}],
             [],
             "done",
-            "the request is done: answered with 200",
+            "the request is done: returned 200",
         ),
     ],
 )  # fmt: skip
@@ -139,9 +139,9 @@ def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
     steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
     assert [step["text"] for step in steps] == [
         "waited in the queue",
-        "attempt 1: the app answered 500; tried again later",
+        "attempt 1: the app returned 500; scheduled for a retry",
         "waited in the queue",
-        "attempt 2: the app answered 200",
+        "attempt 2: the app returned 200",
     ]
 
 
@@ -158,7 +158,7 @@ def test_time_as_dead_letter_is_not_counted_as_queue_wait() -> None:
     ):
         steps = build_trace(ID, entries, (), (), 9_100_000)["steps"]
         assert [step["seconds"] for step in steps if step["step"] == "waited"] == [1.999, waited]
-        assert steps[-1]["text"] == "attempt 1 after replay 1: the app answered 200"
+        assert steps[-1]["text"] == "attempt 1 after replay 1: the app returned 200"
 
 
 def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
@@ -209,7 +209,7 @@ def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
         "shop/1.0.0/s-2",
         "shop/1.0.0/s-3",
         "shop/1.0.0/s-5",
-        "the broker, about dead letters",
+        "the broker (dead letters)",
     ]
 
 

@@ -35,7 +35,7 @@ allow: [checkout, gateway]       # callers; absent = all
 """
 
 SCHEMA = jsonschema.Draft202012Validator(RoutePolicy.model_json_schema(), format_checker=jsonschema.FormatChecker())
-BEYOND_JSON_SCHEMA = ("above max", "comes before", "send every call", "listed twice")
+BEYOND_JSON_SCHEMA = ("above max", "must not be earlier than", "send every call", "listed twice")
 """JSON Schema cannot compare one value with another."""
 
 
@@ -175,8 +175,8 @@ def test_deprecation_start_defaults_to_now_and_survives_policy_updates() -> None
         ({"sticky": "header:"}, "sticky", "header:X-User"),
         ({"sticky": "header:a b"}, "sticky", "header:X-User"),
         ({"sticky": "header:Meshq-Key"}, "sticky", "go to the same version anyway"),
-        ({"sticky": "header:Meshq-Token"}, "sticky", "does not cross the mesh"),
-        ({"sticky": "header:Connection"}, "sticky", "does not cross the mesh"),
+        ({"sticky": "header:Meshq-Token"}, "sticky", "is not forwarded by the mesh"),
+        ({"sticky": "header:Connection"}, "sticky", "is not forwarded by the mesh"),
         ({"sticky": 5}, "sticky", "give text"),
         ({"mirror": "3"}, "mirror", "give a map"),
         ({"mirror": {"percent": 5}}, "mirror.to", "is required"),
@@ -203,7 +203,11 @@ def test_deprecation_start_defaults_to_now_and_survives_policy_updates() -> None
         ({"deprecated": {"1": {"sunset": 2027}}}, "deprecated.1.sunset", "not a date such as"),
         ({"deprecated": {"1": {"sunset": "2027-02-30"}}}, "deprecated.1.sunset", "not a date such as"),
         ({"deprecated": {"1": {"sunset": "1969-12-31"}}}, "deprecated.1.sunset", "before 1970"),
-        ({"deprecated": {"1": {"since": "2027-01-02", "sunset": "2027-01-01"}}}, "deprecated.1.sunset", "comes before"),
+        (
+            {"deprecated": {"1": {"since": "2027-01-02", "sunset": "2027-01-01"}}},
+            "deprecated.1.sunset",
+            "must not be earlier than",
+        ),
         ({"deprecated": {"1": {"link": "example.com"}}}, "deprecated.1.link", "not a link"),
         ({"deprecated": {"1": {"link": "ftp://example.com"}}}, "deprecated.1.link", "not a link"),
         ({"deprecated": {"1": {"link": 'https://a/">; rel="x'}}}, "deprecated.1.link", "not a link"),
@@ -277,7 +281,7 @@ def test_percentage_must_be_finite() -> None:
 
 
 def test_policy_of_another_service_is_rejected() -> None:
-    with pytest.raises(ValueError, match="another service than 'orders'"):
+    with pytest.raises(ValueError, match="does not match 'orders'"):
         build_policy(service="billing")
 
 

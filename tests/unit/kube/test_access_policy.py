@@ -167,7 +167,7 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ({"services": {}}, "services: is empty"),
         (
             {"services": {"a": {"calls": ["ordres"]}, "orders": {}}},
-            "services.a.calls[0]: there is no service 'ordres' here; did you mean orders?",
+            "services.a.calls[0]: service 'ordres' is not listed in this file; did you mean orders?",
         ),
         (
             {"services": {"a": {"calls": "orders"}, "orders": {}}},
@@ -179,8 +179,8 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ({"services": {"a": {"answers": "yes"}}}, "services.a.answers: give true or false"),
         ({"services": {"a": {"from": [{"queue": "meshq.x"}]}}}, "services.a.from[0]: meshq.x belongs to the mesh"),
         ({"services": {"a": {"to": {"stream": "x"}}}}, "give a queue or an exchange"),
-        ({"services": {"meshq-control": {}}}, "is the user of the control API"),
-        ({"broker": "amqp://ada:secret@rabbit"}, "broker: leave user and password out"),
+        ({"services": {"meshq-control": {}}}, "is the control API's user"),
+        ({"broker": "amqp://ada:secret@rabbit"}, "broker: omit the user and password"),
         ({"registry": "http://x"}, "registry: give a URL that begins with redis://"),
         ({"network": {"broker": []}}, "network.registry: is required"),
         ({"services": {"a": {"namespace": "Back"}}}, "services.a.namespace: 'Back' is not a name"),

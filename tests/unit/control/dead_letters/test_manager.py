@@ -99,7 +99,7 @@ def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyP
         result = await harness.manager.replay(ORDERS, ALL, None)
         assert (
             outcomes(result)
-            == [("replayed", ""), ("skipped", "it is away")] + [("skipped", "not tried: it is away")] * 3
+            == [("replayed", ""), ("skipped", "it is away")] + [("skipped", "not attempted: it is away")] * 3
         )
         assert len(harness.published) == 2
         assert await harness.remaining_numbers() == [1, 2, 3, 4]
@@ -113,7 +113,10 @@ def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.Monkey
 
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, ALL, None)
-        assert outcomes(result) == [("replayed", "")] * 2 + [("skipped", "not tried: -1 s have passed")] * 3
+        assert (
+            outcomes(result)
+            == [("replayed", "")] * 2 + [("skipped", "not attempted: the time limit of -1 s was reached")] * 3
+        )
         assert await harness.remaining_numbers() == [2, 3, 4]
 
     run_scenario(scenario, confirm)
@@ -122,7 +125,7 @@ def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.Monkey
 def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> None:
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, DeadLetterFilter(limit=1), None)
-        detail = "it was replayed, but the connection was lost before it could be taken out of the dead letters"
+        detail = "replayed, but the connection was lost before it could be removed from the dead-letter queue"
         assert outcomes(result) == [("skipped", detail)]
         await harness.client.open()
         assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
@@ -169,7 +172,7 @@ def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.Mo
         monkeypatch.setattr(harness.client, "browse", never)
         waiting = [asyncio.ensure_future(harness.manager.list_summaries(ORDERS, ALL)) for _ in range(3)]
         for task in waiting:
-            with pytest.raises(UnavailableError, match="did not answer within"):
+            with pytest.raises(UnavailableError, match="did not respond within"):
                 await task
 
     run_scenario(scenario, confirm)

@@ -174,7 +174,7 @@ def test_replay_to_a_queue_of_another_topic_requires_force(queue: str) -> None:
 
 @pytest.mark.parametrize("queue", ["", "celery", "meshq.orders.v2.dead", "meshq.orders.reply.a.b", "meshq.lost"])
 def test_replay_is_skipped_if_the_original_queue_does_not_accept_calls(queue: str) -> None:
-    assert "name an address with --to" in expect_skip(dead_letter_with(REQUEST, queue), force=True).detail
+    assert "specify an address with --to" in expect_skip(dead_letter_with(REQUEST, queue), force=True).detail
 
 
 @pytest.mark.parametrize("records", [(), (REQUEST, Response("r", 200, [], b"", "x")), (make_dead_letter(),)])
@@ -197,8 +197,8 @@ def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
     plan = expect_replay(dead_letter)
     assert (plan.exchange, plan.routing_key, plan.kind) == (topology.REPLIES_EXCHANGE, "orders.results", "result")
     assert decode(plan.body) == list(replies)
-    assert "leave out --to" in expect_skip(dead_letter, Route("orders.v2", "")).detail
-    assert "does not take answers" in expect_skip(dead_letter._replace(queue=WORK_QUEUE)).detail
+    assert "omit --to" in expect_skip(dead_letter, Route("orders.v2", "")).detail
+    assert "is not a results queue" in expect_skip(dead_letter._replace(queue=WORK_QUEUE)).detail
     foreign = dead_letter._replace(queue="meshq.billing.results")
     assert "--force" in expect_skip(foreign).detail
     assert expect_replay(foreign, force=True).routing_key == "billing.results"
@@ -236,4 +236,4 @@ def test_truncated_dead_letter_can_be_shown_but_not_replayed() -> None:
     assert dead_letter.request is not None
     assert dead_letter.request.target == REQUEST.target
     assert detail_row(dead_letter, full_body=True)["bodyTruncated"]
-    assert "only its beginning" in expect_skip(dead_letter, force=True).detail
+    assert "was truncated" in expect_skip(dead_letter, force=True).detail

@@ -171,7 +171,7 @@ def test_filter_reports_missing_and_ambiguous_ids() -> None:
     assert selection.find_missing_ids([]) == ["aa", "a" * 4, "a" * 20, a]
     assert selection.find_ambiguous_ids([a, a]) == []
     assert selection.find_ambiguous_ids([a, b]) == ["a" * 4, "a" * 20]
-    assert short_id_hint(["aaaa", "aa"]) == "; give at least 4 characters of an id"
+    assert short_id_hint(["aaaa", "aa"]) == "; an id prefix needs at least 4 characters"
     assert short_id_hint(["aaaa"]) == ""
 
 
@@ -208,5 +208,5 @@ def test_since_accepts_durations_and_timestamps(text: str, at_ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "yesterday", "2 hours", "-1h", "2026-13-01", "10:00"])
 def test_invalid_since_is_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match=r"how long ago \(30m, 2h, 1d\)"):
+    with pytest.raises(ValueError, match=r"an age \(30m, 2h, 1d\)"):
         parse_since(text, DEAD_LETTERED_AT_MS)
