@@ -4,7 +4,7 @@ This module does no I/O of its own; checks.py probes the machine.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -14,11 +14,12 @@ from meshq.core import names
 from meshq.core.names import EventAddress
 from meshq.core.registry.instances import CurrentVersionRecord
 from meshq.core.scaling.model import ScalingPolicy
-from meshq.core.selectors import Address, major_selector
+from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import EventPattern, ExternalSource, SubscriptionMode
 from meshq.dev import sidecars
 from meshq.dev.meshfile import App, MeshFile, format_location
 from meshq.dev.process import RestartPolicy
+from meshq.dev.service_urls import FreePortFinder, assign_service_urls
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.loader import camel_case
 
@@ -35,9 +36,6 @@ MAX_PORT = 65535
 NO_PROXY = "localhost,127.0.0.1"
 INHERITED_VARIABLES = ("MESHQ_HEALTH_TIMEOUT", "MESHQ_TOKEN")
 """The only `MESHQ_*` variables that apps inherit from `meshq dev`."""
-
-FreePortFinder = Callable[[int, frozenset[int]], int]
-"""Takes a preferred port and a set of ports to avoid. Returns a free port, the preferred one if possible."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +176,7 @@ def make_plan(
             taken.add(port or 0)
             # All replicas share one localhost, so the first replica's sidecar serves these ports for all.
             intercept = dict(app.intercept) if ordinal == 0 else {}
-            urls, extra_intercepts = _assign_service_urls(mesh.apps, app, sidecar_port, find_free_port, taken)
+            urls, extra_intercepts = assign_service_urls(mesh.apps, app, sidecar_port, find_free_port, taken)
             intercept |= extra_intercepts
             configured = sidecars.merge_settings(app, inherited, folder, ordinal) | {"intercept": intercept}
             settings = _build_settings(mesh, app, configured, _get_listener_ports(app, ordinal, sidecar_port), port)
@@ -410,77 +408,3 @@ def _logged_events(mesh: MeshFile) -> Iterable[EventAddress]:
         for subscription in app.subscribe:
             if subscription.mode is SubscriptionMode.REPLAY and isinstance(subscription.events, EventPattern):
                 yield names.parse_event(str(subscription.events))
-
-
-# --- service URLs ---
-# An app finds another service through a variable such as `ORDERS_URL=http://127.0.0.1:3606`, where its own sidecar
-# listens for calls to orders. This works with every HTTP client, unlike the alternatives: only curl and browsers
-# resolve names under localhost, only some libraries read HTTP_PROXY, and clients that join URLs drop a path prefix.
-
-URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
-
-
-def _assign_service_urls(
-    apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken: set[int]
-) -> tuple[dict[str, str], dict[int, Address]]:
-    """Return each other service's URL by variable name, and the additional ports to intercept for them."""
-    urls: dict[str, str] = {}
-    extra_intercepts: dict[int, Address] = {}
-    for variable, address in _get_peer_addresses(apps, app).items():
-        port = _find_intercept_port(address, app.intercept)
-        if port is None:
-            port = find_free_port(_preferred_port(sidecar_port, len(extra_intercepts)), frozenset(taken))
-            extra_intercepts[port] = address
-            taken.add(port)
-        urls[variable] = f"http://127.0.0.1:{port}"
-    return urls, extra_intercepts
-
-
-def _preferred_port(sidecar_port: int, number: int) -> int:
-    """Return the preferred port for the sidecar's `number`-th service URL, counting from 0.
-
-    It is in the sidecar's own block of ten ports or, once that is full, 10,000 higher, which is still below the
-    ephemeral range.
-
-    >>> [_preferred_port(3600, number) for number in (0, 3, 4)]
-    [3606, 3609, 13606]
-    """
-    block, offset = divmod(number, URL_PORTS_PER_BLOCK)
-    return sidecar_port + URL_PORT_OFFSET + offset + URL_PORT_BLOCK_STEP * block
-
-
-def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
-    """Return the address of each other service by variable name.
-
-    A service with several major versions gets a variable like ORDERS_V1_URL for each, in addition to ORDERS_URL.
-    """
-    majors: dict[str, set[int]] = defaultdict(set)
-    for app in apps:
-        if app.is_server and app.service != caller.service:
-            majors[app.service].add(app.version.major)
-    addresses: dict[str, Address] = {}
-    for service, versions in majors.items():
-        if len(versions) > 1:
-            for major in sorted(versions):
-                addresses.setdefault(_url_variable_name(f"{service}-v{major}"), Address(service, major_selector(major)))
-        addresses[_url_variable_name(service)] = Address(service)
-    # Variables set in the file take precedence, and MESHQ_* is reserved for settings.
-    return {
-        name: address for name, address in addresses.items() if name not in caller.env and not name.startswith("MESHQ_")
-    }
-
-
-def _find_intercept_port(address: Address, intercept: Mapping[int, Address]) -> int | None:
-    """Return a port that mesh.yaml already intercepts for `address`, if any.
-
-    A port for a specific version also matches an address without a version.
-    """
-    exact = [port for port, target in intercept.items() if target == address]
-    same_service = [
-        port for port, target in intercept.items() if target.service == address.service and address.selector is None
-    ]
-    return next(iter(exact + same_service), None)
-
-
-def _url_variable_name(service: str) -> str:
-    return f"{service.upper().replace('-', '_')}_URL"

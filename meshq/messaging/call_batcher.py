@@ -1,4 +1,4 @@
-"""Batches and sends request-reply calls, and defines the table of calls that await a reply.
+"""Batches and sends request-reply calls.
 
 Calls to the same topic made in one event-loop iteration are sent as one broker message at the end of the iteration. A
 call that cannot be sent is buffered for up to `MAX_HOLD_SECONDS`, which is long enough to fail over to another broker
@@ -6,159 +6,18 @@ node or to drain a full socket. If the broker may have lost a call, the call is 
 """
 
 import asyncio
-import heapq
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar
 
-from meshq.core.delivery.decisions import is_safe_to_retry
 from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse
-from meshq.core.protocol.call import Call
-from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import decode, encode_request
-from meshq.core.protocol.topology import Destination, reply_queue_from_key
+from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.topology import reply_queue_from_key
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, get_call_batch_size, request_too_large, split_into_batches
-from meshq.core.traffic.routing import Route
 from meshq.interfaces import Publication
+from meshq.messaging.pending_calls import PendingCall, PendingCalls
 from meshq.messaging.sender import Sender
-
-T = TypeVar("T")
 
 MAX_HOLD_SECONDS = 2.0
 """How long calls are buffered after the broker became unavailable or the write buffer filled up."""
-
-ResponseCallback = Callable[[HttpResponse], None]
-
-
-class PendingCall(NamedTuple):
-    """A request-reply call that awaits its reply.
-
-    Thousands can be pending, so the headers and body are stored only once, encoded in `message`.
-    """
-
-    id: str
-    call: Call
-    """The call without its headers and body."""
-    route: Route
-    destination: Destination
-    message: bytes
-    deadline_ms: int
-    """The deadline in mesh time."""
-    timeout_ms: int
-    """How long the caller waits for the reply."""
-    on_response: ResponseCallback
-    started_at: float
-    native_properties: dict[str, Any] | None = None
-    """AMQP properties, if the target is an external AMQP client. `message` is then the raw body."""
-
-    @property
-    def request(self) -> Request:
-        """The request decoded from `message`. Not available for calls with `native_properties`."""
-        (request,) = decode(self.message)
-        assert isinstance(request, Request)
-        return request
-
-    @property
-    def can_resend(self) -> bool:
-        """Whether the call can be resent even though an app may already have received it.
-
-        Always False for an external AMQP client, which might process the call twice.
-        """
-        return self.native_properties is None and is_safe_to_retry(self.request)
-
-
-_HEAP_SLACK = 256
-
-
-class CallTableFullError(Exception):
-    """The table of pending calls has reached its count or byte limit."""
-
-
-class PendingCalls(Generic[T]):
-    """A table of calls that await a reply, bounded in count and bytes.
-
-    Deadlines are stored in a heap. A completed call leaves a stale heap entry until its deadline, so the heap is
-    rebuilt when most entries are stale. Completing a call costs amortized O(1), and the heap has at most twice as many
-    entries as there are pending calls, plus a constant.
-    """
-
-    def __init__(self, max_calls: int, max_bytes: int) -> None:
-        self.set_limits(max_calls, max_bytes)
-        self._calls: dict[str, tuple[float, int, T]] = {}
-        """(Monotonic deadline in seconds, size in bytes, entry) by call ID."""
-        self._heap: list[tuple[float, str]] = []
-        self.bytes = 0
-
-    def set_limits(self, max_calls: int, max_bytes: int) -> None:
-        self._max_calls = max_calls
-        self._max_bytes = max_bytes
-
-    def __len__(self) -> int:
-        return len(self._calls)
-
-    def add(self, call_id: str, deadline: float, size: int, entry: T) -> None:
-        """Add a call to the table.
-
-        Args:
-            call_id: The unique ID of the call.
-            deadline: Monotonic time at which the call expires, in seconds.
-            size: Bytes that count against the table's limit.
-            entry: The value to store.
-
-        Raises:
-            CallTableFullError: The call would exceed the count or byte limit.
-            KeyError: `call_id` is already in the table.
-        """
-        if call_id in self._calls:
-            raise KeyError(call_id)
-        if len(self._calls) >= self._max_calls or self.bytes + size > self._max_bytes:
-            raise CallTableFullError
-        self._calls[call_id] = deadline, size, entry
-        self.bytes += size
-        heapq.heappush(self._heap, (deadline, call_id))
-
-    def get(self, call_id: str) -> T | None:
-        record = self._calls.get(call_id)
-        return None if record is None else record[2]
-
-    def replace(self, call_id: str, entry: T) -> None:
-        """Replace the entry of a call, keeping its deadline and size.
-
-        Raises:
-            KeyError: `call_id` is not in the table.
-        """
-        deadline, size, _ = self._calls[call_id]
-        self._calls[call_id] = deadline, size, entry
-
-    def pop(self, call_id: str) -> T | None:
-        """Remove a call and return its entry, or None if it is not in the table."""
-        record = self._calls.pop(call_id, None)
-        if record is None:
-            return None
-        _, size, entry = record
-        self.bytes -= size
-        if len(self._heap) > 2 * len(self._calls) + _HEAP_SLACK:
-            self._heap = [(deadline, other_id) for other_id, (deadline, _, _) in self._calls.items()]
-            heapq.heapify(self._heap)
-        return entry
-
-    def pop_expired(self, now: float) -> list[T]:
-        """Remove and return all calls whose deadline has passed, earliest first."""
-        expired: list[T] = []
-        while self._heap and self._heap[0][0] <= now:
-            deadline, call_id = heapq.heappop(self._heap)
-            record = self._calls.get(call_id)
-            if record is not None and record[0] == deadline:
-                self.pop(call_id)
-                expired.append(record[2])
-        return expired
-
-    def next_deadline(self) -> float | None:
-        """Return the monotonic time at which to call `pop_expired` next, or None if no deadline is pending."""
-        return self._heap[0][0] if self._heap else None
-
-    def entries(self) -> list[tuple[str, T]]:
-        return [(call_id, entry) for call_id, (_, _, entry) in self._calls.items()]
 
 
 class CallBatcher:

@@ -41,9 +41,10 @@ from meshq.core.traffic.sinks import (
     to_native_request,
 )
 from meshq.interfaces import Publication
-from meshq.messaging.call_batcher import CallTableFullError, PendingCall, ResponseCallback
 from meshq.messaging.durable_publisher import AcceptOutcome, DurablePublisher
-from meshq.messaging.mirror import DurableQueueLookup, TrafficMirror
+from meshq.messaging.mirror import TrafficMirror
+from meshq.messaging.pending_calls import CallTableFullError, PendingCall, ResponseCallback
+from meshq.messaging.queue_lookup import DurableQueueLookup
 from meshq.messaging.request_reply import MAX_REPLY_BYTES, RequestReplyClient
 from meshq.messaging.sender import Sender
 from meshq.tasks import BackgroundTasks, noop

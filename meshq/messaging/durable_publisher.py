@@ -21,7 +21,7 @@ from meshq.core.delivery.key_queues import KeyQueues
 from meshq.core.errors import Code, Problem
 from meshq.core.traffic.limits import fits_broker_limit, request_too_large
 from meshq.interfaces import Broker, Clock, Publication, PublishOutcome, SpoolOutcome
-from meshq.messaging.sender import DenialCache
+from meshq.messaging.denial_cache import DenialCache
 
 MAX_PENDING_MESSAGES = 10_000
 MAX_PENDING_BYTES = 128 * 2**20

@@ -9,10 +9,8 @@ broker drops expired calls without counting them.
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import NamedTuple
 
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem
@@ -27,13 +25,14 @@ from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.core.traffic.routing import add_deprecation_headers, explain_unroutable
 from meshq.core.traffic.sinks import explain_unroutable_worker_call
-from meshq.interfaces import Clock, Delivery
-from meshq.messaging.call_batcher import CallBatcher, CallTableFullError, PendingCall, PendingCalls
-from meshq.messaging.sender import MAX_TRACKED_TOPICS, Sender
+from meshq.interfaces import Delivery
+from meshq.messaging.call_batcher import CallBatcher
+from meshq.messaging.call_counts import CallCounts
+from meshq.messaging.pending_calls import CallTableFullError, DeadlineTimer, PendingCall, PendingCalls
+from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_PENDING_CALLS = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
@@ -348,95 +347,3 @@ class RequestReplyClient:
         if service is None or not any(i.state is InstanceState.READY for i in service.instances):
             return f"{summary}: no instance of {name} is ready"
         return summary
-
-
-class DeadlineTimer(Generic[T]):
-    """Expires the entries of a `PendingCalls` table with a single timer.
-
-    `schedule` must be called with every new deadline.
-
-    Args:
-        clock: Source of monotonic time.
-        calls: The table from which expired entries are removed.
-        on_expired: Called with each expired entry.
-    """
-
-    def __init__(self, clock: Clock, calls: PendingCalls[T], on_expired: Callable[[T], None]) -> None:
-        self._clock = clock
-        self._calls = calls
-        self._on_expired = on_expired
-        self._timer: asyncio.TimerHandle | None = None
-        self._deadline = 0.0
-
-    def schedule(self, deadline: float) -> None:
-        if self._timer is None or deadline < self._deadline:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._deadline = deadline
-            delay = max(0.0, deadline - self._clock.monotonic())
-            self._timer = asyncio.get_running_loop().call_later(delay, self._fire)
-
-    def _fire(self) -> None:
-        self._timer = None
-        for call in self._calls.pop_expired(self._clock.monotonic()):
-            self._on_expired(call)
-        next_deadline = self._calls.next_deadline()
-        if next_deadline is not None:
-            self.schedule(next_deadline)
-
-
-@dataclass(slots=True)
-class _TopicCounts:
-    sent: int = 0
-    expired: int = 0
-
-
-class CallCounts:
-    """Per-topic counters of request-reply calls within the mesh that have no ordering key.
-
-    They are sent to the registry in load reports (see `meshq.core.registry.load_reports`).
-    """
-
-    def __init__(self) -> None:
-        self._topics: dict[str, _TopicCounts] = {}
-
-    def record_sent(self, pending: PendingCall) -> None:
-        if pending.call.key or pending.native_properties is not None:
-            return
-        topic = pending.route.topic
-        count = self._topics.get(topic)
-        if count is None:
-            if len(self._topics) >= MAX_TRACKED_TOPICS:
-                return
-            count = self._topics[topic] = _TopicCounts()
-        count.sent += 1
-
-    def record_timeout(self, pending: PendingCall) -> None:
-        if not pending.call.key and (count := self._topics.get(pending.route.topic)) is not None:
-            count.expired += 1
-
-    def forget(self, pending: PendingCall) -> None:
-        """Drop the counters of the call's topic, because the topic does not exist."""
-        if not pending.call.key:
-            self._topics.pop(pending.route.topic, None)
-
-    def get_stats_by_topic(self, pending_calls: Iterable[PendingCall], now: float) -> dict[str, OutboundStats]:
-        """Return the counters and the pending-call statistics of each topic.
-
-        Args:
-            pending_calls: The currently pending calls, oldest first.
-            now: Monotonic time, in seconds.
-        """
-        pending_counts = Counter[str]()
-        oldest: dict[str, float] = {}
-        for pending in pending_calls:
-            if not pending.call.key:
-                topic = pending.route.topic
-                pending_counts[topic] += 1
-                oldest.setdefault(topic, pending.started_at)
-        return {
-            topic: OutboundStats(
-                count.sent, count.expired, pending_counts[topic], max(0.0, now - oldest.get(topic, now))
-            )
-            for topic, count in self._topics.items()
-        }

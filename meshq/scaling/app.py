@@ -27,11 +27,13 @@ from meshq.core.names import make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
-from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment, parse_targets
+from meshq.scaling.direct import DirectScaler, ScaledDeployment, parse_targets
+from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.external_metrics import check_api_owner
 from meshq.scaling.http import create_app
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.sampler import LeaderElection, ListQueues, Sampler
+from meshq.scaling.leader_election import LeaderElection
+from meshq.scaling.sampler import ListQueues, Sampler
 from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.servers import ServerSettings, tls_files

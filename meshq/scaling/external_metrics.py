@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, FastAPI, Query, Request, Response
 from fastapi.responses import JSONResponse
@@ -22,6 +22,7 @@ from starlette.exceptions import HTTPException
 from meshq import web
 from meshq.core.names import InvalidNameError, parse_major, parse_topic, topic_name, validate_service_name
 from meshq.scaling.first_start import needs_first_start
+from meshq.scaling.label_selector import LabelRequirement, matches_selector, parse_label_selector
 from meshq.scaling.models import CamelCaseModel
 from meshq.scaling.signals import LABELS, SignalSource, describe_unknown_value, get_gauge_values, get_label_values
 
@@ -160,7 +161,7 @@ def _build_metric_value(
     )
 
 
-def _required_labels(selector: Sequence["LabelRequirement"]) -> dict[str, str]:
+def _required_labels(selector: Sequence[LabelRequirement]) -> dict[str, str]:
     """Return the selector's labels if it requires exactly one value for each key, otherwise an empty dict."""
     required = {
         requirement.key: min(requirement.values)
@@ -220,68 +221,3 @@ def check_api_owner(owner: str | None, own_service: str) -> str:
         f"{owner} serves the external metrics of this cluster, and a cluster can have only one such server: "
         "use KEDA (`meshq scale manifest SERVICE --for keda`) or direct mode (`--for direct`)"
     )
-
-
-MAX_SELECTOR_LENGTH = 4096
-
-_KEY = r"(?:[a-zA-Z0-9.-]{1,253}/)?[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
-_VALUE = r"(?:[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?)?"
-_REQUIREMENT = re.compile(
-    rf"\s*(?:(?P<absent>!)\s*(?P<missing>{_KEY})"
-    rf"|(?P<key>{_KEY})(?:\s*(?P<compare>==|!=|=)\s*(?P<value>{_VALUE})|\s+(?P<set>in|notin)\s*\((?P<values>[^()]*)\))?)"
-    r"\s*(?:,|\Z)",
-    re.ASCII,
-)
-_VALUE_PATTERN = re.compile(_VALUE, re.ASCII)
-
-
-class LabelRequirement(NamedTuple):
-    """The label `key` must have one of `values`, or just exist if `values` is None. `negated` inverts the test."""
-
-    key: str
-    values: frozenset[str] | None
-    negated: bool
-
-    def matches(self, labels: Mapping[str, str]) -> bool:
-        value = labels.get(self.key)
-        is_match = value is not None and (self.values is None or value in self.values)
-        return is_match is not self.negated
-
-
-def matches_selector(selector: Sequence[LabelRequirement], labels: Mapping[str, str]) -> bool:
-    return all(requirement.matches(labels) for requirement in selector)
-
-
-def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
-    """Parse a Kubernetes label selector. An empty selector matches everything.
-
-    Raises:
-        ValueError: The selector is malformed or too long.
-    """
-    if len(text) > MAX_SELECTOR_LENGTH:
-        raise ValueError(f"a label selector is at most {MAX_SELECTOR_LENGTH} characters long")
-    if not text.strip():
-        return ()
-    requirements, position, has_more = [], 0, True
-    while has_more:
-        match = _REQUIREMENT.match(text, position)
-        if match is None:
-            raise ValueError(
-                f"{text[position : position + 60]!r} is not a label selector such as service=orders,version in (1,2)"
-            )
-        requirements.append(_parse_requirement(match))
-        position, has_more = match.end(), match[0].endswith(",")
-    return tuple(requirements)
-
-
-def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
-    if match["absent"]:
-        return LabelRequirement(match["missing"], None, negated=True)
-    if match["set"]:
-        allowed_values = frozenset(value.strip() for value in match["values"].split(","))
-        if invalid := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
-            raise ValueError(f"{invalid[0][:60]!r} is not a valid label value")
-        return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
-    if match["compare"]:
-        return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
-    return LabelRequirement(match["key"], None, negated=False)

@@ -17,62 +17,22 @@ from functools import partial
 from typing import TypeVar
 
 from meshq.core import names
-from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
-from meshq.interfaces import (
-    BroadcastChannel,
-    Clock,
-    QueueStats,
-    Registry,
-    RegistryUnavailableError,
-    Store,
-    StoreUnavailableError,
-)
+from meshq.interfaces import BroadcastChannel, Clock, QueueStats, Registry, RegistryUnavailableError
 from meshq.registry_restore import RegistryRestorer
 from meshq.scaling.decision_table import DecisionTable
+from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.replication import DecisionReplicator
 from meshq.scaling.sample_builder import Observation, SampleBuilder
+from meshq.scaling.scale_to_zero import ScaleToZeroTracker
 from meshq.scaling.signals import ScalingSignal
 from meshq.scaling.workloads import SampleAggregator, Workload, list_aggregate_workloads, list_workloads
 from meshq.tasks import run_with_timeout
 
 logger = logging.getLogger(__name__)
-LEASE_SECONDS = 15.0
-LEASE_RENEW_INTERVAL_SECONDS = 5.0
-LEASE_NAME = "signals"
-
-
-class LeaderElection:
-    """Elects one leader among the server's replicas, using a lease in the store.
-
-    Args:
-        store: Holds the lease.
-        owner: A unique name for this replica.
-    """
-
-    def __init__(self, store: Store, owner: str) -> None:
-        self.is_leader = False
-        self.owner = owner
-        self._store = store
-
-    async def run(self) -> None:
-        """Acquire or renew the lease periodically, until cancelled.
-
-        The replica steps down while the store is unreachable, because another replica may have acquired the lease.
-        """
-        while True:
-            was_leader = self.is_leader
-            try:
-                self.is_leader = await self._store.acquire_lease(LEASE_NAME, self.owner, LEASE_SECONDS)
-            except StoreUnavailableError as error:
-                self.is_leader = False
-                if was_leader:
-                    logger.warning("failed to renew the leader lease: %s; stepping down", error)
-            if self.is_leader != was_leader:
-                logger.info("%s %s", self.owner, "is now the leader" if self.is_leader else "is no longer the leader")
-            await asyncio.sleep(LEASE_RENEW_INTERVAL_SECONDS)
 
 
 QUERY_TIMEOUT_SECONDS = 4.0
@@ -291,49 +251,3 @@ class Sampler:
         if policy.scale is not None:
             return policy.scale.get_policy(workload.major)
         return self.fallback_policy(workload) or ScalingPolicy()
-
-
-ACTIVATION_TIMEOUT_SECONDS = 60.0
-"""Time that an activated major version has to start a replica before another ready version becomes current."""
-
-
-class ScaleToZeroTracker:
-    """Tracks whether the autoscaler has scaled a service's current major version to zero.
-
-    Such a version does not count as shut down: it remains current, and calls activate it (see
-    `meshq.core.registry.current_version`).
-    """
-
-    def __init__(self) -> None:
-        self._activated_at: dict[str, float] = {}
-        """By service, the time since which its current major version has been waiting for a replica."""
-
-    def get_record_update(self, service: ServiceRecord, desired: int | None, now: float) -> CurrentVersionRecord | None:
-        """Return the updated record to write to the registry, or None if the stored one is correct.
-
-        Args:
-            service: The service's registry record.
-            desired: Desired replica count of its current major version; None if unknown.
-            now: Monotonic time, in seconds.
-        """
-        current = service.current
-        if current is None or desired is None:
-            return None
-        has_instances = bool(service.get_instances(current.major))
-        if has_instances or not desired:
-            self._activated_at.pop(service.name, None)
-        if not desired:  # mark it before the last replica stops, if another major version could become current
-            scaled_to_zero = current.scaled_to_zero or not has_instances or len(service.majors) > 1
-        elif has_instances:
-            scaled_to_zero = False
-        else:
-            elapsed = now - self._activated_at.setdefault(service.name, now)
-            has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
-            scaled_to_zero = current.scaled_to_zero and not (
-                has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
-            )
-        return (
-            None
-            if scaled_to_zero == current.scaled_to_zero
-            else current._replace(revision=current.revision + 1, scaled_to_zero=scaled_to_zero)
-        )

@@ -27,10 +27,11 @@ from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_system_resolv_conf
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
+from meshq.messaging.backlog_limiter import BacklogLimiter
 from meshq.messaging.caller import Caller
 from meshq.messaging.durable_publisher import DurablePublisher
 from meshq.messaging.events import EventPublisher
-from meshq.messaging.sender import BacklogLimiter, Sender
+from meshq.messaging.sender import Sender
 from meshq.settings import Settings
 from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.api import access_log

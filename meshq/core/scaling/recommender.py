@@ -4,8 +4,8 @@
 and safety rules. For example, if a scale-up does not raise throughput, the bottleneck is downstream and no more
 replicas are added.
 
-See queueing_model.py for the replica estimates and service times, arrivals.py for rates and ages, history.py for the
-state kept between samples, and explain.py for the reasons.
+See queueing_model.py for the replica estimates, service_time.py and arrivals.py for their inputs, saturation.py for
+that rule, history.py for the state kept between samples, and explain.py for the reasons.
 
 The stabilization window and the tolerance match the defaults of the Kubernetes HPA. The other constants are heuristics;
 benchmarks/scaling evaluates them on simulated traces.
@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from meshq.core.scaling import explain, queueing_model
 from meshq.core.scaling.arrivals import estimate_oldest_age, forecast_rate, forecast_rising_rate, update_arrivals
-from meshq.core.scaling.history import ScaleUpTrial, ScalingHistory
+from meshq.core.scaling.history import ScalingHistory
 from meshq.core.scaling.model import (
     DEFAULT_STARTUP_SECONDS,
     SAMPLE_INTERVAL_SECONDS,
@@ -25,9 +25,9 @@ from meshq.core.scaling.model import (
     Sample,
     ScalingPolicy,
 )
-from meshq.core.scaling.queueing_model import (
-    GroupLoad,
-    ReplicaEstimates,
+from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
+from meshq.core.scaling.saturation import update_scale_up_trial
+from meshq.core.scaling.service_time import (
     compute_failure_ratio,
     estimate_service_seconds,
     estimate_variation,
@@ -141,7 +141,7 @@ def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
         sample.at if history.last_busy_at is None or _was_busy(history.last_sample, sample) else history.last_busy_at
     )
     return replace(
-        _update_scale_up_trial(history, sample),
+        update_scale_up_trial(history, sample),
         arrivals=update_arrivals(history.arrivals, sample),
         service_times=record_throughput(
             update_service_times(history.service_times, history.last_sample, sample), sample
@@ -408,53 +408,3 @@ def _scale_down(
         return current, "stabilization"
     step_floor = current - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current))
     return (step_floor, "stabilization") if step_floor > floor else (floor, limited_by)
-
-
-THROUGHPUT_SMOOTHING_SECONDS = 2 * SAMPLE_INTERVAL_SECONDS
-TRIAL_SECONDS = 4 * SAMPLE_INTERVAL_SECONDS
-"""Time after a scale-up at which its effect is measured, or two service times if that is longer."""
-MIN_THROUGHPUT_GAIN_FRACTION = 0.25
-"""A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
-MIN_TRIAL_MESSAGES = 10.0
-"""A trial is inconclusive if the added replicas are expected to process fewer messages than this."""
-SATURATION_HOLD_SECONDS = 300.0
-"""After an ineffective scale-up, no replicas are added for this long, or until the queue is empty."""
-
-
-def _update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
-    """Update the throughput, and start or evaluate the trial that checks whether a scale-up raised it."""
-    previous = history.last_sample
-    if previous is None or sample.dequeued is None or previous.dequeued is None or sample.at <= previous.at:
-        return history
-    seconds = sample.at - previous.at
-    rate = max(0.0, sample.dequeued - previous.dequeued) / seconds
-    weight = 1 - math.exp(-seconds / THROUGHPUT_SMOOTHING_SECONDS)
-    throughput = rate if history.throughput is None else history.throughput + weight * (rate - history.throughput)
-    history = replace(history, throughput=throughput)
-    if not sample.waiting:
-        return replace(history, scale_up_trial=None, saturated_until=0.0)
-    ready, ready_before = sample.ready or 0, previous.ready or 0
-    if history.scale_up_trial is None:
-        return (
-            replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_before, throughput))
-            if ready > ready_before > 0
-            else history
-        )
-    trial = replace(history.scale_up_trial, ready_at=sample.at) if ready > ready_before else history.scale_up_trial
-    return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput, ready)
-
-
-def _evaluate_scale_up_trial(
-    history: ScalingHistory, trial: ScaleUpTrial, sample: Sample, throughput: float, ready: int
-) -> ScalingHistory:
-    service_seconds = estimate_service_seconds(history.service_times, sample.at)
-    if service_seconds is None or ready <= trial.ready_before:
-        return replace(history, scale_up_trial=None)
-    trial_seconds = max(TRIAL_SECONDS, 2 * service_seconds)
-    if sample.at - trial.ready_at < trial_seconds:
-        return history
-    expected_gain = (ready - trial.ready_before) * max(1.0, sample.slots or 1.0) / service_seconds
-    if expected_gain * trial_seconds < MIN_TRIAL_MESSAGES:
-        return replace(history, scale_up_trial=None)
-    helped = throughput - trial.throughput_before >= MIN_THROUGHPUT_GAIN_FRACTION * expected_gain
-    return replace(history, scale_up_trial=None, saturated_until=0.0 if helped else sample.at + SATURATION_HOLD_SECONDS)

@@ -19,7 +19,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.core.selectors import Selector
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Tracer
-from meshq.messaging.sender import UNVERIFIED_CALLER_KEY
+from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import ClaimAcquired, ClaimResult, IdempotencyGuard, StoredResponse
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender

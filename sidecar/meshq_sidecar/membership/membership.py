@@ -26,7 +26,7 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.traffic.routing import find_unready_addresses
 from meshq.interfaces import Clock, Registry
-from meshq.messaging.sender import TopicUsage
+from meshq.messaging.topic_usage import TopicUsage
 from meshq.settings import Settings
 from meshq.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.membership.current_version import CurrentVersionWriter

@@ -19,8 +19,8 @@ from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.core.protocol.declarations import dead_letter_topology, shared_topology
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
+from meshq.messaging.denial_cache import DenialCache
 from meshq.messaging.durable_publisher import DurablePublisher
-from meshq.messaging.sender import DenialCache
 from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service

@@ -12,7 +12,8 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState, Snapshot
 from meshq.scaling.app import get_topic_instances
-from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment
+from meshq.scaling.direct import DirectScaler, ScaledDeployment
+from meshq.scaling.drain_tracker import DrainTracker
 from tests.support.fakes.kube_api import FakeKubeApi, running_kube_api
 from tests.support.fakes.signals import FakeSignals, make_signal
 from tests.support.processes.pods import ProcessMesh, running_process_mesh

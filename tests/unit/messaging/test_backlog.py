@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.protocol.topology import get_partition
 from meshq.interfaces import BrokerUnavailableError, QueueStats
-from meshq.messaging import sender
+from meshq.messaging import backlog_limiter
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}
@@ -93,7 +93,7 @@ async def test_queue_of_unknown_depth_rejects_nothing(harness: Harness, failure:
 
 
 async def test_only_recently_used_queues_are_polled(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "MAX_TRACKED_QUEUES", 2)
+    monkeypatch.setattr(backlog_limiter, "MAX_TRACKED_QUEUES", 2)
     _, checkout = await start_pods(harness)
     polls = fake_statistics(checkout, {})
 

@@ -2,7 +2,7 @@
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, delay_routing_key
-from meshq.messaging.sender import (
+from meshq.messaging.denial_cache import (
     DENIAL_TTL_SECONDS,
     MAX_REPLY_DENIALS,
     REPLY_DENIAL_TTL_SECONDS,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshq.messaging import sender
-from meshq.messaging.sender import TopicUsage
+from meshq.messaging import topic_usage
+from meshq.messaging.topic_usage import TopicUsage
 
 
 def test_used_topic_is_due_until_reported() -> None:
@@ -45,7 +45,7 @@ def test_forgotten_topic_is_not_reported() -> None:
 
 
 def test_tracked_topics_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "MAX_TRACKED_TOPICS", 2)
+    monkeypatch.setattr(topic_usage, "MAX_TRACKED_TOPICS", 2)
     usage = TopicUsage()
     for topic in ("a.v1", "b.v1", "c.v1", "a.v1"):
         usage.record(topic, 1.0)

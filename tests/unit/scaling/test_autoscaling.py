@@ -10,9 +10,10 @@ import pytest
 from meshq.core.protocol.declarations import Topology, call_topology
 from meshq.interfaces import Publication
 from meshq.scaling.app import get_topic_instances
-from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment
+from meshq.scaling.direct import DirectScaler, ScaledDeployment
+from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.sampler import LeaderElection
+from meshq.scaling.leader_election import LeaderElection
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import AppRequest, Harness, Pod
 

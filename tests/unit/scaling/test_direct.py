@@ -24,14 +24,8 @@ from meshq.core.scaling.deployment import (
 )
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.interfaces import RegistryUnavailableError
-from meshq.scaling.direct import (
-    DRAIN_TIMEOUT_SECONDS,
-    DirectScaler,
-    DrainTracker,
-    ScaledDeployment,
-    parse_target,
-    parse_targets,
-)
+from meshq.scaling.direct import DirectScaler, ScaledDeployment, parse_target, parse_targets
+from meshq.scaling.drain_tracker import DRAIN_TIMEOUT_SECONDS, DrainTracker
 from meshq.scaling.external_metrics import check_api_owner
 from meshq.scaling.signals import ScalingSignal
 from meshq.tasks import BackgroundTasks

@@ -24,8 +24,9 @@ from kubernetes import client as kubernetes
 from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.tls import ServerTlsFiles, load_server_files
 from meshq.scaling import external_metrics
-from meshq.scaling.external_metrics import format_quantity, matches_selector, parse_label_selector
+from meshq.scaling.external_metrics import format_quantity
 from meshq.scaling.http import create_app
+from meshq.scaling.label_selector import matches_selector, parse_label_selector
 from tests.support.fakes.signals import NO_STATISTICS_REASON, FakeSignals, make_signal, make_stale_signal
 from tests.support.http_tools import RawPeer, with_timeout
 

@@ -7,9 +7,11 @@ import pytest
 from meshq.core.errors import ProblemError
 from meshq.scaling import external_metrics
 from meshq.scaling.app import get_topic_instances
-from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment
+from meshq.scaling.direct import DirectScaler, ScaledDeployment
+from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.sampler import LeaderElection, Sampler
+from meshq.scaling.leader_election import LeaderElection
+from meshq.scaling.sampler import Sampler
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import Harness
 

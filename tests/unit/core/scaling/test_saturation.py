@@ -1,7 +1,7 @@
 """Whether more replicas help."""
 
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
-from meshq.core.scaling.recommender import SATURATION_HOLD_SECONDS, TRIAL_SECONDS
+from meshq.core.scaling.saturation import SATURATION_HOLD_SECONDS, TRIAL_SECONDS
 from tests.support.scaling_group import SimulatedGroup
 
 RATE_PER_REPLICA = 10.0

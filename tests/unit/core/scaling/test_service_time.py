@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.scaling.history import ServiceTimes
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample
-from meshq.core.scaling.queueing_model import (
+from meshq.core.scaling.service_time import (
     MAX_SLOWDOWN_FACTOR,
     MIN_MESSAGE_WEIGHT,
     MIN_SERVICE_SECONDS,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.scaling.history import MAX_STARTUP_SAMPLES, STARTUP_TIMEOUT_SECONDS, StartupTimeTracker
+from meshq.core.scaling.startup_time import MAX_STARTUP_SAMPLES, STARTUP_TIMEOUT_SECONDS, StartupTimeTracker
 
 
 def test_startup_time_is_measured_from_scale_up_to_ready() -> None:

@@ -1,0 +1,84 @@
+"""Assigns the URL variables through which an app reaches the other services.
+
+An app finds another service through a variable such as `ORDERS_URL=http://127.0.0.1:3606`, where its own sidecar
+listens for calls to orders. This works with every HTTP client, unlike the alternatives: only curl and browsers
+resolve names under localhost, only some libraries read HTTP_PROXY, and clients that join URLs drop a path prefix.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+
+from meshq.core.selectors import Address, major_selector
+from meshq.dev.meshfile import App
+
+FreePortFinder = Callable[[int, frozenset[int]], int]
+"""Takes a preferred port and a set of ports to avoid. Returns a free port, the preferred one if possible."""
+
+
+URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
+
+
+def assign_service_urls(
+    apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken: set[int]
+) -> tuple[dict[str, str], dict[int, Address]]:
+    """Return each other service's URL by variable name, and the additional ports to intercept for them."""
+    urls: dict[str, str] = {}
+    extra_intercepts: dict[int, Address] = {}
+    for variable, address in _get_peer_addresses(apps, app).items():
+        port = _find_intercept_port(address, app.intercept)
+        if port is None:
+            port = find_free_port(_preferred_port(sidecar_port, len(extra_intercepts)), frozenset(taken))
+            extra_intercepts[port] = address
+            taken.add(port)
+        urls[variable] = f"http://127.0.0.1:{port}"
+    return urls, extra_intercepts
+
+
+def _preferred_port(sidecar_port: int, number: int) -> int:
+    """Return the preferred port for the sidecar's `number`-th service URL, counting from 0.
+
+    It is in the sidecar's own block of ten ports or, once that is full, 10,000 higher, which is still below the
+    ephemeral range.
+
+    >>> [_preferred_port(3600, number) for number in (0, 3, 4)]
+    [3606, 3609, 13606]
+    """
+    block, offset = divmod(number, URL_PORTS_PER_BLOCK)
+    return sidecar_port + URL_PORT_OFFSET + offset + URL_PORT_BLOCK_STEP * block
+
+
+def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
+    """Return the address of each other service by variable name.
+
+    A service with several major versions gets a variable like ORDERS_V1_URL for each, in addition to ORDERS_URL.
+    """
+    majors: dict[str, set[int]] = defaultdict(set)
+    for app in apps:
+        if app.is_server and app.service != caller.service:
+            majors[app.service].add(app.version.major)
+    addresses: dict[str, Address] = {}
+    for service, versions in majors.items():
+        if len(versions) > 1:
+            for major in sorted(versions):
+                addresses.setdefault(_url_variable_name(f"{service}-v{major}"), Address(service, major_selector(major)))
+        addresses[_url_variable_name(service)] = Address(service)
+    # Variables set in the file take precedence, and MESHQ_* is reserved for settings.
+    return {
+        name: address for name, address in addresses.items() if name not in caller.env and not name.startswith("MESHQ_")
+    }
+
+
+def _find_intercept_port(address: Address, intercept: Mapping[int, Address]) -> int | None:
+    """Return a port that mesh.yaml already intercepts for `address`, if any.
+
+    A port for a specific version also matches an address without a version.
+    """
+    exact = [port for port, target in intercept.items() if target == address]
+    same_service = [
+        port for port, target in intercept.items() if target.service == address.service and address.selector is None
+    ]
+    return next(iter(exact + same_service), None)
+
+
+def _url_variable_name(service: str) -> str:
+    return f"{service.upper().replace('-', '_')}_URL"

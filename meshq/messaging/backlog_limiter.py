@@ -1,0 +1,74 @@
+"""Enforces the backlog limit: rejects messages to queues that are already too long."""
+
+import asyncio
+import logging
+from dataclasses import dataclass
+
+from meshq.core.errors import Code, Problem
+from meshq.interfaces import Broker, BrokerUnavailableError
+from meshq.messaging.sender import SnapshotSource
+
+logger = logging.getLogger(__name__)
+
+
+DEFAULT_BACKLOG_LIMIT = 100_000
+"""Maximum number of ready messages in a queue, unless the service's route policy sets another limit."""
+POLL_INTERVAL_SECONDS = 2.0
+MAX_IDLE_POLLS = 5
+"""A queue is no longer tracked after this many polls without a message sent to it."""
+MAX_TRACKED_QUEUES = 1000
+STATS_TIMEOUT_SECONDS = 10.0
+
+
+@dataclass(slots=True)
+class _QueueDepth:
+    ready: int | None = None
+    idle_polls: int = 0
+
+
+class BacklogLimiter:
+    """Rejects messages as `overloaded` when their queue has reached its backlog limit.
+
+    Queue lengths are polled periodically, and only for queues in use, so a queue can exceed the limit between polls.
+    Messages to a queue of unknown length are accepted.
+    """
+
+    def __init__(self, broker: Broker, snapshots: SnapshotSource) -> None:
+        self._broker = broker
+        self._snapshots = snapshots
+        self._depths: dict[str, _QueueDepth] = {}
+
+    def __call__(self, service: str, queue: str) -> Problem | None:
+        """Return a problem if `queue` has reached the backlog limit of `service`, otherwise None."""
+        depth = self._depths.get(queue)
+        if depth is None:
+            if len(self._depths) < MAX_TRACKED_QUEUES:
+                self._depths[queue] = _QueueDepth()
+            return None
+        depth.idle_polls = 0
+        if depth.ready is None:
+            return None
+        policy = self._snapshots.snapshot.policies.get(service)
+        limit = DEFAULT_BACKLOG_LIMIT if policy is None or policy.backlog_limit is None else policy.backlog_limit
+        if depth.ready < limit:
+            return None
+        return Problem(Code.OVERLOADED, f"{depth.ready} messages are already waiting in {queue}; the limit is {limit}")
+
+    async def watch(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            if self._depths:
+                await self.poll()
+
+    async def poll(self) -> None:
+        ready_counts: dict[str, int | None] = {}
+        try:
+            async with asyncio.timeout(STATS_TIMEOUT_SECONDS):
+                ready_counts = {stats.queue: stats.ready for stats in await self._broker.stats(list(self._depths))}
+        except (BrokerUnavailableError, TimeoutError) as error:
+            logger.debug("failed to read queue lengths: %s", error)
+        for queue, depth in list(self._depths.items()):
+            depth.ready = ready_counts.get(queue)
+            depth.idle_polls += 1
+            if depth.idle_polls > MAX_IDLE_POLLS:
+                del self._depths[queue]

@@ -1,0 +1,69 @@
+"""Checks that the destination queue of a delayed message exists, before the message is published."""
+
+import asyncio
+from collections.abc import Callable
+
+from meshq.core.protocol import topology
+from meshq.interfaces import Broker, BrokerUnavailableError, Clock
+from meshq.tasks import BackgroundTasks
+
+CACHE_TTL_SECONDS = 30.0
+"""How long the result of a queue lookup is cached."""
+MAX_CACHED_QUEUES = 1000
+LOOKUP_TIMEOUT_SECONDS = 2.0
+
+LookupCallback = Callable[[bool], None]
+
+
+class DurableQueueLookup:
+    """Checks whether a topic has a queue for durable calls, or for calls with an ordering key.
+
+    The broker would report a delayed message as unroutable too late, so the queue is looked up in advance. Results are
+    cached.
+    """
+
+    def __init__(self, broker: Broker, clock: Clock, tasks: BackgroundTasks) -> None:
+        self._broker = broker
+        self._clock = clock
+        self._tasks = tasks
+        self._cache: dict[str, tuple[float, bool]] = {}
+        """(Monotonic time of the lookup, whether the queue exists) by queue name."""
+        self._waiters: dict[str, list[LookupCallback]] = {}
+
+    def check_exists(self, topic: str, key: str, callback: LookupCallback) -> None:
+        """Check whether `topic` has a queue for a durable call.
+
+        Args:
+            topic: The target topic.
+            key: The call's ordering key, or empty for none.
+            callback: Called with the result, possibly before this method returns. The result is True if unknown.
+        """
+        queue = topology.key_queue(topic, 0) if key else topology.work_queue(topic)
+        cached_at, exists = self._cache.get(queue, (0.0, False))
+        if queue in self._cache and cached_at + CACHE_TTL_SECONDS > self._clock.monotonic():
+            callback(exists)
+        elif queue in self._waiters:
+            self._waiters[queue].append(callback)
+        else:
+            self._waiters[queue] = [callback]
+            self._tasks.start(self._query_broker(queue, topology.call_queue(topic)), f"look up queue {queue}")
+
+    async def _query_broker(self, queue: str, call_queue: str) -> None:
+        """Look up `queue` on the broker and notify the waiters.
+
+        Every service that serves calls has a `call_queue` and declares it last, so `queue` counts as missing only if
+        `call_queue` exists.
+        """
+        exists = True
+        try:
+            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+                existing = {stats.queue for stats in await self._broker.stats((call_queue, queue))}
+            exists = queue in existing or call_queue not in existing
+            if len(self._cache) >= MAX_CACHED_QUEUES:
+                self._cache.clear()
+            self._cache[queue] = (self._clock.monotonic(), exists)
+        except (BrokerUnavailableError, TimeoutError):
+            pass
+        finally:
+            for callback in self._waiters.pop(queue):
+                callback(exists)

@@ -1,0 +1,40 @@
+"""Tracks which topics an instance calls, for its usage reports to the registry."""
+
+MAX_TRACKED_TOPICS = 10_000
+"""Maximum number of tracked topics. An app calls only a few; a nonexistent one is dropped once unroutable."""
+REPORT_INTERVAL_SECONDS = 60.0
+"""Minimum time between two usage reports for the same topic."""
+
+
+class TopicUsage:
+    """Tracks which topics were called, for usage reports to the registry. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._sent_at: dict[str, float] = {}
+        """Time of the last message by topic."""
+        self._reported_at: dict[str, float] = {}
+        """Time of the last report by topic."""
+
+    def record(self, topic: str, now: float) -> None:
+        if topic in self._sent_at or len(self._sent_at) < MAX_TRACKED_TOPICS:
+            self._sent_at[topic] = now
+
+    def forget(self, topic: str) -> None:
+        self._sent_at.pop(topic, None)
+
+    def get_due_topics(self, now: float) -> list[str]:
+        """Return the topics used since their last report, if that is at least `REPORT_INTERVAL_SECONDS` old."""
+        return [
+            topic
+            for topic, sent_at in self._sent_at.items()
+            if (reported_at := self._reported_at.get(topic)) is None
+            or (sent_at > reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS)
+        ]
+
+    def mark_reported(self, topics: list[str], now: float) -> None:
+        """Record that `topics` were reported, and stop tracking topics that are no longer used."""
+        self._reported_at.update(dict.fromkeys(topics, now))
+        for topic, reported_at in list(self._reported_at.items()):
+            if self._sent_at.get(topic, 0.0) <= reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS:
+                del self._reported_at[topic]
+                self._sent_at.pop(topic, None)

@@ -1,0 +1,92 @@
+"""Drains instances before direct mode deletes their pods, and detects when a drain is complete."""
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+
+from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.scaling.deployment import PodInstance
+from meshq.interfaces import Clock
+
+log = logging.getLogger(__name__)
+
+
+DRAIN_TIMEOUT_SECONDS = 21 * 60.0
+"""Maximum drain time: the 20 min that an app can spend on a message, plus 1 min to report completion."""
+
+
+@dataclass(slots=True)
+class _DrainProgress:
+    started_at: float
+    """Time at which the drain was requested, or the instance was first seen draining."""
+    first_heartbeat_ms: int | None = None
+    """Time of the instance's latest heartbeat when it was first seen draining."""
+    overdue_logged: bool = False
+    """Whether the overdue drain has been logged."""
+
+    def is_done(self, instance: Instance, now: float) -> bool:
+        """Return whether a later heartbeat reported nothing in flight, or the drain timed out. Call on each pass."""
+        in_flight = instance.load.in_flight
+        if self.first_heartbeat_ms is None and instance.state is InstanceState.DRAINING:
+            self.first_heartbeat_ms = instance.last_seen_ms
+        if now - self.started_at < DRAIN_TIMEOUT_SECONDS:
+            return (
+                self.first_heartbeat_ms is not None
+                and instance.last_seen_ms > self.first_heartbeat_ms
+                and not in_flight
+            )
+        if in_flight and not self.overdue_logged:
+            self.overdue_logged = True
+            log.warning(
+                "drain of instance %s timed out with %d messages in flight after %g min; "
+                "removing its pod, and the messages will be redelivered to other replicas",
+                instance.id,
+                in_flight,
+                DRAIN_TIMEOUT_SECONDS / 60,
+            )
+        return True
+
+
+@dataclass(slots=True)
+class DrainTracker:
+    """Requests drains and tracks the draining instances of each topic.
+
+    In-flight counts arrive with heartbeats, so only a heartbeat sent after the drain began can show that it is
+    complete. Drain commands are stored in the registry, so a new leader can take over.
+
+    Attributes:
+        get_instances: Returns the last known instances of a topic.
+        request_drain: Takes a service and an instance ID. Returns False if the instance does not exist, and can raise
+            `RegistryUnavailableError`.
+        clock: Source of monotonic time.
+    """
+
+    get_instances: Callable[[str], Sequence[Instance]]
+    request_drain: Callable[[str, str], Awaitable[bool]]
+    clock: Clock
+    _drains: dict[str, dict[tuple[str, int], _DrainProgress]] = field(default_factory=dict)
+    """Drain progress by topic and (instance ID, generation)."""
+
+    def get_pod_instances(self, topic: str) -> list[PodInstance]:
+        previous, now = self._drains.get(topic, {}), self.clock.monotonic()
+        drains = self._drains[topic] = {}
+        pod_instances = []
+        for instance in self.get_instances(topic):
+            if instance.state is InstanceState.DOWN:
+                continue
+            key = instance.id, instance.generation
+            if key in previous or instance.commands.drain or instance.state is InstanceState.DRAINING:
+                drains[key] = previous.get(key) or _DrainProgress(now)
+            host = instance.address.rpartition(":")[0].strip("[]")
+            is_drained = key in drains and drains[key].is_done(instance, now)
+            pod_instances.append(
+                PodInstance(instance.service, instance.id, host, instance.load.in_flight, key in drains, is_drained)
+            )
+        return pod_instances
+
+    async def start_drain(self, topic: str, pod_instance: PodInstance) -> None:
+        now = self.clock.monotonic()
+        if await self.request_drain(pod_instance.service, pod_instance.id):
+            for instance in self.get_instances(topic):
+                if instance.id == pod_instance.id:
+                    self._drains[topic][instance.id, instance.generation] = _DrainProgress(now)

@@ -1,0 +1,69 @@
+"""Parses and evaluates Kubernetes label selectors, as used in External Metrics API queries."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+MAX_SELECTOR_LENGTH = 4096
+
+_KEY = r"(?:[a-zA-Z0-9.-]{1,253}/)?[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
+_VALUE = r"(?:[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?)?"
+_REQUIREMENT = re.compile(
+    rf"\s*(?:(?P<absent>!)\s*(?P<missing>{_KEY})"
+    rf"|(?P<key>{_KEY})(?:\s*(?P<compare>==|!=|=)\s*(?P<value>{_VALUE})|\s+(?P<set>in|notin)\s*\((?P<values>[^()]*)\))?)"
+    r"\s*(?:,|\Z)",
+    re.ASCII,
+)
+_VALUE_PATTERN = re.compile(_VALUE, re.ASCII)
+
+
+class LabelRequirement(NamedTuple):
+    """The label `key` must have one of `values`, or just exist if `values` is None. `negated` inverts the test."""
+
+    key: str
+    values: frozenset[str] | None
+    negated: bool
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        value = labels.get(self.key)
+        is_match = value is not None and (self.values is None or value in self.values)
+        return is_match is not self.negated
+
+
+def matches_selector(selector: Sequence[LabelRequirement], labels: Mapping[str, str]) -> bool:
+    return all(requirement.matches(labels) for requirement in selector)
+
+
+def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
+    """Parse a Kubernetes label selector. An empty selector matches everything.
+
+    Raises:
+        ValueError: The selector is malformed or too long.
+    """
+    if len(text) > MAX_SELECTOR_LENGTH:
+        raise ValueError(f"a label selector is at most {MAX_SELECTOR_LENGTH} characters long")
+    if not text.strip():
+        return ()
+    requirements, position, has_more = [], 0, True
+    while has_more:
+        match = _REQUIREMENT.match(text, position)
+        if match is None:
+            raise ValueError(
+                f"{text[position : position + 60]!r} is not a label selector such as service=orders,version in (1,2)"
+            )
+        requirements.append(_parse_requirement(match))
+        position, has_more = match.end(), match[0].endswith(",")
+    return tuple(requirements)
+
+
+def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
+    if match["absent"]:
+        return LabelRequirement(match["missing"], None, negated=True)
+    if match["set"]:
+        allowed_values = frozenset(value.strip() for value in match["values"].split(","))
+        if invalid := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
+            raise ValueError(f"{invalid[0][:60]!r} is not a valid label value")
+        return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
+    if match["compare"]:
+        return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
+    return LabelRequirement(match["key"], None, negated=False)

@@ -1,0 +1,48 @@
+"""Maintains the registry's flag that a service's current major version is scaled to zero."""
+
+from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord
+
+ACTIVATION_TIMEOUT_SECONDS = 60.0
+"""Time that an activated major version has to start a replica before another ready version becomes current."""
+
+
+class ScaleToZeroTracker:
+    """Tracks whether the autoscaler has scaled a service's current major version to zero.
+
+    Such a version does not count as shut down: it remains current, and calls activate it (see
+    `meshq.core.registry.current_version`).
+    """
+
+    def __init__(self) -> None:
+        self._activated_at: dict[str, float] = {}
+        """By service, the time since which its current major version has been waiting for a replica."""
+
+    def get_record_update(self, service: ServiceRecord, desired: int | None, now: float) -> CurrentVersionRecord | None:
+        """Return the updated record to write to the registry, or None if the stored one is correct.
+
+        Args:
+            service: The service's registry record.
+            desired: Desired replica count of its current major version; None if unknown.
+            now: Monotonic time, in seconds.
+        """
+        current = service.current
+        if current is None or desired is None:
+            return None
+        has_instances = bool(service.get_instances(current.major))
+        if has_instances or not desired:
+            self._activated_at.pop(service.name, None)
+        if not desired:  # mark it before the last replica stops, if another major version could become current
+            scaled_to_zero = current.scaled_to_zero or not has_instances or len(service.majors) > 1
+        elif has_instances:
+            scaled_to_zero = False
+        else:
+            elapsed = now - self._activated_at.setdefault(service.name, now)
+            has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
+            scaled_to_zero = current.scaled_to_zero and not (
+                has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
+            )
+        return (
+            None
+            if scaled_to_zero == current.scaled_to_zero
+            else current._replace(revision=current.revision + 1, scaled_to_zero=scaled_to_zero)
+        )
