@@ -1,4 +1,4 @@
-"""What the registry suite runs on: clients of one registry with a short lease, and time that passes."""
+"""Backends for the registry contract tests: each provides clients of one registry, short leases and time control."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -15,19 +15,18 @@ from meshq.interfaces import Registry
 from tests.support.registries import EmbeddedRegistryHub
 
 TTL_MS = 1000
-"""Of the registries here, real or not: long enough to do several things before it has passed."""
+"""The default lease TTL in these tests: long enough for several operations."""
 LONG_TTL_MS = 120_000
-"""Of an instance that is to live through the test without renewing."""
+"""Lease TTL for an instance that must outlive the test without heartbeats."""
 TTLS_PER_SECOND = 1000 / TTL_MS
-"""In lease times."""
+"""One second, expressed in lease TTLs."""
 SUSPECT_AFTER_TTLS = 1 + TTLS_PER_SECOND
 DOWN_AFTER_TTLS = 2 + TTLS_PER_SECOND
 EXTRA_TTLS = 3
 SLOW_TTL_MS = TTL_MS + 1000 * EXTRA_TTLS
-"""A lease for tests that look between its end and `down`, which is one lease later: a busy machine could miss a second."""
-"""Lease times after the last renewal: 16 s and 31 s where a lease is 15 s."""
+"""Lease TTL for tests that inspect the `suspect` state. It lasts one TTL, and a busy machine could miss 1 s."""
 WATCH_TIMEOUT_SECONDS = 60.0
-"""Seconds in which a watch that was woken returns on any machine: fewer than the 90 after which it would by itself."""
+"""Time for a notified watch to return on any machine. It is shorter than the watch's own 90 s timeout."""
 STEP_TTLS = 0.1
 
 
@@ -35,7 +34,7 @@ class RegistryBackend(ABC):
     """One registry, empty at the start of the test."""
 
     large_instance_count = 1000
-    """Instances of a test of many."""
+    """Number of instances in the large-scale tests."""
 
     def __init__(self) -> None:
         self._clients: list[Registry] = []
@@ -53,17 +52,19 @@ class RegistryBackend(ABC):
     def create_client(self) -> Registry: ...
     @abstractmethod
     async def advance(self, ttls: float) -> None:
-        """Let that many lease times pass."""
+        """Advance time by this many lease TTLs."""
 
     @abstractmethod
     async def lose_data(self) -> None:
-        """Empty the registry behind its clients' backs."""
+        """Delete all registry data without notifying the clients."""
 
     async def wait_for_snapshot(
         self, reader: Registry, predicate: Callable[[Snapshot], object], max_ttls: float
     ) -> Snapshot:
-        """The first picture that it holds of, as one sees it who follows every change, and lets so many lease times pass
-        meanwhile (a little more, so that what is due then has happened)."""
+        """Watch the registry, and return the first snapshot that satisfies `predicate`.
+
+        Time advances by at most `max_ttls` lease TTLs, plus one step so that events due at the limit are included.
+        """
         remaining = max_ttls + STEP_TTLS
         while True:
             snapshot = await reader.snapshot()
@@ -104,7 +105,7 @@ class RedisBackend(RegistryBackend):
 
     async def advance(self, ttls: float) -> None:
         async with self.redis() as client:
-            # Redis itself waits, on a list that stays empty: it is its clock that counts.
+            # Block on an empty list, so that the wait is measured by Redis's own clock.
             await client.blpop(["nothing comes here"], timeout=ttls * TTL_MS / 1000)
 
     async def lose_data(self) -> None:
@@ -116,7 +117,7 @@ class RedisBackend(RegistryBackend):
 
 
 async def start_watch(change: Awaitable[int]) -> asyncio.Future[int]:
-    """`change`, begun: it waits already."""
+    """Start the watch, and return its future once it is blocking."""
     task = asyncio.ensure_future(change)
     done, _ = await asyncio.wait([task], timeout=0.05)
     assert not done, "it did not wait"
@@ -124,7 +125,7 @@ async def start_watch(change: Awaitable[int]) -> asyncio.Future[int]:
 
 
 def get_only_instance(snapshot: Snapshot) -> Instance:
-    """The one instance of orders."""
+    """Return the only instance of the service `orders`."""
     (only_instance,) = snapshot.services["orders"].instances
     return only_instance
 
@@ -136,7 +137,7 @@ def get_majors(snapshot: Snapshot) -> dict[int, str]:
 def make_instance(
     instance_id: str = "a", version: str = "2.3.1", state: InstanceState = InstanceState.READY, **overrides: Any
 ) -> Instance:
-    """Of the service orders."""
+    """Build an instance, by default of the service `orders`."""
     parsed = parse_version(version)
     return Instance(
         overrides.pop("service", "orders"),

@@ -1,5 +1,8 @@
-"""The registry's and the store's backends on every Redis there is. On a single server the clients are a user with no more rights than
-`meshq policy` gives, so the suites prove that those are enough."""
+"""Registry and store backends for every supported Redis topology.
+
+On a single server, the clients use only the ACL that `meshq policy` grants, so the suites also prove that it is
+sufficient.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,7 +24,7 @@ _library = cache(build_library)
 
 
 class RedisServersMixin:
-    """Clients at `url`, and whoever looks behind them at `servers`: the URL of each that has keys."""
+    """Clients connect to `url`. Tests inspect the data through `servers`, the URLs of all servers that hold keys."""
 
     url: str
     servers: tuple[str, ...]
@@ -81,12 +84,12 @@ class RedisServersStoreBackend(RedisServersMixin, RedisStoreBackend):
 
 
 async def _wait(client: Any, seconds: float) -> None:
-    """Redis itself waits, on a list that stays empty: it is its clock that counts."""
+    """Block on an empty list, so that the wait is measured by Redis's own clock."""
     async with client:
         for n in range(100):
             try:
                 await client.blpop([f"nothing comes here {n}"], timeout=seconds)
-            except redis.ResponseError:  # another server of the cluster has it
+            except redis.ResponseError:  # another cluster node owns the key
                 continue
             return
 
@@ -96,7 +99,7 @@ Backend = TypeVar("Backend", RedisServersRegistryBackend, RedisServersStoreBacke
 
 @contextmanager
 def redis_backend(request: pytest.FixtureRequest, topology: str, backend: type[Backend]) -> Iterator[Backend]:
-    """On an empty Redis: "redis", "redis8", "redis cluster", "redis sentinel"."""
+    """Yield a backend on an empty Redis. `topology` is "redis", "redis8", "redis cluster" or "redis sentinel"."""
     if topology == "redis cluster":
         cluster: RedisCluster = request.getfixturevalue("redis_cluster")
         cluster.flush()

@@ -1,4 +1,4 @@
-"""Temporary unregistration, over every registry there is: an instance's own pause, an operator's, and his order to drain."""
+"""Contract tests for pausing (by the instance or an operator) and drain requests, on every registry implementation."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from tests.contract.registry.backends import (
     start_watch,
 )
 
-# --- a pause --------------------------------------------------------------------------------------------------------------
+# --- pausing ----------------------------------------------------------------------------------------------------------
 
 
 async def test_pause_appears_in_snapshot_with_reason_and_expiry(registries: RegistryBackend) -> None:
@@ -194,7 +194,7 @@ async def test_pause_resume_and_drain_return_false_for_unknown_instance(registri
     assert (await registry.snapshot()).revision == before
 
 
-# --- who registers again --------------------------------------------------------------------------------------------------
+# --- re-registration --------------------------------------------------------------------------------------------------
 
 
 async def test_reregistration_keeps_operator_pause_and_clears_own_pause(registries: RegistryBackend) -> None:
@@ -296,7 +296,7 @@ async def test_drain_request_is_independent_of_pause(registries: RegistryBackend
     assert get_only_instance(await registry.snapshot()).commands == OperatorCommands(drain=True)
 
 
-# --- what it says of itself -------------------------------------------------------------------------------------------------
+# --- metadata ---------------------------------------------------------------------------------------------------------
 
 
 async def test_set_metadata_replaces_metadata(registries: RegistryBackend) -> None:

@@ -1,6 +1,6 @@
-"""The guard against mass expiry, over every registry there is (meshq/core/registry/instances.py): who is given up when many leases run out.
+"""Contract tests for eviction and self-preservation (core/registry/instances.py), on every registry implementation.
 
-Those that live have a lease that outlasts the test, so that nobody has to renew for a thousand of them.
+Healthy instances get a lease that outlasts the test, so that a thousand of them need no heartbeats.
 """
 
 import asyncio
@@ -20,14 +20,13 @@ from tests.contract.registry.backends import (
 )
 
 REGISTER_CONCURRENCY = 20
-"""Registrations under way."""
 SERVICE_COUNT = 10
 ALMOST_ONE_SECOND_MS = 990
-"""Milliseconds that are a second, where each end is cut to whole ones and the clocks of processes are read in between."""
+"""One second, less a tolerance for rounding to milliseconds and for reading different processes' clocks."""
 
 
 async def register_many(registry: Registry, names: Iterable[str], ttl_ms: int = 0) -> dict[str, tuple[str, int]]:
-    """Over ten services. Returns the service and the generation of each."""
+    """Register instances across ten services, and return each one's service and generation."""
     registrations: dict[str, tuple[str, int]] = {}
     waiting = list(enumerate(names))
 
@@ -106,7 +105,7 @@ async def test_evictions_per_second_do_not_exceed_limit(registries: RegistryBack
         )
         evicted_counts.append(len(get_evicted_ids(snapshot)))
         revisions.append(snapshot.revision)
-    # A revision is the time of the last change, so of the last one that went.
+    # A revision is the time of the latest change, which here is the latest eviction.
     for before, revision in zip(evicted_counts[1:], revisions[1:], strict=True):
         assert revisions[-1] - revision >= (evicted_counts[-1] - before) * ALMOST_ONE_SECOND_MS
     assert count_states(snapshot) == {InstanceState.READY: 5, InstanceState.DOWN: 3}

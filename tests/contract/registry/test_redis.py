@@ -1,4 +1,4 @@
-"""What only the Redis registry can show: Redis away and back, scripts forgotten, records that others wrote."""
+"""Tests specific to the Redis registry: outages, lost functions, and records written by other clients."""
 
 import asyncio
 import logging
@@ -179,7 +179,7 @@ async def test_retiring_last_major_deletes_all_service_keys(backend: RedisServer
 
 
 async def write_raw_record(client: Any, instance_id: str, record: bytes) -> None:
-    """What a stranger, or another version of meshq, could have written."""
+    """Write a record directly, as another application or another meshq version could."""
     await client.hset(INSTANCES_KEY, mapping={instance_id: record, f"{instance_id}:status": "1 ready 0 0 1 400 0"})
     await client.zadd(LEASES_KEY, {instance_id: 2**50})
 
@@ -327,7 +327,7 @@ async def test_concurrent_sweepers_share_the_eviction_rate_limit(backend: RedisS
     )
 
 
-# --- the log ----------------------------------------------------------------------------------------------------------------
+# --- change log -------------------------------------------------------------------------------------------------------
 
 
 async def test_wait_for_change_works_when_log_is_ahead_of_revision(backend: RedisServersRegistryBackend) -> None:
@@ -346,15 +346,16 @@ async def test_wait_for_change_works_when_log_is_ahead_of_revision(backend: Redi
 
 @pytest.fixture
 def incremental_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Followers read only what changed, however few there are."""
+    """Make watchers read incrementally, however small the mesh is."""
     monkeypatch.setattr("meshq.adapters.redis.snapshot.MAX_INSTANCE_READS_PER_SECOND", 1e-6)
 
 
 async def count_full_reads(client: Any) -> int:
-    """How many services were read as a whole since the last time."""
+    """Return the number of full service reads since the previous call."""
     stats = await client.info("commandstats")
     await client.config_resetstat()
-    return int(stats.get("cmdstat_zrange", {}).get("calls", 0)) // 2  # who lives, and who was given up
+    # two ZRANGE calls per read: leases and evicted instances
+    return int(stats.get("cmdstat_zrange", {}).get("calls", 0)) // 2
 
 
 @pytest.mark.usefixtures("incremental_reads")
@@ -461,13 +462,13 @@ async def test_large_mesh_is_watched_by_polling_instead_of_blocking_read(
     assert get_instance_ids(await reader.snapshot()) == ["a", "b"]
 
 
-# --- what a failover may lose -------------------------------------------------------------------------------------------------
+# --- data loss in a failover ------------------------------------------------------------------------------------------
 
 
 async def simulate_lost_writes(
     backend: RedisServersRegistryBackend, *, fields: dict[str, bytes | None], state: dict[bytes, bytes]
 ) -> None:
-    """Put back what was there: as a replica that had not got the last writes has it."""
+    """Restore earlier values, as after a failover to a replica that missed the latest writes."""
     async with backend.redis() as client:
         for field, content in fields.items():
             await (client.hdel(INSTANCES_KEY, field) if content is None else client.hset(INSTANCES_KEY, field, content))
@@ -480,7 +481,7 @@ async def simulate_lost_writes(
 async def test_data_rollback_starts_same_new_epoch_for_all_readers(
     backend: RedisServersRegistryBackend, lost_keys: str
 ) -> None:
-    """All of it, as of a snapshot; or those of one server of a cluster."""
+    """Roll back either all keys (a restored backup) or those of one cluster node."""
     owner, readers = await backend.connect(), [await backend.connect(), await backend.connect()]
     await owner.register(make_instance("first", service="billing", ttl_ms=LONG_TTL_MS))
     async with backend.redis() as client:
@@ -641,7 +642,7 @@ async def test_corrupt_service_does_not_block_sweep_of_other_services(
 
 
 async def test_unreadable_caller_entries_are_skipped(backend: RedisServersRegistryBackend) -> None:
-    """Every service may write there."""
+    """Every service can write to the callers hash."""
     registry = await backend.connect()
     await registry.record_calls("shop", ["orders.v2"])
     async with backend.redis() as client:
@@ -657,7 +658,7 @@ async def test_unreadable_caller_entries_are_skipped(backend: RedisServersRegist
 async def test_delayed_registration_does_not_fence_its_own_process(backend: RedisServersRegistryBackend) -> None:
     owner, other = await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
-    await owner.register(make_instance(ttl_ms=LONG_TTL_MS))  # as one of before, whose answer nobody got
+    await owner.register(make_instance(ttl_ms=LONG_TTL_MS))  # like a delayed registration whose reply was lost
     await owner.set_state("orders", "a", generation, InstanceState.PAUSED)
     assert await owner.heartbeat("orders", "a", generation, InstanceLoad()) is None, "register again"
     again = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
@@ -668,11 +669,11 @@ async def test_delayed_registration_does_not_fence_its_own_process(backend: Redi
 
 
 SLACK_MS = 50
-"""Between the renewal by which the registry's quiet time begins and the look at its clock."""
+"""Allowance for the time between the heartbeat that starts the guard period and reading Redis's clock."""
 
 
 async def now_ms(backend: RedisServersRegistryBackend) -> int:
-    """By Redis's clock."""
+    """Return the time on Redis's clock."""
     async with backend.redis() as client:
         seconds, micros = await client.time()
     return int(seconds * 1000 + micros // 1000)
@@ -681,7 +682,7 @@ async def now_ms(backend: RedisServersRegistryBackend) -> int:
 async def test_eviction_waits_for_guard_period_after_outage(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     generations = {instance_id: await owner.register(make_instance(instance_id)) for instance_id in "abcd"}
-    await backend.advance(3)  # nobody looks: the network is out
+    await backend.advance(3)  # no client reads or sweeps, as in a network outage
     observed: list[Snapshot] = []
     quiet_until_ms = 0
     for back in ("a", "ab", "abc", "abc"):
@@ -689,7 +690,7 @@ async def test_eviction_waits_for_guard_period_after_outage(backend: RedisServer
             assert await owner.heartbeat("orders", instance_id, generations[instance_id], InstanceLoad()) is not None
         quiet_until_ms = quiet_until_ms or await now_ms(backend) + EVICTION_GRACE_MS * TTL_MS // USUAL_TTL_MS - SLACK_MS
         snapshot = await reader.snapshot()
-        if await now_ms(backend) < quiet_until_ms:  # on a busy machine the quiet time may be over before the last look
+        if await now_ms(backend) < quiet_until_ms:  # on a busy machine, the guard period can end early in the loop
             observed.append(snapshot)
         await backend.advance(0.45)
     assert len(observed) > 1, "the machine is too slow for this"

@@ -1,5 +1,7 @@
-"""What the Redis users of `meshq policy` may do: their work, and nothing to anybody else. The users are services as sidecars are, and
-`evil`, which has the rights of a service and speaks to Redis itself."""
+"""Tests that the Redis ACLs from `meshq policy` let each service do its work without affecting other services.
+
+The users are normal services, and `evil`, which has a service's ACL but sends arbitrary Redis commands.
+"""
 
 import logging
 import tracemalloc
@@ -69,7 +71,7 @@ class ServiceUsers(RedisUsers):
 
 
 async def retry_on_timeout(operation: Callable[[], Awaitable[T]]) -> T:
-    """Redis copies large values here, and has two seconds for an answer, which may be few on a busy machine."""
+    """Retry an operation that times out. With large values, the 2 s timeout can be too short on a busy machine."""
     while True:
         try:
             return await operation()
@@ -293,7 +295,7 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
 
 
 async def test_watcher_still_sees_other_services_after_unreadable_change(users: ServiceUsers) -> None:
-    """Only what a hostile service changed is read again, and cannot be."""
+    """The incremental read covers only the hostile service, whose data is unreadable."""
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
         observed = (await registry.snapshot()).revision
@@ -307,7 +309,7 @@ async def test_watcher_still_sees_other_services_after_unreadable_change(users: 
 
 
 async def test_flood_of_fake_service_names_hides_no_service_and_is_cleaned_up(users: ServiceUsers) -> None:
-    """More of them than a picture shows. Who knew a service goes on seeing it, and they are taken off the list."""
+    """With more fake names than a snapshot can list, known services stay visible and the fake names are removed."""
     keys = RegistryKeys(MESH)
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
@@ -318,7 +320,7 @@ async def test_flood_of_fake_service_names_hides_no_service_and_is_cleaned_up(us
             admin.spop(keys.services, 49_900)
             admin.sadd(keys.services, "orders")
             while admin.scard(keys.services) > 1:
-                evil.hdel(keys.mesh[0], "sweep")  # so that leases are looked at now
+                evil.hdel(keys.mesh[0], "sweep")  # trigger a sweep now
                 assert (await retry_on_timeout(control.snapshot)).services.keys() == {"orders"}
 
 
@@ -355,7 +357,7 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
                 await read_all()
                 evil.delete(about)
                 evil.zadd(lease, {"a": 2**50})
-                for n in range(20):  # each time something else
+                for n in range(20):  # a different value each time
                     metadata = msgpack.packb({"a": f"{n:07d}" * 150_000})
                     evil.hset(inst, mapping={"a": record, "a:status": "1 ready 0 0 1 400 0", "a:meta": metadata})
                     await read_all()

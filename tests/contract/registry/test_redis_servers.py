@@ -1,5 +1,7 @@
-"""One life of registry and store on each kind of Redis, and what only that kind can show. The whole suites run on all of them in
-`make contract`."""
+"""Smoke tests of the registry and store on each Redis topology, and topology-specific tests.
+
+`make contract` runs the full suites on all topologies.
+"""
 
 import asyncio
 import itertools
@@ -62,7 +64,7 @@ async def open_registry_and_store(
 
 
 async def exercise_all_operations(registry: Registry, store: Store) -> None:
-    """Something of everything."""
+    """Run each kind of registry and store operation."""
     empty = (await registry.snapshot()).revision
     watch = await start_watch(registry.wait_for_change(empty, 90))
     generation = await registry.register(make_instance())
@@ -99,7 +101,7 @@ async def exercise_all_operations(registry: Registry, store: Store) -> None:
         assert await store.get_request("shop", f"r{n}") == RequestRecord(b"result", f"service-{n}")
 
 
-# --- users with few rights ------------------------------------------------------------------------------------------------------
+# --- restricted users -------------------------------------------------------------------------------------------------
 
 
 async def test_mesh_user_acl_allows_all_operations_and_denies_other_keys(redis_url: str) -> None:
@@ -162,7 +164,7 @@ async def test_command_disabled_on_the_server_is_not_mistaken_for_corrupt_data()
                 await registry.list_subscriptions(["orders"])
 
 
-# --- a cluster ------------------------------------------------------------------------------------------------------------------
+# --- Cluster ----------------------------------------------------------------------------------------------------------
 
 
 async def test_registry_and_store_work_on_redis_cluster(redis_cluster: RedisCluster) -> None:
@@ -246,8 +248,10 @@ async def test_unreachable_sentinels_are_skipped(redis_sentinel: SentinelDeploym
 async def test_cancelled_sentinel_query_leaks_no_connection(
     redis_sentinel: SentinelDeployment,
 ) -> None:
-    """Slow Sentinels are cancelled whenever another has answered. A connection that stays open fails this test with a
-    ResourceWarning, at the latest when the event loop closes."""
+    """Queries to slow Sentinels are cancelled once another has replied.
+
+    A leaked connection fails this test with a ResourceWarning, at the latest when the event loop closes.
+    """
     sentinels = SentinelClient(parse_redis_url(redis_sentinel.url), TIMEOUT_SECONDS, None)
     for iterations in itertools.count():
         query = asyncio.create_task(sentinels.discover_master(MASTER))
@@ -310,7 +314,7 @@ async def test_untrusted_certificate_error_suggests_setting_ca(tls_server: TlsRe
             await store.mark_started("orders", ["r"])
 
 
-# --- what is wrong is said --------------------------------------------------------------------------------------------------------
+# --- error messages ---------------------------------------------------------------------------------------------------
 
 
 async def get_register_error(url: str) -> str:

@@ -1,4 +1,4 @@
-"""What meshq.interfaces.Registry promises, over every registry there is."""
+"""Contract tests for `interfaces.Registry`, on every implementation."""
 
 import asyncio
 import time
@@ -242,7 +242,7 @@ async def test_client_clock_skew_does_not_affect_leases(
     )
 
 
-# --- majors ---------------------------------------------------------------------------------------------------------------
+# --- major versions ---------------------------------------------------------------------------------------------------
 
 
 async def test_majors_are_listed_from_first_registration(registries: RegistryBackend) -> None:
@@ -386,7 +386,7 @@ async def test_watcher_that_missed_many_changes_gets_latest_revision(registries:
     assert await reader.wait_for_change(latest, 0.05) == latest
 
 
-# --- loss -----------------------------------------------------------------------------------------------------------------
+# --- data loss --------------------------------------------------------------------------------------------------------
 
 
 async def test_instances_must_reregister_after_data_loss(registries: RegistryBackend) -> None:

@@ -1,4 +1,4 @@
-"""What meshq.interfaces.Registry promises to whoever scales services: reports, and who is to be woken. Over every registry there is."""
+"""Contract tests for the registry's autoscaling support: load reports and activation broadcasts."""
 
 import asyncio
 import logging
@@ -158,7 +158,7 @@ async def test_replay_progress_outlives_all_instances(registries: RegistryBacken
     assert list(await registry.get_reports()) == []
 
 
-# --- waking -------------------------------------------------------------------------------------------------------------------
+# --- activation -------------------------------------------------------------------------------------------------------
 
 
 async def test_every_watcher_receives_activation_broadcast(registries: RegistryBackend) -> None:
@@ -183,7 +183,7 @@ async def test_read_without_position_returns_only_new_broadcasts(registries: Reg
     waiting = asyncio.ensure_future(watcher.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 30))
     done, _ = await asyncio.wait([waiting], timeout=0.2)
     assert not done
-    while not waiting.done():  # nobody can tell when it has begun to wait
+    while not waiting.done():  # repeat, because there is no signal that the read has started blocking
         await sidecar.broadcast(BroadcastChannel.ACTIVATIONS, ["orders.v2"])
         await asyncio.wait([waiting], timeout=0.2)
     _, topics = waiting.result()

@@ -1,4 +1,4 @@
-"""What a registry keeps of versions, over every one there is: route policies, who calls which major, retiring one."""
+"""Contract tests for route policies, caller records, subscriptions and retiring versions, on every registry."""
 
 import asyncio
 from types import MappingProxyType
@@ -61,7 +61,7 @@ async def test_route_policy_round_trips_through_snapshot(registries: RegistryBac
 
 
 async def test_every_policy_write_gets_a_later_timestamp(registries: RegistryBackend) -> None:
-    """So that it counts for those who hold to a policy that the registry lost."""
+    """The new write must take precedence over a lost policy that readers still have cached."""
     operator, reader = await registries.connect(), await registries.connect()
     snapshots = [await reader.snapshot()]
     for policy in (FULL_POLICY, FULL_POLICY, None, None, FULL_POLICY):
@@ -330,7 +330,7 @@ async def test_retiring_unknown_major_succeeds_without_change(registries: Regist
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is not None
 
 
-# --- the current major ------------------------------------------------------------------------------------------------------
+# --- current major version --------------------------------------------------------------------------------------------
 
 
 async def test_current_version_record_with_highest_revision_wins(registries: RegistryBackend) -> None:

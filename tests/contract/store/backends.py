@@ -1,4 +1,4 @@
-"""What the store suite runs on: clients of one store, and time that passes."""
+"""Backends for the store contract tests: each provides clients of one store, and time control."""
 
 from abc import ABC, abstractmethod
 from pathlib import Path
@@ -13,10 +13,10 @@ from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import Store
 
 SHORT_TTL_SECONDS = 0.3
-"""Seconds: of leases and windows that are to end. Real time on Redis, so nothing is expected to be there still."""
+"""TTL of entries that a test expects to expire. Redis uses real time, so no test assumes that they still exist."""
 LONG_TTL_SECONDS = 600.0
 TIMEOUT_SECONDS = 60.0
-"""Seconds that an operation may take here: the machine may be busy."""
+"""Operation timeout, generous because the machine may be busy."""
 
 
 class StoreBackend(ABC):
@@ -40,7 +40,7 @@ class StoreBackend(ABC):
     def create_client(self) -> Store: ...
     @abstractmethod
     async def advance(self, seconds: float) -> None:
-        """Let so much time pass."""
+        """Advance time by this many seconds."""
 
 
 class EmbeddedStoreBackend(StoreBackend):
@@ -75,7 +75,7 @@ class RedisStoreBackend(StoreBackend):
 
     async def advance(self, seconds: float) -> None:
         async with self.redis() as client:
-            # Redis itself waits, on a list that stays empty: it is its clock that counts.
+            # Block on an empty list, so that the wait is measured by Redis's own clock.
             await client.blpop(["nothing comes here"], timeout=seconds)
 
     def redis(self) -> Any:

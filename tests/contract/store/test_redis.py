@@ -1,4 +1,4 @@
-"""What only the store on Redis can show: Redis away and back, scripts forgotten, calls that share round trips, room by a window."""
+"""Tests specific to the Redis store: outages, lost functions, batching and quota buckets."""
 
 import asyncio
 import random
@@ -54,7 +54,7 @@ async def wait_for_recovery(store: Store) -> None:
     await eventually(starts)
 
 
-# --- away -------------------------------------------------------------------------------------------------------------------
+# --- outages ----------------------------------------------------------------------------------------------------------
 
 
 async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: RedisServer) -> None:
@@ -102,7 +102,7 @@ async def test_broken_idle_connection_is_replaced_without_failing_an_operation(f
 
 @asynccontextmanager
 async def silent_server() -> AsyncIterator[str]:
-    """The URL of something that takes connections and says nothing."""
+    """Yield the URL of a server that accepts connections and never responds."""
 
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(-1)
@@ -166,7 +166,7 @@ def test_non_redis_url_scheme_is_rejected() -> None:
         RedisStore("amqp://localhost", "test")
 
 
-# --- what Redis refuses -----------------------------------------------------------------------------------------------------
+# --- rejected commands ------------------------------------------------------------------------------------------------
 
 
 async def test_flushed_functions_are_reloaded(stores: RedisStoreBackend) -> None:
@@ -217,7 +217,8 @@ async def test_key_eviction_is_logged_and_evicted_key_is_not_treated_as_new(
             assert await store.claim_key(handled, "a", LONG_TTL_SECONDS) == NEW
             await store.complete_key(handled, "a", b"yes", 200, LONG_TTL_SECONDS)
             while await client.keys("meshq:*:once:*"):
-                await client.set(f"{random.random()}", b"x" * 2**16, ex=600)  # one connection: their buffers count too
+                # use one connection, because client buffers count toward maxmemory
+                await client.set(f"{random.random()}", b"x" * 2**16, ex=600)
             with pytest.raises(StoreUnavailableError, match="meshq cannot determine whether this call is a duplicate"):
                 await store.claim_key(handled, "b", LONG_TTL_SECONDS)
             await client.config_set("maxmemory-policy", "noeviction")
@@ -255,7 +256,7 @@ async def test_concurrent_calls_are_batched_into_one_round_trip(stores: RedisSto
         accepts = (store.record_accepted("shop", "orders", [f"r{n}"], LONG_TTL_SECONDS) for n in range(100))
         results = (store.put_result("shop", f"t{n}", "orders", b"result", 200) for n in range(100))
         await asyncio.gather(*starts, *accepts, *results)
-        # start, accepted, room; then completed and settled.
+        # mark_started, record_accepted, reserve_quota; then put_result and settled.
         assert await count_function_calls(client) == 5
 
 
@@ -338,10 +339,10 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
         await other.close()
 
 
-# --- room -------------------------------------------------------------------------------------------------------------------
+# --- quota ------------------------------------------------------------------------------------------------------------
 
 QUOTA_BUCKET_MS = 600_000
-"""Milliseconds of one part of the window."""
+"""Duration of one quota bucket (lua/store/reserve_quota.lua)."""
 
 
 async def test_quota_is_released_after_its_window_ends(stores: RedisStoreBackend) -> None:
@@ -355,7 +356,7 @@ async def test_quota_is_released_after_its_window_ends(stores: RedisStoreBackend
         assert abs(ends - (seconds + 3600) * 1000 // QUOTA_BUCKET_MS) <= 1, (
             "entered under the ten minutes in which it ends"
         )
-        # As if it had been entered so long ago that this ended in the last ten minutes.
+        # Backdate the reservation so that it expired within the last ten minutes.
         present = seconds * 1000 // QUOTA_BUCKET_MS
         await client.delete(ledger)
         await client.hset(ledger, mapping={"total": 900, str(present): 900, "first": present - 1})

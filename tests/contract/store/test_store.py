@@ -1,4 +1,4 @@
-"""What meshq.interfaces.Store promises, over every store there is."""
+"""Contract tests for `interfaces.Store`, on every implementation."""
 
 import asyncio
 import random
@@ -35,7 +35,7 @@ async def claim(
     *,
     each: bool = False,
 ) -> IdempotencyClaim:
-    """Without when another's claim ends."""
+    """Claim the key, and return the claim without its expiry time."""
     return (await store.claim_key(IdempotencyKey("orders", scope, digest, each), owner, lease))._replace(
         expires_at_ms=0
     )
@@ -47,7 +47,7 @@ async def complete(
     await store.complete_key(IdempotencyKey("orders", scope, "d"), owner, response, 200, window)
 
 
-# --- once per key -----------------------------------------------------------------------------------------------------------
+# --- idempotency keys -------------------------------------------------------------------------------------------------
 
 
 async def test_first_claim_wins_and_duplicates_get_stored_response(stores: StoreBackend) -> None:
@@ -80,7 +80,7 @@ async def test_expired_claim_can_be_taken_by_next_owner(stores: StoreBackend) ->
     assert await claim(store, "a", lease=SHORT_TTL_SECONDS) == NEW
     await stores.advance(2 * SHORT_TTL_SECONDS)
     assert await claim(store, "b") == NEW
-    # Who had it before is late: it changes nothing.
+    # Late writes from the previous owner have no effect.
     await complete(store, "a", b"late")
     await store.release_key(KEY, "a")
     assert await claim(store, "c") == RUNNING
@@ -117,7 +117,7 @@ async def test_propagated_key_is_tracked_per_body_digest(stores: StoreBackend) -
     await store.complete_key(IdempotencyKey("orders", "k", "e", per_digest=True), "b", b"e", 200, LONG_TTL_SECONDS)
     await complete(store, "a", b"d")
     await store.release_key(IdempotencyKey("orders", "k", "f", per_digest=True), "c")
-    # Whoever asks, and whether it knows that the key was passed on.
+    # The result is the same whether or not the lookup is per-digest.
     for each in (False, True):
         assert await claim(store, "c", each=each) == done_claim(b"d")
         assert await claim(store, "c", digest="e", each=each) == done_claim(b"e")
@@ -149,7 +149,7 @@ async def test_retry_state_is_passed_to_next_attempt_of_same_request(stores: Sto
     await store.release_key(KEY, "a", "why")
     assert await claim(store, "b", digest="another") == NEW
     await store.release_key(IdempotencyKey("orders", "k", "another"), "b")
-    for owner in ("b", "c"):  # the attempt of b says nothing, and is lost
+    for owner in ("b", "c"):  # b's attempt is lost without storing a retry state
         assert await claim(store, owner) == NEW._replace(retry_state="why")
         await store.release_key(KEY, owner)
 
@@ -257,7 +257,7 @@ async def test_exactly_one_of_many_concurrent_claims_succeeds(stores: StoreBacke
 async def test_concurrent_operations_on_one_key_run_in_order(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a", "first")
-    await store.release_key(IdempotencyKey("orders", "first", "d"), "a")  # now Redis knows these scripts
+    await store.release_key(IdempotencyKey("orders", "first", "d"), "a")  # ensures that the functions are loaded
     observed = await asyncio.gather(
         store.release_key(IdempotencyKey("orders", "another", "d"), "a"),
         claim(store, "a"),
@@ -433,7 +433,7 @@ async def test_start_and_cancel_markers_expire(stores: StoreBackend) -> None:
     assert await store.mark_started("orders", ["r2"]) == [True]
 
 
-# --- logs -------------------------------------------------------------------------------------------------------------------
+# --- event streams ----------------------------------------------------------------------------------------------------
 
 
 async def test_lease_passes_to_another_owner_only_after_expiry(stores: StoreBackend) -> None:
@@ -471,7 +471,7 @@ async def test_get_offset_returns_latest_value_until_it_expires(stores: StoreBac
 # --- against a model ----------------------------------------------------------------------------------------------------------
 
 
-# --- accounts ----------------------------------------------------------------------------------------------------------------
+# --- usage buckets ----------------------------------------------------------------------------------------------------
 
 
 async def test_usage_is_shared_between_clients_and_decays_over_time(stores: StoreBackend) -> None:
@@ -490,11 +490,11 @@ async def test_usage_is_shared_between_clients_and_decays_over_time(stores: Stor
 
 
 class StoreModel:
-    """What a store says while no time passes, in as few words as possible."""
+    """A minimal reference model of a store, without expiry."""
 
     def __init__(self) -> None:
-        self.keys: dict[tuple[str, str], tuple[str, IdempotencyClaim]] = {}  # scope and digest -> owner, what is known
-        self.digest_by_scope: dict[str, str] = {}  # scope -> the digest for which a caller chose the key itself
+        self.keys: dict[tuple[str, str], tuple[str, IdempotencyClaim]] = {}  # (scope, digest) -> (owner, claim)
+        self.digest_by_scope: dict[str, str] = {}  # scope -> digest, for keys that the caller chose
         self.calls: dict[str, RequestRecord] = {}
         self.start_markers: dict[str, bool] = {}
 

@@ -1,5 +1,4 @@
-"""Whatever bytes come: nothing raises, what is answered can be read by another library, and no answer is longer than its client
-can take."""
+"""Property tests: no DNS packet causes an exception, and every response parses and fits the client's size limit."""
 
 import asyncio
 import random
@@ -70,7 +69,7 @@ def queries(draw: st.DrawFn) -> bytes:
 
 @st.composite
 def mutated_queries(draw: st.DrawFn) -> bytes:
-    """A query with some of its bytes changed, cut or put in."""
+    """Generate a query with some bytes changed, removed or inserted."""
     packet = bytearray(draw(queries()))
     for _ in range(draw(st.integers(1, 6))):
         at = draw(st.integers(0, len(packet)))
@@ -85,7 +84,7 @@ def mutated_queries(draw: st.DrawFn) -> bytes:
 
 
 class StubForwarder(Forwarder):
-    """Resolvers that say what they are told to."""
+    """A forwarder that returns a preset response."""
 
     def __init__(self, upstream_response: Message | None) -> None:
         super().__init__([("192.0.2.1", 53)], ManualClock())
@@ -123,7 +122,7 @@ def test_responder_handles_arbitrary_packets(packet: bytes, stream: bool, upstre
 
 @pytest.mark.long
 def test_responder_handles_many_mutated_queries() -> None:
-    """Without Hypothesis, which takes some milliseconds for each: queries with bytes changed, cut, put in, doubled."""
+    """Mutate queries directly, because Hypothesis takes several milliseconds per example."""
     rng = random.Random(7)
     names = [
         b"\6orders\4mesh\0",
@@ -142,7 +141,7 @@ def test_responder_handles_many_mutated_queries() -> None:
 
 
 def check_responder(packet: bytes, stream: bool, upstream_response: Message | None) -> None:
-    """`found`: what the resolvers behind say."""
+    """Check the responder's handling of one packet. `upstream_response` is what the forwarder returns."""
     counts = dict.fromkeys(RESULT_LABELS, 0)
     responder = Responder(ZONE, lambda: SNAPSHOT, StubForwarder(upstream_response), ManualClock(), counts)
     responses: list[bytes] = []
@@ -182,7 +181,7 @@ def test_captured_name_is_always_a_service_in_the_pod_namespace(name: str) -> No
 
 
 def test_server_survives_flood_of_malformed_packets() -> None:
-    """The same over a real socket, many at once."""
+    """Send many mutated packets concurrently over a real socket."""
     from tests.support.dns_servers import running_dns_server
 
     async def run() -> None:

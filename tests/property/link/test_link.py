@@ -1,4 +1,4 @@
-"""What must hold for any bytes, any cut and any order of asking, answering, cancelling and leaving on a link."""
+"""Property tests for links: arbitrary bytes and splits, and any order of requests, cancellations and shutdown."""
 
 import itertools
 import logging
@@ -71,7 +71,7 @@ def pieces(stream: bytes, cuts: list[int]) -> Iterator[bytes]:
         yield stream[begin:end]
 
 
-# --- any bytes --------------------------------------------------------------------------------------------------------------------
+# --- arbitrary bytes --------------------------------------------------------------------------------------------------
 
 VALUES: st.SearchStrategy[Any] = st.recursive(
     st.none() | st.booleans() | st.integers(-3, 2**64 - 1) | st.binary(max_size=8) | st.text(max_size=8) | st.floats(),
@@ -87,7 +87,7 @@ PIECE = st.one_of(
 
 @pytest.fixture
 def quiet() -> Iterator[None]:
-    """Nothing of what is refused needs to be said hundreds of times."""
+    """Suppress the hundreds of log messages about rejected input."""
     logging.disable()
     yield
     logging.disable(logging.NOTSET)
@@ -132,11 +132,11 @@ def test_frame_reader_raises_only_decode_error(data: list[bytes]) -> None:
         pass
 
 
-# --- any order --------------------------------------------------------------------------------------------------------------------
+# --- arbitrary event order --------------------------------------------------------------------------------------------
 
 
 class TrackedRequest:
-    """One request in the test's books."""
+    """The test's record of one request."""
 
     def __init__(self, side: "Side", number: int, size: int) -> None:
         self.side = side
@@ -145,7 +145,7 @@ class TrackedRequest:
         self.cancelled = False
         self.outcomes: list[HttpResponse | RequestFailure] = []
         self.exchange: LinkExchange | None = None
-        """As the other end got it."""
+        """The exchange on the receiving peer."""
         self.response: HttpResponse | RequestFailure | None = None
         self.is_disconnected = False
 
@@ -159,9 +159,9 @@ class Side:
         self.granted = granted
         self.link = Link(self.on_request, max_concurrent_requests=granted)
         self.sent: list[TrackedRequest] = []
-        """That it asked."""
+        """The requests that this peer has sent."""
         self.received: list[TrackedRequest] = []
-        """That it has to answer."""
+        """The requests that this peer has received."""
 
     def on_request(self, exchange: LinkExchange) -> None:
         tracked = self.model.by_body[exchange.request.body or b""]

@@ -1,4 +1,4 @@
-"""What resolvers said, kept for as long as they allow and as there is room for."""
+"""Tests of the upstream response cache: TTLs and size limits."""
 
 import dns.message
 import dns.name
@@ -18,7 +18,7 @@ SOA = "ns.example. admin.example. 1 2 3 4 30"
 
 
 def make_response(*records: str, authority: tuple[str, ...] = ()) -> Message:
-    """`name ttl type data` each."""
+    """Build a response from records in the form `name ttl type data`."""
     response = dns.message.make_response(dns.message.make_query("www.example.", "A"))
     for section, lines in ((response.answer, records), (response.authority, authority)):
         for line in lines:
@@ -47,7 +47,8 @@ def put(cache: ResponseCache, name: str, now: float, ttl: int = 60, text: str = 
         ((), (), 0),
         (("www.example. 0 A 192.0.2.1",), (), 0),
         (("www.example. 999999 A 192.0.2.1",), (), MAX_TTL_SECONDS),
-        (("www.example. 2147483648 A 192.0.2.1",), (), 0),  # a TTL that is none (RFC 2181 section 8)
+        # a TTL with the top bit set counts as 0 (RFC 2181 section 8)
+        (("www.example. 2147483648 A 192.0.2.1",), (), 0),
     ],
 )
 def test_cache_ttl_is_derived_from_record_ttls_and_soa(

@@ -1,4 +1,4 @@
-"""What is not the mesh's: asked of resolvers that are slow, silent, dead, lying, short of room."""
+"""Tests of DNS forwarding to resolvers that are slow, silent, unreachable, spoofed or truncating."""
 
 import asyncio
 from collections.abc import Callable
@@ -138,7 +138,7 @@ def test_client_query_flags_are_forwarded_upstream(flags: int) -> None:
             await harness.query("www.example")
             response = await harness.query("www.example", flags=flags)
             assert upstream.queries[-1][0].flags == flags
-            assert len(upstream.queries) == 2  # another question than the first
+            assert len(upstream.queries) == 2  # a different query from the first
             copied = dns.flags.RD | dns.flags.CD
             assert response.flags & copied == flags & copied
 
@@ -186,7 +186,7 @@ def test_invalid_tcp_response_fails_over_to_next_server(payload: bytes) -> None:
 
 
 def _respond_with_forgery(query: dns.message.Message, tcp: bool, mutation: str) -> list[bytes]:
-    """The truth, after a lie of one kind."""
+    """Return a response forged as `mutation` specifies, followed by the genuine one."""
     forgery = dns.message.make_query("www.example", "A", id=query.id)
     if mutation == "id":
         forgery.id ^= 1
@@ -226,7 +226,7 @@ def test_error_rcode_fails_over_to_next_server(code: dns.rcode.Rcode) -> None:
         ):
             for name in ("a.example", "b.example"):
                 assert record_texts(await harness.query(name)) == ["192.0.2.7"]
-            assert len(first.queries) == 1  # the other one is asked first from then on
+            assert len(first.queries) == 1  # the other resolver is now tried first
 
     asyncio.run(run())
 
@@ -258,7 +258,7 @@ def test_unreachable_and_silent_servers_are_skipped() -> None:
 
 
 def test_query_is_retried_after_first_attempt_times_out() -> None:
-    """The first try was given up when it comes; it is the second that hears of it, as a resolver knows by then."""
+    """The resolver ignores the first attempt and responds to the second."""
 
     async def run() -> None:
         calls = 0
@@ -298,7 +298,7 @@ def test_servfail_is_returned_after_total_timeout(monkeypatch: pytest.MonkeyPatc
     asyncio.run(run())
 
 
-# --- many at once -----------------------------------------------------------------------------------------------------------------
+# --- concurrent queries -----------------------------------------------------------------------------------------------
 
 
 async def start_queries(harness: RunningDnsServer, names: list[str]) -> list["asyncio.Task[dns.message.Message]"]:
@@ -317,7 +317,7 @@ def test_concurrent_identical_queries_share_one_upstream_query() -> None:
             tasks = await start_queries(harness, ["www.example", "WWW.Example", "www.eXample"] * 5)
             await eventually(lambda: harness.forwarder._callback_count == 15 and upstream.queries)
             assert len(harness.forwarder._callbacks) == 1
-            upstream.respond = respond_with_a_records  # from the second try on
+            upstream.respond = respond_with_a_records  # from the second attempt on
             responses = await asyncio.wait_for(asyncio.gather(*tasks), WAIT_TIMEOUT_SECONDS)
             assert {tuple(record_texts(response)) for response in responses} == {("192.0.2.7",)}
             assert len(upstream.queries) == 2

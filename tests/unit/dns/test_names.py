@@ -1,4 +1,4 @@
-"""The mesh's names, from a picture of it."""
+"""Tests of resolving mesh names from a registry snapshot."""
 
 from dataclasses import replace
 
@@ -164,7 +164,7 @@ def test_mesh_names_return_servfail_before_first_snapshot() -> None:
     early = names.resolve(dns.name.from_text("orders.mesh"), Kind.A)
     assert early is not None
     assert (rcode(early), early.authority) == ("SERVFAIL", [])
-    # The registry itself is looked up by such a name.
+    # The registry itself is resolved by such a name.
     assert names.resolve(dns.name.from_text("orders.shop.svc.cluster.local"), Kind.A) is None
     stale = MeshResolver(ZONE, replace(SNAPSHOT, stale=True))
     assert stale.resolve(dns.name.from_text("orders.mesh"), Kind.A) is not None

@@ -1,4 +1,4 @@
-"""What a pod's /etc/resolv.conf says, and what its cluster means by a name."""
+"""Tests of resolv.conf parsing and Kubernetes Service name matching."""
 
 import pytest
 
@@ -49,7 +49,8 @@ def test_unusual_resolv_conf_contents_are_tolerated(
 def test_own_address_is_excluded_from_upstream_servers() -> None:
     servers = ("127.0.0.1", "::1", "0.0.0.0", "::ffff:127.0.0.1", "127.0.0.53", "10.96.0.10")
     assert filter_upstream_servers(servers, 53) == ("127.0.0.53", "10.96.0.10")
-    assert filter_upstream_servers(servers, 3602) == servers  # at port 53 of this machine somebody else is
+    # the sidecar is not on port 53, so these are other servers
+    assert filter_upstream_servers(servers, 3602) == servers
 
 
 @pytest.mark.parametrize(

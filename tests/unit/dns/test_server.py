@@ -1,4 +1,4 @@
-"""The server of mesh DNS on real sockets, asked by dnspython: what it answers from the picture."""
+"""Tests of the mesh DNS server over real sockets, with dnspython as the client."""
 
 import asyncio
 import socket
@@ -129,7 +129,7 @@ def test_responses_reflect_latest_snapshot() -> None:
     run_scenario(scenario)
 
 
-# --- what is wrong --------------------------------------------------------------------------------------------------------------
+# --- invalid queries --------------------------------------------------------------------------------------------------
 
 
 def test_non_internet_class_is_rejected() -> None:
@@ -170,11 +170,11 @@ VALID_QUERY = dns.message.make_query("orders.mesh", "A", id=4711).to_wire()
     "packet",
     [
         VALID_QUERY[:4] + b"\0\2" + VALID_QUERY[6:] + VALID_QUERY[12:],  # two questions
-        VALID_QUERY[:4] + b"\0\0" + VALID_QUERY[6:12],  # none
+        VALID_QUERY[:4] + b"\0\0" + VALID_QUERY[6:12],  # no question
         VALID_QUERY[:-1],
         VALID_QUERY + b"x",
         VALID_QUERY[:12] + b"\xc0\x0c" + VALID_QUERY[-4:],
-        VALID_QUERY[:-4] + b"\0\x29\0\1",  # for an OPT record
+        VALID_QUERY[:-4] + b"\0\x29\0\1",  # a question of type OPT
         VALID_QUERY + bytes(5000),
         VALID_QUERY[:12],
     ],
@@ -206,7 +206,7 @@ def test_short_packets_and_responses_are_dropped(packet: bytes) -> None:
     run_scenario(scenario)
 
 
-# --- EDNS and length ------------------------------------------------------------------------------------------------------------
+# --- EDNS and message size --------------------------------------------------------------------------------------------
 
 
 def test_response_uses_edns_only_if_query_does() -> None:
@@ -295,7 +295,7 @@ def framed(*packets: bytes) -> bytes:
 
 
 async def read_response_id(reader: asyncio.StreamReader) -> int:
-    """Of the next answer. To parse thousands whole would take longer than the server waits for a reader."""
+    """Return the next response's ID. Fully parsing thousands of responses would exceed the server's idle timeout."""
     packet = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
     return int.from_bytes(packet[:2], "big")
 
@@ -324,7 +324,7 @@ def test_write_buffer_is_bounded_when_tcp_client_does_not_read() -> None:
         reader, writer = await asyncio.open_connection(LOOPBACK, harness.port, limit=1)
         questions = framed(*(build_query(query_id, "crowd.mesh", "TXT") for query_id in range(600)))
         writer.write(questions)
-        full = 64 * 1024  # from here on asyncio calls a buffer full
+        full = 64 * 1024  # asyncio's default high-water mark
         (size,) = await eventually(
             lambda: [size for s in harness.server._tcp_writers if (size := s.transport.get_write_buffer_size()) > full]
         )
@@ -404,7 +404,7 @@ def test_missing_resolv_conf_yields_no_servers(tmp_path: Any) -> None:
     assert read_system_resolv_conf(tmp_path / "none").servers == ()
 
 
-# --- the others -------------------------------------------------------------------------------------------------------------------
+# --- forwarding -------------------------------------------------------------------------------------------------------
 
 
 def test_external_names_are_rejected_without_upstream_servers() -> None:
@@ -420,7 +420,7 @@ def test_mesh_names_are_never_forwarded() -> None:
             for name in ("orders.mesh", "unknown.mesh", "localhost", "a.localhost", "1.0.0.127.in-addr.arpa"):
                 await harness.query(name)
                 await harness.query(name, "PTR" if name.endswith("arpa") else "TXT")
-            assert upstream.names == ["1.0.0.127.in-addr.arpa."]  # its address, which is no question for its name
+            assert upstream.names == ["1.0.0.127.in-addr.arpa."]  # only the non-PTR query for this name is forwarded
 
     asyncio.run(run())
 

@@ -1,4 +1,4 @@
-"""One end of a link and the other, joined in memory: asking, how many at once, cancelling, leaving, and ends that do not keep to the rules."""
+"""Tests of two link peers joined in memory: requests, flow control, cancellation, shutdown and protocol errors."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ HELLO = link_frames.encode_hello(Hello(4096))
 
 
 def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """On a loop whose time is the test's."""
+    """Run the scenario on an event loop with virtual time."""
     run(ManualClock(), scenario())
 
 
@@ -45,7 +45,7 @@ def summarize_outcomes(outcomes: OutcomeRecorder) -> list[FailureKind | int]:
     return [outcome.kind if isinstance(outcome, RequestFailure) else outcome.status for outcome in outcomes]
 
 
-# --- asking and answering -------------------------------------------------------------------------------------------------------
+# --- requests and responses -------------------------------------------------------------------------------------------
 
 
 def test_both_peers_send_requests_and_responses_arrive_in_any_order() -> None:
@@ -81,7 +81,7 @@ def test_request_and_response_arrive_unchanged() -> None:
         await joined.settle()
         assert served.exchanges[0].request == request
         served.exchanges[0].respond(response)
-        served.exchanges[0].respond(ok())  # once is enough
+        served.exchanges[0].respond(ok())  # a second response is ignored
         await joined.settle()
         assert outcomes == [response]
 
@@ -118,7 +118,7 @@ def test_frame_decoding_does_not_depend_on_split_position(frames: int) -> None:
     run_scenario(scenario)
 
 
-# --- how many at once -----------------------------------------------------------------------------------------------------------------------
+# --- flow control -----------------------------------------------------------------------------------------------------
 
 
 def test_requests_over_peer_concurrency_limit_are_queued_in_order() -> None:
@@ -146,7 +146,7 @@ def test_request_is_rejected_when_queue_is_full() -> None:
     async def scenario() -> None:
         outcomes = OutcomeRecorder()
         left = Link(RecordingLinkHandler())
-        TransportPair(left, RawLinkPeer(None))  # which grants nothing
+        TransportPair(left, RawLinkPeer(None))  # a peer that grants no requests
         for _ in range(MAX_QUEUED_REQUESTS):
             left.request(GET, None, OutcomeRecorder().callback())
         left.request(GET, None, outcomes.callback())
@@ -162,7 +162,7 @@ def test_new_requests_are_queued_while_peer_does_not_read() -> None:
         left, _, joined = await connect_links(RecordingLinkHandler(), served)
         left.request(post(bytes(2 * HIGH_WATER_BYTES)), 5, outcomes.callback())
         await run_loop_once()
-        await asyncio.sleep(0)  # it is written, and nobody reads
+        await asyncio.sleep(0)  # the frame is written but not read
         left.request(GET, 5, outcomes.callback())
         await run_loop_once()
         await run_loop_once()
@@ -185,7 +185,7 @@ def test_large_responses_in_both_directions_do_not_deadlock() -> None:
         for exchange in (
             *one.exchanges,
             *two.exchanges,
-        ):  # both write more than their sockets take, before either reads
+        ):  # both peers overfill their socket buffers before either reads
             exchange.respond(ok(bytes(2 * HIGH_WATER_BYTES)))
         await run_loop_once()
         await run_loop_once()
@@ -261,7 +261,7 @@ def test_unread_large_responses_stay_within_memory_budget() -> None:
     run_scenario(scenario)
 
 
-# --- cancelling and time ------------------------------------------------------------------------------------------------------------
+# --- cancellation and timeouts ----------------------------------------------------------------------------------------
 
 
 def test_cancel_completes_request_once_and_notifies_peer() -> None:
@@ -293,7 +293,7 @@ def test_cancel_racing_with_response_keeps_link_usable() -> None:
         await joined.settle()
         assert summarize_outcomes(outcomes) == [FailureKind.CANCELLED]
         assert served.cancelled == []
-        right.request(GET, 5, OutcomeRecorder().callback())  # the link is as good as before
+        right.request(GET, 5, OutcomeRecorder().callback())  # the link still works
         left.request(GET, 5, outcomes.callback())
         await joined.settle()
         assert len(served.exchanges) == 2
@@ -374,7 +374,7 @@ def test_ping_returns_peer_health() -> None:
 def test_ping_returns_none_on_timeout_or_closed_link() -> None:
     async def scenario() -> None:
         left, _, joined = await connect_links(RecordingLinkHandler(), RecordingLinkHandler())
-        assert await left.ping(2) is None  # nothing moves
+        assert await left.ping(2) is None  # no data is transferred
         ping_task = asyncio.ensure_future(left.ping(2))
         await run_loop_once()
         left.abort()
@@ -385,7 +385,7 @@ def test_ping_returns_none_on_timeout_or_closed_link() -> None:
     run_scenario(scenario)
 
 
-# --- the end ------------------------------------------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
 def test_draining_link_closes_after_requests_finish_in_both_directions() -> None:
@@ -403,7 +403,7 @@ def test_draining_link_closes_after_requests_finish_in_both_directions() -> None
         one.exchanges[0].respond(ok())
         await joined.settle()
         assert not left.closed.is_set()
-        left.request(post(b"finishing needs this"), 5, outcomes.callback())  # it takes nothing more, but may ask
+        left.request(post(b"finishing needs this"), 5, outcomes.callback())  # a draining peer can still send requests
         await joined.settle()
         two.exchanges[0].respond(ok())
         two.exchanges[1].respond(ok())
@@ -427,7 +427,7 @@ def test_idle_link_closes_immediately_after_goodbye() -> None:
 
 
 def test_request_racing_with_goodbye_is_rejected_not_broken() -> None:
-    """It can be asked elsewhere then, and costs no attempt."""
+    """The request can then be retried elsewhere without counting against the retry limit."""
 
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
@@ -530,7 +530,7 @@ def test_hello_goodbye_and_disconnect_callbacks_run_once_in_order() -> None:
     assert events == ["hello", "goodbye", "end"]
 
 
-# --- time limits ----------------------------------------------------------------------------------------------------------------------
+# --- link timeouts ----------------------------------------------------------------------------------------------------
 
 
 def test_peer_without_hello_is_disconnected_after_timeout() -> None:
@@ -574,7 +574,7 @@ def test_peer_that_stops_reading_is_disconnected(leaving: bool) -> None:
     run_scenario(scenario)
 
 
-# --- limits and what is malformed -------------------------------------------------------------------------------------------------------
+# --- size limits and malformed frames ---------------------------------------------------------------------------------
 
 
 def test_bodies_over_limit_fail_as_too_large() -> None:

@@ -1,4 +1,4 @@
-"""The link's frames, held to their vectors, and what is made of bytes that are meant to hurt."""
+"""Tests of the link frame codec against the test vectors and malicious input."""
 
 import json
 import struct

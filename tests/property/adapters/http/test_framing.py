@@ -27,7 +27,7 @@ ONE_CHUNK = re.compile(rb"0*1%b\r\nx\r\n0+%b\r\n(%b\r\n)*\r\n" % (CHUNK_EXT, CHU
 
 
 def read_request(pieces: list[bytes]) -> bytes | int | None:
-    """The body, or the status of the rejection; None if the request is incomplete or has no body."""
+    """Return the body or the rejection status, or None if the request is incomplete or has no body."""
     reader = RequestReader(LIMITS)
     try:
         for piece in pieces:

@@ -1,4 +1,4 @@
-"""What must hold for any frames: the server never breaks, and keeps nothing of clients that are gone."""
+"""Property tests: no HTTP/2 frame sequence crashes the server, and disconnected clients leave no state behind."""
 
 from h2.errors import ErrorCodes
 from hypothesis import given
@@ -12,7 +12,7 @@ from tests.support.http2_client import SETTINGS, frame
 from tests.support.http_tools import FakeConnectionOwner, MemoryTransport, echo
 
 REQUEST = b"\x82\x84\x87\x01\x01a"
-"""GET https://a/ by the numbers of HPACK's table."""
+"""`GET https://a/`, encoded with HPACK's static table."""
 PAYLOADS = st.sampled_from(
     [
         b"", REQUEST, b"\x83" + REQUEST[1:], REQUEST[:2], REQUEST[2:], bytes(4), bytes(5), bytes(8), b"\x7f\xff\xff\xff", b"\0\0\0\1",

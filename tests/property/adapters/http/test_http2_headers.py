@@ -22,7 +22,7 @@ TARGETS = [b"/", b"/a?b", b"*", b"", b"a", b"/ ", b"/\xff", b"/#", b"http://shop
 
 
 def parse_as_http1(method: bytes, target: bytes, headers: Headers) -> RequestHead | int:
-    """Or the status of its refusal."""
+    """Parse the request as HTTP/1.1, and return its head or the rejection status."""
     lines = [b"%b %b HTTP/1.1" % (method, target), *[b"%b: %b" % header for header in headers]]
     try:
         return parse_head(b"\r\n".join(lines) + HEAD_END, Limits())

@@ -1,4 +1,4 @@
-"""What must hold for any bytes: the server never breaks, and how they are cut into pieces changes nothing."""
+"""Property tests: no input crashes the HTTP server, and the result does not depend on how the input is split."""
 
 import re
 
@@ -33,7 +33,7 @@ def feed(connection: Http1Connection, transport: MemoryTransport, pieces: list[b
 
 
 def parse_stream(pieces: list[bytes]) -> tuple[list[HttpRequest], bytes]:
-    """What the handler sees of a stream that comes in `pieces`, and what is answered."""
+    """Feed `pieces` to a connection, and return the dispatched requests and the output."""
     received: list[HttpRequest] = []
 
     def handler(exchange: HttpExchange) -> None:
@@ -85,7 +85,7 @@ def test_arbitrary_bytes_do_not_crash_server(pieces: list[bytes]) -> None:
     responses = written.count(b"HTTP/1.1 200 OK\r\nMethod")
     assert responses == len(received)
     unsplit, _ = parse_stream([b"".join(pieces)])
-    # A refusal may come earlier in a stream that comes in pieces, but nothing else is made of it.
+    # A split stream can be rejected earlier, but is never parsed differently.
     assert received == unsplit
 
 
@@ -105,7 +105,7 @@ BODY = st.one_of(st.none(), st.binary(max_size=200))
 
 @st.composite
 def valid_requests(draw: st.DrawFn) -> tuple[HttpRequest, bytes]:
-    """A request, and one of the ways to write it."""
+    """Generate a request and one of its valid encodings."""
     method, target, body = draw(METHOD), draw(TARGET), draw(BODY)
     headers = [(draw(st.sampled_from([b"Host", b"host", b"HOST"])), b"localhost"), *draw(st.lists(HEADER, max_size=8))]
     payload = body or b""
@@ -116,7 +116,7 @@ def valid_requests(draw: st.DrawFn) -> tuple[HttpRequest, bytes]:
             headers.append((b"Transfer-Encoding", b"chunked"))
             payload = _chunks(draw, body)
     headers = draw(st.permutations(headers))
-    # A tab behind a framing field's value is refused: right by the grammar, but used only to smuggle.
+    # A tab after a framing header's value is rejected: the grammar allows it, but it is used only for smuggling.
     spaces = {
         name: draw(st.sampled_from([b"", b" ", b"   "] if name in FRAMING else [b"", b" ", b"\t "]))
         for name, _ in headers

@@ -1,4 +1,4 @@
-"""Servers that accept a connection only when they are done with another, as Python's own with one thread."""
+"""Tests of the client against servers that accept only a limited number of connections, like `http.server`."""
 
 import asyncio
 import contextlib
@@ -40,7 +40,7 @@ class OkHandler(BaseHTTPRequestHandler):
 
 
 class ThreadPerConnectionApp:
-    """`http.server` with as many threads as it is told to `add_thread` with, each of which serves one connection until that ends."""
+    """An `http.server` app with one thread per `add_thread` call. Each thread serves a connection until it closes."""
 
     def __init__(self, stack: contextlib.AsyncExitStack, listening: socket.socket) -> None:
         self._stack = stack
@@ -59,7 +59,7 @@ class ThreadPerConnectionApp:
 
 @contextlib.asynccontextmanager
 async def running_app() -> AsyncIterator[tuple[Client, ThreadPerConnectionApp]]:
-    """With one thread, and a client that keeps its connections."""
+    """Yield a keep-alive client and a single-threaded app."""
     async with contextlib.AsyncExitStack() as stack:
         listening = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=64))
         started = ThreadPerConnectionApp(stack, listening)
@@ -69,7 +69,7 @@ async def running_app() -> AsyncIterator[tuple[Client, ThreadPerConnectionApp]]:
         )
         try:
             yield client, started
-        finally:  # its connections keep the threads
+        finally:  # the client's open connections would block the threads
             await client.close()
 
 
@@ -81,7 +81,7 @@ async def send_get(client: Client) -> HttpResponse | RequestFailure:
 
 @contextlib.asynccontextmanager
 async def generate_load(client: Client) -> AsyncIterator[asyncio.Event]:
-    """It has as many callers as the app was found to serve. The event is set whenever that changes."""
+    """Keep as many requests in flight as the detected connection limit. The event is set when that limit changes."""
     changed, is_stopped = asyncio.Event(), False
     client.on_limit_change = changed.set
 

@@ -1,4 +1,4 @@
-"""Clients that begin with a TLS handshake or a PROXY header, over real sockets and on both event loops."""
+"""Tests of TLS and PROXY handshakes, over real sockets and on both event loops."""
 
 import asyncio
 import socket
@@ -97,7 +97,7 @@ def test_address_with_most_handshakes_loses_its_oldest_one(run) -> None:
         ):
             handshakes.add(task, address)
         await run_loop_once()
-        # In IPv6 both are one client. Where all have one, the oldest goes.
+        # Both IPv6 addresses count as one client. When every client has one handshake, the oldest is cancelled.
         assert [task.cancelled() for task in tasks] == [True, True, False, False, False, False]
         handshakes.set_client_address(tasks[4], "10.0.0.2")  # behind a load balancer
         handshakes.add(tasks[5], "10.0.0.4")

@@ -1,4 +1,4 @@
-"""What the HTTP client makes of an app, good or bad: real sockets, apps that say exactly what the test says."""
+"""Tests of the HTTP client over real sockets, against scripted apps that behave well or badly."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
 
 
 class FakeApp:
-    """A fake app: `script` plays each of its connections, numbered from 0."""
+    """A fake app that runs `script` for each connection, numbered from 0."""
 
     def __init__(self, script: Script) -> None:
         self.connections = 0
@@ -48,7 +48,7 @@ class FakeApp:
             await self._script(peer, number)
             await peer.read_to_eof()
         except (OSError, asyncio.IncompleteReadError):
-            pass  # the client went
+            pass  # the client disconnected
         except AssertionError as error:
             self.errors.append(error)
         finally:
@@ -64,7 +64,7 @@ class FakeApp:
 async def running_app(
     script: Script, kind: type[Client] = Client, **options: Any
 ) -> AsyncIterator[tuple[Client, FakeApp]]:
-    """A client and the app that it asks."""
+    """Yield a client and the fake app that it calls."""
     fake_app = FakeApp(script)
     listener = await asyncio.start_server(fake_app, "127.0.0.1", 0)
     client = kind("127.0.0.1", listener.sockets[0].getsockname()[1], **{"max_response": 1000, **options})
@@ -91,7 +91,7 @@ async def send_request(
 
 
 def respond_with(*responses: bytes, then_close: bool = False) -> Script:
-    """An app that gives one answer to each request of a connection."""
+    """Return a script that sends one of `responses` for each request on a connection."""
 
     async def script(peer: RawPeer, _: int) -> None:
         for response in responses:
@@ -336,11 +336,11 @@ def test_response_over_size_limit_fails_as_too_large(run) -> None:
 def test_incomplete_response_fails_at_timeout(run, raw: bytes, failure: FailureKind) -> None:
     async def scenario() -> None:
         async with running_app(respond_with(raw)) as (client, fake_app):
-            # By then it has to be connected, and what came read, also on a machine with too much to do.
+            # The timeout must leave time to connect and read the partial response, even on a busy machine.
             failed = await send_request(client, GET, timeout=1.0)
             assert isinstance(failed, RequestFailure)
             assert (failed.kind, failed.status) == (failure, 200 if failure is FailureKind.TOO_LARGE else None)
-            await fake_app.wait_closed()  # the connection is gone, so nothing late is read as the next answer
+            await fake_app.wait_closed()  # closed, so late data cannot be read as the next response
 
     run(scenario())
 
@@ -415,7 +415,7 @@ LATE_BODY_CASES = [
 def test_late_body_of_bodyless_response_is_not_read_as_next_response(
     run, request_: HttpRequest, head: bytes, late: bytes
 ) -> None:
-    """It comes when the next call is already under way, and that is no call which could be repeated."""
+    """The late body arrives while the next request, which cannot be retried, is already in flight."""
 
     async def script(peer: RawPeer, number: int) -> None:
         await peer.request()
@@ -475,7 +475,7 @@ def test_ntlm_or_negotiate_connection_is_not_reused(
 
 @pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
 def test_partial_response_is_acked_without_delay(run) -> None:
-    """With Nagle's algorithm on, the app's kernel keeps the second piece until then: 40 ms, on a kept connection."""
+    """With Nagle's algorithm, the app's second write waits for the ACK, which is delayed 40 ms on a reused connection."""
 
     async def script(peer: RawPeer, _: int) -> None:
         sock = peer.writer.get_extra_info("socket")
@@ -493,7 +493,7 @@ def test_partial_response_is_acked_without_delay(run) -> None:
                 assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
                 times.append(time.perf_counter() - begun)
             assert fake_app.connections == 1
-            return sorted(times)[3]  # with the delay only the first is quick, and without it never all are slow
+            return sorted(times)[3]  # with delayed ACKs, only the first request would be fast
 
     assert run(scenario()) < 0.03
 
@@ -603,7 +603,7 @@ def test_retry_is_not_sent_to_dying_app_that_still_listens(run, monkeypatch: pyt
         await peer.request()
         (connection,) = client._open_connections
         peer.reset()
-        await until(lambda: client._open_connections.keys() - {connection})  # the kernel has made the next connection
+        await until(lambda: client._open_connections.keys() - {connection})  # the next connection is established
         listening.close()
         failed = await with_timeout(second)
         assert isinstance(failed, RequestFailure)
@@ -656,7 +656,7 @@ def test_early_response_before_body_is_read_is_accepted(run) -> None:
 
 
 def test_connection_is_not_reused_after_large_request_body(run) -> None:
-    """As gunicorn does: it answers with keep-alive, finds the rest of the body too long to drop, and closes."""
+    """Mimic gunicorn, which responds with keep-alive and then closes because the unread body is too long to drain."""
     upload = POST._replace(body=b"x" * 2**16)
 
     async def script(peer: RawPeer, _: int) -> None:
@@ -686,7 +686,8 @@ def test_early_response_is_returned_even_if_body_write_fails_first(run) -> None:
                 await with_timeout(loop.sock_recv(app_socket, 1))  # with the rest unread, closing resets the connection
                 app_socket.send(OK)
                 await with_timeout(first)
-                # Just before the request leaves, so that the event loop has seen neither the answer nor the reset.
+                # Do this just before the request is sent, so that the event loop has seen neither the response nor the
+                # reset.
                 loop.call_soon(app_socket.send, b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno")
                 loop.call_soon(app_socket.close)
                 second, _ = start_request(client, POST._replace(body=b"x" * 2**20))
@@ -702,7 +703,7 @@ def test_early_response_is_returned_even_if_body_write_fails_first(run) -> None:
     ids=["a refused upload", "a success", "a crash", "a small request"],
 )
 def test_upload_rejection_is_returned_even_if_reset_discards_its_body(run, status, size, is_returned) -> None:
-    """As Java's HttpServer does: Nagle's algorithm holds the body back, and the close discards it."""
+    """Mimic Java's HttpServer: Nagle's algorithm delays the body, and closing the socket discards it."""
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -776,7 +777,7 @@ def test_cancel_after_response_has_no_effect(run) -> None:
 
 
 def test_cancel_between_response_and_callback_keeps_connection_open(run) -> None:
-    """The connection may carry another call by then."""
+    """The connection may already be carrying another request."""
 
     class Cancelling(Client):
         def schedule_completion(self, pending: Any, outcome: HttpResponse | RequestFailure) -> None:
@@ -810,7 +811,7 @@ def test_request_over_connection_limit_is_rejected(run) -> None:
 
 
 def test_closed_connection_frees_its_slot_immediately(run) -> None:
-    """An app that closes after each answer, asked again from within the answer."""
+    """The app closes after each response, and the next request is sent from the response callback."""
 
     async def scenario() -> None:
         closing = build_response(b"Connection: close", b"Content-Length: 0")
@@ -834,7 +835,7 @@ def test_closed_connection_frees_its_slot_immediately(run) -> None:
 
 @pytest.mark.parametrize("timeout", [0.2, 0.0, None], ids=["no-answer", "no-connection", "cancelled"])
 def test_abandoned_request_frees_its_connection_slot_immediately(run, timeout: float | None) -> None:
-    """Asked again from within the failure, as what waits for room at the app is."""
+    """The next request is sent from the failure callback, as happens when requests are queued for the app."""
 
     async def scenario() -> None:
         request_received = asyncio.Event()
@@ -920,7 +921,7 @@ def test_client_handles_concurrent_requests_to_meshq_server(run) -> None:
 
 @pytest.mark.parametrize("then_close", [False, True])
 def test_response_is_freed_without_garbage_collection(run, then_close: bool) -> None:
-    """Also where the collector of cycles comes seldom."""
+    """Reference counting must free the response, because the cycle collector may run rarely."""
     size = 8 * 2**20
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""What HTTP/2 changes for nobody behind the server, and what a client can do badly in it without disturbing others."""
+"""Tests of the HTTP/2 server: handlers see the same requests as over HTTP/1, and abusive clients are contained."""
 
 import asyncio
 import gc
@@ -57,7 +57,7 @@ GET = b"\x82\x84\x87\x01\x01a"
 
 
 def parse_as_http1(raw: bytes) -> HttpRequest:
-    """What the handler gets of a request in HTTP/1.1."""
+    """Return the request that the handler receives for these HTTP/1.1 bytes."""
     received: list[HttpExchange] = []
     in_memory_connection(received.append)[0].data_received(raw)
     return received[0].request
@@ -338,7 +338,7 @@ def test_stream_reset_triggers_disconnect_callback() -> None:
     assert disconnected == [b"/1", b"/2"]
 
 
-# --- what is bounded ------------------------------------------------------------------------------------------------------
+# --- resource limits --------------------------------------------------------------------------------------------------
 
 
 def test_large_body_is_read_only_after_memory_is_reserved() -> None:
@@ -370,7 +370,7 @@ def test_large_body_is_read_only_after_memory_is_reserved() -> None:
 
 
 def test_cookie_repeated_through_hpack_is_stored_once() -> None:
-    """Nobody counts the headers of requests whose bodies are still to come."""
+    """No memory budget covers the headers of requests whose bodies are still arriving."""
     client, cookie = Http2Client(echo), b"a" * 3000
     tracemalloc.start()
     try:
@@ -492,7 +492,7 @@ def test_writing_stops_when_client_does_not_read_socket() -> None:
 
 
 def test_requests_are_not_dispatched_while_client_is_stalled() -> None:
-    """Some bytes can repeat a long path, and the answer may be a redirect with all of it."""
+    """A few HPACK bytes can repeat a long path, and each response could be a redirect that contains it."""
     received: list[bytes] = []
 
     def redirect(exchange: HttpExchange) -> None:
@@ -534,7 +534,7 @@ def test_streams_over_advertised_concurrency_limit_are_rejected() -> None:
     assert len(received) == MAX_STREAMS + 1
 
 
-# --- clients that mean harm -------------------------------------------------------------------------------------------------
+# --- malicious clients ------------------------------------------------------------------------------------------------
 
 
 def window_update(more: int, stream: int = 0) -> bytes:
@@ -644,7 +644,7 @@ def test_resets_of_older_streams_do_not_use_flood_budget() -> None:
     ids=["window", "data"],
 )
 def test_client_provoked_server_resets_use_flood_budget(provoke: Callable[[int], bytes]) -> None:
-    """CVE-2025-8671: the requests are begun, and do not count as unanswered."""
+    """CVE-2025-8671: the requests are dispatched, but after the reset they no longer count as open streams."""
     disconnected: list[bytes] = []
 
     def handler(exchange: HttpExchange) -> None:
@@ -735,7 +735,7 @@ def test_client_cannot_grow_the_memory_of_an_idle_connection() -> None:
     assert traced_bytes < 150_000
 
 
-# --- time limits, turned by hand ----------------------------------------------------------------------------------------------
+# --- timeouts, with a manual clock ------------------------------------------------------------------------------------
 
 
 def test_slow_body_fails_its_stream_and_slow_header_closes_connection() -> None:
@@ -793,7 +793,7 @@ def test_unread_response_is_reset_after_idle_timeout(busy: bool) -> None:
     client = Http2Client(lambda exchange: exchange.respond(HttpResponse(200, [], b"abc")), window=1, reads=False)
     stream = client.request(request_headers())
     if busy:
-        client.connection.pause_writing()  # another answer is on its way, and need not suffer
+        client.connection.pause_writing()  # another response is being sent and must not be affected
     for now in (1.0, 59.0, 60.0):
         client.connection.check_timeouts(now)
     client.pump()
@@ -852,7 +852,7 @@ def test_drain_finishes_open_streams_and_rejects_new_ones() -> None:
 
 
 def test_second_goaway_keeps_last_stream_id_of_first() -> None:
-    """The client may have asked elsewhere already."""
+    """The client may already have retried the later streams elsewhere."""
     client = Http2Client(lambda exchange: None)
     stream = client.request(request_headers())
     client.connection.drain()
@@ -864,7 +864,7 @@ def test_second_goaway_keeps_last_stream_id_of_first() -> None:
 def test_half_close_tolerates_connection_already_reset_by_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The kernel says so before the event loop does."""
+    """The kernel reports the error before the event loop does."""
 
     def write_eof(transport: MemoryTransport) -> None:
         raise OSError(ENOTCONN, "Transport endpoint is not connected")
@@ -936,7 +936,7 @@ def test_server_close_waits_for_http2_responses(run) -> None:
             running_server(handler, http2=Http2Connection) as (server, port),
             connected(port) as peer,
         ):
-            client = Http2Client(echo)  # only for its words
+            client = Http2Client(echo)  # used only to encode frames
             client.h2.send_headers(1, request_headers(b"/last"), end_stream=True)
             peer.send(HTTP2_PREFACE + frame(SETTINGS) + client.h2.data_to_send())
             await handler.wait_for_requests(1)

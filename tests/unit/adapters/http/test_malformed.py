@@ -1,4 +1,4 @@
-"""No request of the corpus reaches a handler, and none harms the server."""
+"""Tests that no request in the malformed-request corpus reaches a handler or harms the server."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The health probe says whether the app is well, and if not, why."""
+"""Tests of the app health probe and its failure reasons."""
 
 import asyncio
 from collections.abc import Callable

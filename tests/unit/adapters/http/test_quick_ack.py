@@ -1,4 +1,4 @@
-"""An incomplete message is acknowledged at once, because a peer with Nagle's algorithm waits for that."""
+"""Tests that a partial message is acknowledged immediately, because Nagle's algorithm makes the peer wait for that."""
 
 import asyncio
 import socket

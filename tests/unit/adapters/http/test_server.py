@@ -1,4 +1,4 @@
-"""What the HTTP server promises its clients, over real sockets and on both event loops."""
+"""Tests of the HTTP/1 server, over real sockets and on both event loops."""
 
 import asyncio
 import json
@@ -196,7 +196,7 @@ def test_pipelining_is_limited_by_max_pipelined_and_read_buffer(run) -> None:
             async with connected(port) as other:
                 other.send(get(b"/other"))
                 await handler.wait_for_requests(4)
-            # 20 MB do not fit into the sockets' buffers: the client is held up, not the server filled.
+            # 20 MB exceeds the socket buffers, so the client must be blocked rather than the server buffering it all.
             assert peer.writer.transport.get_write_buffer_size() > 1_000_000
             for i in range(3):
                 handler.respond(i)
@@ -351,7 +351,7 @@ def test_client_that_sends_whole_body_before_reading_gets_413(run) -> None:
 
 @pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
 def test_partial_request_is_acked_without_delay(run) -> None:
-    """With Nagle's algorithm on, the client's kernel keeps the second piece until then: 40 ms, on a kept connection."""
+    """With Nagle's algorithm, the client's second write waits for the ACK, delayed by 40 ms on a reused connection."""
 
     async def scenario() -> float:
         async with running_server(echo) as (_, port), connected(port) as peer:
@@ -364,7 +364,7 @@ def test_partial_request_is_acked_without_delay(run) -> None:
                 peer.send(b"ok")
                 assert (await peer.read_response()).status == 200
                 times.append(time.perf_counter() - started_at)
-            return sorted(times)[3]  # with the delay only the first is quick, and without it never all are slow
+            return sorted(times)[3]  # with delayed ACKs, only the first request would be fast
 
     assert run(scenario()) < 0.03
 
@@ -436,7 +436,7 @@ def test_half_closed_client_gets_its_responses(run) -> None:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_closed_client_socket_is_detected_as_disconnect(run, host: str) -> None:
-    """A close sends the same FIN as a shut write side; only the kernel knows the difference."""
+    """A close sends the same FIN as a half-close; only the kernel can distinguish them."""
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -451,7 +451,7 @@ def test_closed_client_socket_is_detected_as_disconnect(run, host: str) -> None:
 
 
 async def wait_for_sweeps(server: Server) -> None:
-    """Wait until the time limits were looked at, twice."""
+    """Wait for two timeout sweeps."""
     swept = asyncio.Event()
     turns = 0
     loop = asyncio.get_running_loop()
@@ -601,7 +601,7 @@ def test_connection_over_limit_gets_503(run) -> None:
 
 
 def test_oldest_idle_connection_is_evicted_at_connection_limit(run) -> None:
-    """The oldest of them goes, and one that asks stays."""
+    """The oldest idle connection is evicted, while one with a request in flight stays open."""
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -650,7 +650,7 @@ def test_servers_can_share_connection_limit(run) -> None:
 
 
 def test_client_with_most_connections_is_evicted_first(run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At first with those that it does not use, then with those beyond MANY."""
+    """Its idle connections are evicted first, then busy ones beyond `GUARANTEED_CONNECTIONS_PER_CLIENT`."""
     monkeypatch.setattr("meshq.adapters.http.server.GUARANTEED_CONNECTIONS_PER_CLIENT", 2)
     handler, names = RecordingHandler(), iter(["modest", "greedy", "greedy", "greedy", "greedy", "a", "b", "c", "d"])
 
@@ -803,7 +803,7 @@ def test_requests_are_not_dispatched_until_client_reads_large_response(run) -> N
     run(scenario())
 
 
-# --- what is bounded, fed by hand: nothing to wait for ---
+# --- resource limits, on in-memory transports -------------------------------------------------------------------------
 
 
 def make_recording_connection(limits: Limits) -> tuple[list[HttpExchange], Http1Connection, MemoryTransport]:
@@ -850,7 +850,7 @@ def test_requests_before_half_close_get_responses_even_if_client_reads_slowly() 
 
 
 class SecureTransport(MemoryTransport):
-    """As if over TLS."""
+    """An in-memory transport that reports itself as TLS."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self if name == "sslcontext" else super().get_extra_info(name, default)
@@ -872,7 +872,7 @@ def test_last_tls_response_is_fully_written_before_close() -> None:
     connection = Http1Connection(server, exchanges.append)
 
     class Slow(SecureTransport):
-        """Takes one piece, and no more until it resumes."""
+        """A transport that pauses writing after each chunk."""
 
         def write(self, data: Any) -> None:
             super().write(data)
@@ -933,7 +933,7 @@ def test_idle_connections_do_not_retain_request_memory() -> None:
 
 
 def test_pending_request_is_stored_in_memory_only_once() -> None:
-    """Thousands may wait while a service is away."""
+    """Thousands of requests can be pending while a service is unavailable."""
     size, server, exchanges, waiting = 32_000, FakeConnectionOwner(), list[HttpExchange](), list[Http1Connection]()
     tracemalloc.start()
     try:
@@ -1013,7 +1013,7 @@ def test_large_body_waits_for_memory_without_timing_out(run) -> None:
 
 
 def test_unread_responses_stay_within_memory_budget(run) -> None:
-    body = bytes(16 * 2**20)  # more than the kernel takes for a client that does not read
+    body = bytes(16 * 2**20)  # exceeds the kernel's buffers if the client does not read
 
     def build_request(method: bytes) -> bytes:
         return method + b" / HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -1049,7 +1049,7 @@ def test_unread_responses_stay_within_memory_budget(run) -> None:
 
 
 def test_client_that_does_not_read_is_evicted_when_others_need_memory(run) -> None:
-    body = bytes(16 * 2**20)  # more than the kernel takes for a client that does not read
+    body = bytes(16 * 2**20)  # exceeds the kernel's buffers if the client does not read
 
     async def scenario() -> None:
         handler = RecordingHandler()
@@ -1132,7 +1132,7 @@ def test_slow_reader_is_aborted_only_when_it_stops_reading(monkeypatch: pytest.M
 
 
 def test_tls_responses_count_toward_memory_budget_until_read(run) -> None:
-    half = 16 * 2**20  # more than the kernel takes for a client that does not read
+    half = 16 * 2**20  # exceeds the kernel's buffers if the client does not read
     authority, server_context, client_context = (
         trustme.CA(),
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),

@@ -1,4 +1,4 @@
-"""A connection of the HTTP server that goes on in another protocol."""
+"""Tests of protocol upgrades on the HTTP server."""
 
 import asyncio
 from collections.abc import Callable
@@ -25,7 +25,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
 
 
 class EchoProtocol(asyncio.Protocol):
-    """Says again what it is told."""
+    """Echoes the data that it receives."""
 
     def __init__(self) -> None:
         self.transport: Any = None
@@ -58,7 +58,7 @@ class EchoProtocol(asyncio.Protocol):
 
 
 class UpgradeHandler:
-    """Hands connections that ask for /v1/link to an Echo; holds /hold until the test answers; echoes the rest."""
+    """Upgrades /v1/link to `EchoProtocol`, leaves /hold for the test to respond to, and echoes other requests."""
 
     def __init__(self) -> None:
         self.echoes: list[EchoProtocol] = []
@@ -93,7 +93,7 @@ def test_upgraded_connection_switches_protocol(run) -> None:
         async with running_server(UpgradeHandler()) as (_, port), connected(port) as peer:
             peer.send(UPGRADE_REQUEST)
             await expect_101(peer)
-            peer.send(b"GET / HTTP/1.1\r\n\r\n")  # is no HTTP any more
+            peer.send(b"GET / HTTP/1.1\r\n\r\n")  # no longer parsed as HTTP
             await expect_echo(peer, b"GET / HTTP/1.1\r\n\r\n")
 
     run(scenario())
@@ -148,7 +148,7 @@ def test_upgrade_does_not_happen_while_another_response_is_pending(run, method: 
             await until(lambda: handler.pending)
             handler.pending[0].respond(HttpResponse(200, [], b"held"))
             assert (await peer.read_response()).body == b"held"
-            if method == b"GET":  # they ran side by side
+            if method == b"GET":  # the requests ran concurrently
                 assert (await peer.read_response()).status == 503
                 peer.send(UPGRADE_REQUEST)
             await expect_101(peer)
@@ -230,11 +230,11 @@ def test_upgrade_fails_while_server_is_closing(run) -> None:
     run(scenario())
 
 
-# --- the link itself on it ------------------------------------------------------------------------------------------------------------
+# --- upgrading to a link ----------------------------------------------------------------------------------------------
 
 
 class LinkUpgradeHandler:
-    """A server's handler that makes links of its connections."""
+    """A handler that upgrades its connections to links."""
 
     def __init__(self, **options: Any) -> None:
         self.served = RecordingLinkHandler()
@@ -331,7 +331,7 @@ def test_link_without_hello_is_aborted_after_timeout(run, monkeypatch: pytest.Mo
 
 
 def test_reading_pauses_when_link_peer_floods_without_reading(run) -> None:
-    """What it sends stays in its own socket, and what is kept here is bounded."""
+    """The flood stays in the peer's socket buffer, so the server's memory use is bounded."""
     responses: list[int] = []
 
     def respond(exchange: HttpExchange) -> None:
