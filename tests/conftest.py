@@ -1,5 +1,7 @@
-"""What every test may ask for. Servers start when the first test asks, once a session, and are gone with it; see
-tests/support/servers/ for where they come from."""
+"""Fixtures and hooks shared by all tests.
+
+Servers start on first use, once per session, and stop when it ends. tests/support/servers/ finds or installs them.
+"""
 
 import functools
 import gc
@@ -39,7 +41,7 @@ from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
 from tests.support.servers.vhosts import mesh_vhost
 
-# Fast is the same examples every time, so that a failure in CI is the change's own; deep looks for new ones.
+# The fast profile is deterministic, so a CI failure is caused by the change. The deep profile tries new examples.
 settings.register_profile(
     "fast",
     max_examples=30,
@@ -59,18 +61,18 @@ if settings.default is not None and settings.default.derandomize:
 typer.testing._get_command = functools.cache(typer.testing._get_command)
 
 SHARED_BROKER_NODES = 3 if find.IS_LONG_RUN else 1
-"""Of the RabbitMQ that tests share. Those that break nodes have three of their own."""
+"""The number of nodes in the shared RabbitMQ cluster. Fault-injection tests use their own three-node cluster."""
 
 NO_DOCKER_MESSAGE = "no Docker engine answers"
 
 
 def _should_skip_docker() -> bool:
-    """Whether tests in containers are left out: never in CI, where they fail instead."""
+    """Return whether to skip container tests. In CI they are never skipped, and fail instead."""
     return find.IS_LONG_RUN and not os.environ.get("CI") and not is_docker_available()
 
 
 def _missing_kubernetes_tools() -> list[str]:
-    """The programs for want of which tests with a Kubernetes API server are left out: never in CI, where they fail instead."""
+    """Return the missing tools for which Kubernetes tests are skipped. In CI those tests fail instead."""
     return [] if os.environ.get("CI") else kubernetes.list_missing_executables()
 
 
@@ -79,8 +81,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def _close_and_then_warn(loop: uvloop.Loop) -> None:
-    """uvloop warns of each transport that a test left open, and then closes it. A warning that raises would skip the
-    closing, and `close` would wait for ever."""
+    """Close the loop, and only then emit its warnings.
+
+    uvloop warns about each transport that a test left open before it closes it. A warning that raises would skip the
+    closing, and `close` would hang.
+    """
     with warnings.catch_warnings(record=True, action="always") as left_open:
         super(uvloop.Loop, loop).close()
     for warning in left_open:
@@ -89,9 +94,9 @@ def _close_and_then_warn(loop: uvloop.Loop) -> None:
 
 def pytest_configure() -> None:
     uvloop.Loop.close = _close_and_then_warn
-    # A CI that cancels a run sends SIGTERM: end as with Ctrl-C, so that the servers and their data go.
+    # CI cancels a run with SIGTERM. Treat it like Ctrl-C, so that the servers and their data are cleaned up.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # A shell's background jobs ignore SIGINT, and so would every program that the tests start and end with it.
+    # A shell's background jobs ignore SIGINT, and subprocesses that the tests stop with SIGINT would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -110,7 +115,7 @@ def pytest_report_header() -> list[str]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
-    """The 10,000 tests and their modules stay to the end. The garbage collector would look at them again and again."""
+    """Exempt the collected tests and modules from garbage collection, which would otherwise rescan them repeatedly."""
     gc.disable()
     try:
         _precompile_worker_share(session.config)
@@ -123,8 +128,11 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
 
 
 def _precompile_worker_share(config: pytest.Config) -> None:
-    """Each process of -n collects all files in the same order. In a fresh clone all of them would rewrite the asserts
-    of the same file at the same time, so each begins with a share of its own, and finds the others in the cache."""
+    """Compile this xdist worker's share of the test files first.
+
+    All workers collect the files in the same order, so in a fresh clone they would all rewrite the same file's asserts
+    at the same time. This way each finds the other workers' files in the cache.
+    """
     if not (worker := getattr(config, "workerinput", None)) or not config.getoption("one_rabbitmq"):
         return
     files = sorted((ROOT / "tests").rglob("test_*.py"))
@@ -144,12 +152,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=deselected)
         deselected_set = set(deselected)
         items[:] = [item for item in items if item not in deselected_set]
-    if hasattr(config, "workerinput") and not find.IS_LONG_RUN:  # a process of -n
+    if hasattr(config, "workerinput") and not find.IS_LONG_RUN:  # an xdist worker
         _interleave_test_suites(items)
 
 
 def _interleave_test_suites(items: list[pytest.Item]) -> None:
-    """Contract tests mostly wait for servers, and others compute. Side by side they keep the processors busy."""
+    """Interleave I/O-bound contract tests with CPU-bound tests, to keep the processors busy."""
     position: dict[Path, float] = {}
     for folder, folder_files in groupby(
         dict.fromkeys(item.path for item in items), lambda file: file.relative_to(ROOT).parts[1]
@@ -161,7 +169,7 @@ def _interleave_test_suites(items: list[pytest.Item]) -> None:
 
 
 class _FileScheduler(LoadFileScheduling):
-    """One process of -n runs all files about Kubernetes, so that one API server is started."""
+    """Schedules all Kubernetes test files on one xdist worker, so that only one API server starts."""
 
     def _split_scope(self, nodeid: str) -> str:
         file = nodeid.partition("::")[0]
@@ -236,7 +244,7 @@ def pytest_xdist_setupnodes(config: pytest.Config) -> None:
         return
     stack = ExitStack()
     config.add_cleanup(stack.close)
-    with suppress(ServerUnavailableError):  # a test that needs it says what to do
+    with suppress(ServerUnavailableError):  # tests that need the server report the error
         cluster = stack.enter_context(find.any_rabbitmq(SHARED_BROKER_NODES))
         environment = stack.enter_context(pytest.MonkeyPatch.context())
         for name, value in find.cluster_environment(cluster).items():
@@ -245,14 +253,14 @@ def pytest_xdist_setupnodes(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def rabbitmq() -> Iterator[Cluster]:
-    """The RabbitMQ of all tests. Those that break nodes take `fault_cluster`."""
+    """The shared RabbitMQ cluster. Fault-injection tests use `fault_cluster`."""
     with find.any_rabbitmq(SHARED_BROKER_NODES) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def own_cluster() -> Iterator[Cluster]:
-    """Three nodes of one file, for `fault_cluster`."""
+    """A three-node cluster per test file, which backs `fault_cluster`."""
     with find.dedicated_rabbitmq() as cluster:
         yield cluster
 
@@ -266,7 +274,7 @@ def fault_cluster(own_cluster: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def vhost(request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of a new, empty virtual host of this test alone, on its `fault_cluster` if it has one."""
+    """The name of a new, empty virtual host for this test, on `fault_cluster` if the test uses it."""
     injects_faults = "fault_cluster" in request.fixturenames
     cluster: Cluster = request.getfixturevalue("fault_cluster" if injects_faults else "rabbitmq")
     name = cluster.new_vhost()
@@ -276,7 +284,7 @@ def vhost(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 def broker_url(rabbitmq: Cluster, vhost: str) -> str:
-    """All nodes, in a virtual host of this test alone."""
+    """A broker URL with all nodes and this test's own virtual host."""
     return rabbitmq.url(vhost)
 
 
@@ -288,7 +296,7 @@ def _session_redis() -> Iterator[RedisServer]:
 
 @pytest.fixture(scope="module")
 def redis_server(request: pytest.FixtureRequest) -> Iterator[RedisDatabases]:
-    """A Redis that no other worker uses while this file runs. Tests that break it take `fault_redis`."""
+    """A Redis that no other worker uses while this file runs. Fault-injection tests use `fault_redis`."""
     if os.environ.get(find.REDIS_URL_VARIABLE):
         with find.any_redis() as server:
             yield server
@@ -298,7 +306,7 @@ def redis_server(request: pytest.FixtureRequest) -> Iterator[RedisDatabases]:
 
 @pytest.fixture
 def redis_url(redis_server: RedisDatabases) -> Iterator[str]:
-    """An empty Redis database of this test alone."""
+    """The URL of an empty Redis database for this test only."""
     url = redis_server.new_database()
     yield url
     redis_server.release_database(url)
@@ -306,7 +314,7 @@ def redis_url(redis_server: RedisDatabases) -> Iterator[str]:
 
 @pytest.fixture
 def fault_redis() -> Iterator[RedisServer]:
-    """A Redis of this test alone, to kill, stop and start."""
+    """A dedicated Redis server that the test may kill, stop and start."""
     with find.dedicated_redis() as server:
         yield server
 
@@ -320,14 +328,14 @@ def redis_cluster() -> Iterator[redis_sets.RedisCluster]:
 
 @pytest.fixture(scope="session")
 def redis_sentinel() -> Iterator[redis_sets.SentinelDeployment]:
-    """A Redis master, a replica and three Sentinels. Tests that break them take `fault_sentinel`."""
+    """A Redis master, a replica and three Sentinels. Fault-injection tests use `fault_sentinel`."""
     with redis_sets.redis_sentinel() as sentinel:
         yield sentinel
 
 
 @pytest.fixture
 def fault_sentinel() -> Iterator[redis_sets.SentinelDeployment]:
-    """The same, of this test alone."""
+    """A dedicated Sentinel deployment that the test may break."""
     with redis_sets.redis_sentinel() as sentinel:
         yield sentinel
 
@@ -345,7 +353,7 @@ def free_port() -> int:
     return find_free_port()
 
 
-# --- other versions of them, in containers -----------------------------------------------------------------------------------
+# --- other server versions, in containers -----------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="session")

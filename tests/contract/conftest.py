@@ -30,12 +30,14 @@ TEST_TIMEOUT_SECONDS = 240
 
 
 DEFAULT_RABBITMQ_SUITES = ("test_broker", "test_durable")
-"""The suites of the port itself, and of what is promised on it: `make test` runs them over one node of RabbitMQ as well, `make test-all`
-all suites over three."""
+"""The core broker suites, which `make test` also runs on a one-node RabbitMQ.
+
+`make test-all` runs all suites on three nodes.
+"""
 REDIS_BACKENDS = (
     pytest.param("redis", marks=pytest.mark.redis),
     pytest.param("redis8", marks=pytest.mark.docker),
-    # What differs there is run each time by test_redis_servers.py.
+    # test_redis_servers.py always covers the behaviour that differs between Redis deployments.
     pytest.param("redis cluster", marks=[pytest.mark.redis, pytest.mark.long]),
     pytest.param("redis sentinel", marks=[pytest.mark.redis, pytest.mark.long]),
 )
@@ -68,7 +70,7 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBa
 
 @pytest.fixture(params=REGISTRY_BACKENDS)
 def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryBackend]:
-    for module in ("scripts", "registry"):  # these tests ask what Redis answers, not how soon
+    for module in ("scripts", "registry"):  # these tests check Redis's responses, not its latency
         monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_TIMEOUT_SECONDS", 60.0)
     if request.param == "embedded":
         yield EmbeddedRegistryBackend()
@@ -90,7 +92,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreBack
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a coroutine function in a loop of its own, and close its backends in there."""
+    """Run an async test in a new event loop, and close its backends in that loop."""
     if "harness" in pyfuncitem.funcargs or not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     names = inspect.signature(pyfuncitem.obj).parameters

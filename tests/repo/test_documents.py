@@ -1,4 +1,4 @@
-"""The repository's Markdown files: every link leads somewhere, and the examples of the SDK's pages run."""
+"""The repository's Markdown files: all links resolve, and the examples in the SDK pages run."""
 
 import re
 import subprocess
@@ -16,12 +16,12 @@ PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (RO
 
 
 def strip_code(page: Path) -> str:
-    """Without code."""
+    """Return the page's text without its code."""
     return re.sub(r"^```.*?^```$|`[^`\n]*`", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
 
 
 def heading_anchors(page: Path) -> set[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for the page's headings."""
     text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
     slugs: list[str] = []
     for heading in re.findall(r"^#+ (.+)$", text, re.MULTILINE):

@@ -1,4 +1,4 @@
-"""The apps of examples/, each run on its own without a mesh: what they answer, and how they stop."""
+"""The responses and shutdown behaviour of the apps in examples/, each run without a mesh."""
 
 import http.client
 import json
@@ -38,7 +38,7 @@ class AppResponse(NamedTuple):
 
 
 class App:
-    """An app under way. It says where it listens in its first line, so starting it waits for no more than that."""
+    """A running example app. Startup waits only for its first output line, which contains its address."""
 
     def __init__(self, file: str, **env: str) -> None:
         program = require_program("node") if file.endswith(".mjs") else sys.executable
@@ -60,7 +60,7 @@ class App:
             return self.output.readline().rstrip("\n")
 
     def stop(self, stop_signal: signal.Signals = signal.SIGTERM) -> tuple[int, str]:
-        """The exit code, and what it said at the end."""
+        """Stop the app, and return its exit code and remaining output."""
         self.process.send_signal(stop_signal)
         with self.within_deadline():
             output = self.output.read()  # `communicate` leaves out what was read ahead with an earlier line
@@ -68,7 +68,7 @@ class App:
 
     @contextmanager
     def within_deadline(self) -> Iterator[None]:
-        """Kills an app that says nothing, which ends the reading of what it says."""
+        """Kill the app at the deadline, so that a blocked read of its output returns."""
         timer = threading.Timer(DEADLINE_SECONDS, self.process.kill)
         timer.start()
         try:
@@ -113,7 +113,7 @@ def billing() -> Iterator[str]:
 
 @pytest.fixture(scope="module", params=ORDERS, ids=["version 1", "version 2"])
 def orders(request: pytest.FixtureRequest) -> Iterator[tuple[str, str]]:
-    """The URL of one of the two, and its major version."""
+    """The URL and major version of each of the two orders apps."""
     file, major = request.param
     with serve_app(file) as url:
         yield url, major
@@ -158,7 +158,7 @@ def test_storefront_finishes_in_flight_request_before_exit() -> None:
             connection = http.client.HTTPConnection(app.url().removeprefix("http://"), timeout=DEADLINE_SECONDS)
             connection.request("POST", "/buy", json.dumps({"customer": "ada", "item": "tea", "quantity": 1}))
             slow_billing.settimeout(DEADLINE_SECONDS)
-            charge, _ = slow_billing.accept()  # now the purchase is under way
+            charge, _ = slow_billing.accept()  # the purchase is now in flight
             app.process.terminate()
             with charge:
                 charge.recv(65536)
@@ -329,7 +329,7 @@ def test_orders_app_publishes_event_when_mesh_is_configured(file: str, major: st
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Says nothing."""
+            """Suppress request logging."""
 
     with HTTPServer(("127.0.0.1", 0), Sidecar) as sidecar:
         threading.Thread(target=sidecar.serve_forever, daemon=True).start()
@@ -412,7 +412,7 @@ def test_shopper_exits_with_error_if_stopped_before_shop_is_up() -> None:
 
 @contextmanager
 def prefix_proxy(prefix: str, url: str) -> Iterator[str]:
-    """A base URL under which `prefix` leads to `url`: what the shopper uses of a sidecar."""
+    """Yield a base URL that proxies `prefix` to `url`, standing in for the shopper's sidecar."""
     host, _, port = url.removeprefix("http://").partition(":")
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -452,7 +452,7 @@ def load_mesh_file(path: Path) -> dict[str, Any]:
 
 
 def get_app_config(file: str) -> dict[str, Any]:
-    """What the shop's mesh.yaml says of the app that runs `file`."""
+    """Return the entry in the shop's mesh.yaml for the app that runs `file`."""
     apps = [app for app in load_mesh_file(SHOP / "mesh.yaml")["apps"] if app["command"].split()[-1] == file]
     assert len(apps) == 1
     return dict(apps[0])

@@ -1,7 +1,7 @@
-"""Imports point down, and each outside library has one owner.
+"""Enforces the import layering, and that each third-party library is imported only by its owner.
 
-The tables say which folder may import what. A new one that fits no row is a program: it may use what all share, and gets its adapters
-handed in.
+The tables define what each package may import. A package without a row may import the shared layers, and must receive
+its adapters as arguments.
 """
 
 import ast
@@ -40,7 +40,7 @@ CORE_ALLOWED_IMPORTS = {
     ),
     *("base64", "binascii", "hashlib", "hmac", "json", "msgpack", "struct", "urllib.parse", "email.utils", "zlib"),
 }
-"""All that core may import besides itself. Nothing here reads a clock, draws a random number, waits or does I/O."""
+"""The external modules that core may import. None is used to read a clock, draw random numbers, wait or do I/O."""
 
 LIBRARY_OWNERS = {
     "pika": ("meshq.adapters.amqp",),
@@ -72,7 +72,7 @@ LIBRARY_OWNERS = {
     "jwt": ("meshq.gateway.jwt_auth",),
     "textual": ("meshq.cli.top",),
 }
-"""The folder or file that owns an outside library."""
+"""Maps each third-party library to the packages or modules that may import it."""
 
 BASE_LAYER = ("meshq.core", "meshq.interfaces", "meshq.tasks")
 SHARED_LAYER = (
@@ -85,7 +85,7 @@ SHARED_LAYER = (
     "meshq.registry_restore",
     "meshq.settings",
 )
-"""What every program builds on."""
+"""The layers that every component may import."""
 ALLOWED_IMPORTS = {
     "meshq.core": (),
     "meshq.tasks": (),
@@ -119,7 +119,7 @@ ALLOWED_IMPORTS = {
     "meshq_sidecar.api": (*SHARED_LAYER, "meshq_sidecar"),
     "meshq_sidecar.load_report": (*SHARED_LAYER, "meshq_sidecar.api.status", "meshq_sidecar.inbound"),
 }
-"""What a folder or a file may import besides itself. The longest name that fits counts."""
+"""What each package or module may import besides itself. The longest matching name applies."""
 
 COMPOSITION_ROOTS = (
     "meshq.__main__",
@@ -136,7 +136,7 @@ COMPOSITION_ROOTS = (
     "meshq_sidecar.app",
     "meshq_sidecar.runner",
 )
-"""They put programs together, so they may import everything, and nothing but another of them imports them."""
+"""Composition roots: they may import everything, and only other roots may import them."""
 
 
 def is_within(module: str, *packages: str) -> bool:
@@ -152,12 +152,12 @@ def is_root(module: str) -> bool:
 
 
 def get_layer(module: str) -> str:
-    """The row of MAY that a module belongs to; itself where there is none."""
+    """Return the layer that a module belongs to, or the module itself if no layer matches."""
     return max((part for part in ALLOWED_IMPORTS if is_within(module, part)), key=len, default=module)
 
 
 def may_import(importer: str, imported: str) -> bool:
-    """The arrows between our own modules."""
+    """Return whether the layering allows this import between first-party modules."""
     if imported == "meshq" or is_root(importer):  # `meshq` itself holds only the version
         return True
     part = get_layer(importer)

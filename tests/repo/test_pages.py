@@ -1,4 +1,4 @@
-"""The pages for developers in docs/: the generated ones are as the code says, and what the others name exists."""
+"""The pages in docs/: generated pages are up to date, and names cited in the others exist."""
 
 import re
 from collections.abc import Iterable
@@ -62,13 +62,13 @@ def test_every_guarantee_names_test_in_main_suite() -> None:
 
 @pytest.mark.parametrize("page", ["docs/architecture.md", "docs/behaviour.md", "docs/deploying.md", "CONTRIBUTING.md"])
 def test_tests_functions_and_make_targets_named_in_docs_exist(page: str) -> None:
-    """Tests and functions behind the link to their file, commands of make. Links are checked with those of all pages."""
+    """Checks names that follow a link to their file, and make targets. test_documents.py checks the links."""
     file = ROOT / page
     text = file.read_text()
     tests = re.findall(r"\]\(([^)]+\.py)\) `(test_\w+)`", text)
     unknown = [name for path, name in tests if f"def {name}(" not in (file.parent / path).read_text()]
     assert unknown == []
-    for line in re.findall(r"^\|.*\?.*\|$", text, re.MULTILINE):  # a question, files, and names in them
+    for line in re.findall(r"^\|.*\?.*\|$", text, re.MULTILINE):  # table rows of the form: question, files, names
         sources = "".join((file.parent / path).read_text() for path in re.findall(r"\]\(([^)]+)\)", line))
         assert [name for name in re.findall(r"`([\w.]+)`", line) if name.rpartition(".")[2] not in sources] == []
     targets = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
@@ -76,7 +76,7 @@ def test_tests_functions_and_make_targets_named_in_docs_exist(page: str) -> None
 
 
 def test_docs_pages_and_headings_cited_in_source_exist() -> None:
-    """`docs/behaviour.md` in a comment, or `docs/architecture.md, "The broker"` with a heading."""
+    """Checks citations such as `docs/behaviour.md`, or `docs/architecture.md, "The broker"` with a heading."""
     sources = [
         file
         for folder in ("meshq", "sidecar", "tests", "examples", "benchmarks", "scripts")

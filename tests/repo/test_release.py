@@ -1,4 +1,4 @@
-"""What `make release` makes. The images themselves are in tests/e2e/sidecar/test_containers.py."""
+"""The artifacts of `make release`. tests/e2e/sidecar/test_containers.py tests the images."""
 
 import hashlib
 import subprocess
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]  # it installs three 
 
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """It makes everything twice, and fails where one byte differs."""
+    """Build the release twice, and fail unless both builds are byte-identical."""
     found = tmp_path_factory.mktemp("release") / "dist"
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SOURCE_DATE_EPOCH", "1700000000")

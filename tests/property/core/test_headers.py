@@ -1,4 +1,4 @@
-"""Header hygiene, for any fields."""
+"""Header filtering, for arbitrary headers."""
 
 from hypothesis import given
 from hypothesis import strategies as st

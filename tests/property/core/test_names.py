@@ -1,4 +1,4 @@
-"""Names: whatever the text, a value that keeps its rule or InvalidNameError."""
+"""Name parsers return a valid value or raise InvalidNameError for any input."""
 
 import re
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from meshq.core import names
 from meshq.core.names import InvalidNameError
 
 NAME_LIKE_TEXTS = st.text(st.sampled_from("abv019.-+@:[]_ \nAé\u212a٢"), max_size=70)
-"""Texts that look like names more often than chance."""
+"""Strings biased towards the characters that names use."""
 TEXTS = st.text(max_size=200) | NAME_LIKE_TEXTS
 
 PARSERS: list[Callable[[str], object]] = [

@@ -1,4 +1,4 @@
-"""Selectors against a reference that knows no bounds: every operator spelled out over a grid of versions."""
+"""Selectors, compared over a grid of versions with a reference implementation that spells out each operator."""
 
 import itertools
 
@@ -29,7 +29,7 @@ def is_prefix_of(operand: str, version: Version) -> bool:
 
 
 def comparator_matches(operator: str, operand: str, version: Version) -> bool:
-    """One comparator, by the words of npm's semver; pre-releases are looked at elsewhere."""
+    """Evaluate one comparator as npm's semver defines it. Pre-releases are tested separately."""
     key = version.sort_key()
     if operand.count(".") < 2:  # a partial one
         floor = parse_version(operand + ".0" * (2 - operand.count(".")))

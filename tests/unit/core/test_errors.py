@@ -1,4 +1,4 @@
-"""Codes and statuses stay as users know them, and an error is answered as RFC 9457 has it."""
+"""Error codes and statuses are stable, and error responses follow RFC 9457."""
 
 import json
 

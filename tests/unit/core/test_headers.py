@@ -1,4 +1,4 @@
-"""Which fields cross the mesh, and trace context."""
+"""Which headers cross the mesh, and trace context validation."""
 
 import pytest
 
@@ -53,7 +53,7 @@ def test_meshq_headers_are_collected_and_not_forwarded() -> None:
 
 @pytest.mark.parametrize("name", [b"Meshq_Caller", b"MESHQ_CALLER", b"Meshq.Caller", b"meshq_-x"])
 def test_cgi_aliases_of_meshq_headers_are_stripped(name: bytes) -> None:
-    """It makes HTTP_MESHQ_CALLER of all of them."""
+    """CGI maps all of these names to HTTP_MESHQ_CALLER."""
     assert split_headers([(b"X_Y", b"1"), (name, b"admin")]) == ([(b"X_Y", b"1")], {}, {})
 
 

@@ -1,5 +1,8 @@
-"""Whose request it is. What is wrongly LOCAL could be a web page that rebinds its name to the loopback address, so by
-anything that is a stranger's name the API must not be reached, and no name is ever looked up."""
+"""Classification of Host and Origin headers.
+
+A host wrongly classified as LOCAL would expose the API to DNS rebinding. So external names never reach the API, and no
+name is ever resolved.
+"""
 
 import socket
 

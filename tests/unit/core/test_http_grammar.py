@@ -1,4 +1,4 @@
-"""One rule at every border: what the HTTP server lets in from apps, and their answers, every other border lets pass."""
+"""Requests and responses that the HTTP server accepts are also accepted by every other validator."""
 
 import tracemalloc
 
@@ -62,7 +62,7 @@ def test_header_names_must_be_non_empty_and_within_limit() -> None:
 
 
 def test_header_name_caches_use_bounded_memory() -> None:
-    """They are remembered, whether they ever come again or not."""
+    """Header names are cached even if they never recur."""
     tracemalloc.start()
     try:
         for n in range(5000):

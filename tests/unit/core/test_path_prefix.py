@@ -18,7 +18,7 @@ MOUNT = Mount(PREFIX, HOST, HOST, b"/a/x?b=/c")
         (b"HTTP://LOCALHOST:3600", b"HTTP://localhost:3600/v1/call/items/"),
         (b"//localhost:3600/a", b"//localhost:3600/v1/call/items/a"),
         (b"http://localhost:3600?a", b"http://localhost:3600/v1/call/items/?a"),
-        # It heeded the prefix itself.
+        # The app added the prefix itself.
         (b"/v1/call/items/a", None),
         (b"/v1/call/items?a", None),
         (b"http://localhost:3600/v1/call/%69tems/a", None),
@@ -26,7 +26,7 @@ MOUNT = Mount(PREFIX, HOST, HOST, b"/a/x?b=/c")
         (b"b/c", PREFIX + b"/a/b/c"),
         (b"../../../\xe9", PREFIX + b"/\xe9"),
         (b"?page=2", PREFIX + b"/a/x?page=2"),
-        # It leads to somebody else.
+        # The URL points to another host.
         (b"https://login.example/?next=http://localhost:3600/", None),
         (b"//login.example/a", None),
         (b"http://localhost:36000/a", None),

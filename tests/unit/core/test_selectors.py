@@ -1,4 +1,4 @@
-"""What selectors accept, by the tables of npm's semver that the module follows."""
+"""Selector matching, based on the tables of npm's semver."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from meshq.core.names import InvalidNameError, parse_version
 from meshq.core.selectors import MAX_SELECTOR_LENGTH, Address, parse_address, parse_selector
 
 SELECTOR_CASES = [
-    # selector, in, out
+    # selector, matching versions, non-matching versions
     ("2", "2.0.0 2.9.9", "1.9.9 3.0.0"),
     ("2.1", "2.1.0 2.1.9", "2.0.9 2.2.0 2.1.0-rc.1 2.2.0-rc.1"),
     ("2.1.3", "2.1.3 2.1.3+build", "2.1.2 2.1.4 2.1.3-rc.1"),

@@ -1,4 +1,4 @@
-"""Durations and sizes as people write them."""
+"""Parsing and formatting of durations and sizes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which password the next connection has, where the settings' file changes."""
+"""New connections use the rotated password when the settings file changes."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Every setting: a good value, a bad one with its fault, and where values come from."""
+"""Valid and invalid values of every setting, and the precedence of their sources."""
 
 from pathlib import Path
 from typing import Any
@@ -271,7 +271,7 @@ def test_tls_key_requires_certificate(tmp_path: Path) -> None:
     assert "MESHQ_TLS_CERT" in error.message
 
 
-# --- where they come from ----------------------------------------------------------------------------------------------------
+# --- sources ----------------------------------------------------------------------------------------------------------
 
 YAML = """
 service: orders
@@ -437,7 +437,7 @@ def test_url_error_never_contains_password(url: str, name: str) -> None:
     assert SECRET not in str(InvalidSettingsError(load_errors(REQUIRED | {name: url})))
 
 
-# --- what is made of them ------------------------------------------------------------------------------------------------------
+# --- derived values ---------------------------------------------------------------------------------------------------
 
 
 def test_majors_are_empty_without_app_port() -> None:

@@ -1,4 +1,4 @@
-"""Plain AMQP messages as requests: whatever they hold, the fields and the path are ones that a request can have."""
+"""Any native AMQP message maps to valid HTTP headers and a valid path."""
 
 from contextlib import suppress
 from typing import Any

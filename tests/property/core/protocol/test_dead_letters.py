@@ -1,4 +1,4 @@
-"""Whatever lies among dead letters can be looked at: any bytes under any headers give a letter that can be shown, and a decision."""
+"""Any body and headers in a dead-letter queue yield a displayable entry and a replay decision."""
 
 import json
 from datetime import UTC, datetime

@@ -1,4 +1,4 @@
-"""Events and subscriptions for all inputs: nothing but a refusal comes out of what is malformed, and what goes in comes out."""
+"""Events and subscriptions: valid input round-trips, and malformed input raises only the documented errors."""
 
 import json
 import re
@@ -23,7 +23,7 @@ from tests.support.topic_keys import topic_matches
 DEFAULTS = AttributeDefaults(b"/a", b"b", b"2026-11-22T10:00:00Z")
 
 ARBITRARY_TEXT = st.text(st.characters(exclude_categories=()) | st.just("\ud800"), max_size=8)
-"""With halves of surrogate pairs, which JSON can say and UTF-8 cannot."""
+"""Includes lone surrogates, which JSON can escape but UTF-8 cannot encode."""
 JSON: st.SearchStrategy[Any] = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4),
@@ -54,7 +54,7 @@ def test_any_json_value_becomes_encodable_event_or_is_rejected(value: Any) -> No
     try:
         event = from_structured(value, [], "m1", DEFAULTS)
     except ProblemError as error:
-        error.problem.as_response()  # which can be said
+        error.problem.as_response()  # the error must be serialisable
         return
     request = Request("m1", "POST", b"/", event.headers, event.body, "a", accepted_ms=1, key=event.key, event="b.v1")
     (decoded,) = decode(encode_request(request))
@@ -117,7 +117,7 @@ def test_event_address_parser_raises_only_invalid_name_error(text: str) -> None:
         assert parse_event(text).topic
 
 
-# --- patterns: the broker's own matching against what the words say --------------------------------------------------------
+# --- patterns: topic exchange matching against a reference implementation ---------------------------------------------
 
 PATTERN = st.lists(LABEL | st.sampled_from(["*", "**", "#"]), min_size=1, max_size=4).map(".".join)
 

@@ -1,4 +1,4 @@
-"""The wire format: what was written is read again; any bytes are messages or a DecodeError, nothing else."""
+"""The wire format: messages round-trip, and arbitrary bytes either decode or raise DecodeError."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -76,7 +76,7 @@ def test_messages_round_trip_through_wire_format(batch: list[Message]) -> None:
 
 
 def assert_round_trips_or_is_rejected(data: bytes) -> None:
-    """Messages that could be written, or DecodeError."""
+    """Assert that `data` decodes to messages that can be encoded again, or raises DecodeError."""
     try:
         decoded = decode(data)
     except DecodeError:

@@ -1,4 +1,4 @@
-"""Ways back out of the delay levels: whatever the names and patterns, a message comes to its own destination alone."""
+"""Delay routing: for any names and patterns, a delayed message reaches only its own destination."""
 
 from hypothesis import assume, given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""The current major over any life of a service: what callers work out from the registry's data, and what its instances write down."""
+"""The current major version, as callers compute it and instances record it, over arbitrary service histories."""
 
 from dataclasses import replace
 
@@ -112,7 +112,7 @@ def make_service(*instances: Instance, current: CurrentVersionRecord | None = No
 
 
 def test_current_version_follows_rollout_and_rollback() -> None:
-    """One Deployment: calls follow its ready instances, and what is left of it is current. Another Deployment gets nothing."""
+    """Calls follow one Deployment's ready instances, and its remaining version is current. Others get no calls."""
     canary = make_instance(9, 3, InstanceState.READY, "orders-canary")
     old = [make_instance(number, 1, InstanceState.READY, "orders") for number in range(3)]
     new = [make_instance(number + 3, 2, InstanceState.READY, "orders") for number in range(3)]

@@ -1,4 +1,4 @@
-"""The guard against mass expiry: as rules, and as the embedded registry applies them to meshes that lose whom they lose."""
+"""Self-preservation: the eviction rules, and how the embedded registry applies them to arbitrary failures."""
 
 from random import Random
 
@@ -73,7 +73,7 @@ STEP_MS = 250
 
 
 class RegistryModel:
-    """A registry, who is silent in it, and what is to be seen of it four times a second."""
+    """A registry with some instances that send no heartbeats, observed four times per second."""
 
     def __init__(self, size: int, seed: int) -> None:
         self.clock = ManualClock()
@@ -83,9 +83,9 @@ class RegistryModel:
         self.silent: dict[str, int] = {}
         self.last_seen = dict.fromkeys(self.heartbeating, self.now)
         self.last_recovery_ms = 0
-        """When one renewed a lease that had run out, the last time that this counted."""
+        """When the renewal of an expired lease last started a grace period."""
         self.evictions: list[tuple[int, int, int]] = []
-        """When how many of how many that were not down went down."""
+        """(time, instances evicted, instances that were not yet down)"""
 
     @property
     def now(self) -> int:
@@ -100,7 +100,7 @@ class RegistryModel:
             self.heartbeating[instance_id] = self.silent.pop(instance_id)
 
     def advance(self, milliseconds: int) -> None:
-        """Let time pass; who speaks renews about every third of a lease."""
+        """Advance the clock. Live instances send a heartbeat about every third of a lease."""
         end = self.now + milliseconds
         down = self.down_ids()
         while self.now < end:

@@ -1,4 +1,4 @@
-"""Route policies: what is shown is read again as the same; weights share calls as they say; what sticks moves only as far as it must."""
+"""Route policies round-trip, weights split traffic proportionally, and sticky values move as little as possible."""
 
 import json
 import random
@@ -109,7 +109,7 @@ def expected_share(weights_by_major: dict[int, int], major: int) -> float:
     "weights_by_major", [{1: 90, 2: 10}, {1: 1}, {1: 1, 2: 1, 3: 1}, {1: 999, 2: 1}, {7: 3, 2: 5, 9: 2}]
 )
 def test_calls_are_split_in_proportion_to_weights(weights_by_major: dict[int, int]) -> None:
-    """Of 20,000 calls; the bound is five standard deviations of what chance allows."""
+    """Uses 20,000 calls and a tolerance of five standard deviations."""
     source, count, picker = random.Random(7), 20_000, WeightedPicker(weights_by_major)
     for pick in (
         lambda: picker.pick_by_draw(source.randrange(DRAW_RANGE)),
@@ -174,7 +174,7 @@ def test_weight_change_moves_minimal_share_of_sticky_values() -> None:
 
 
 def test_sticky_hashing_is_stable_across_releases() -> None:
-    """Written down, because every sidecar of a mesh has to come to the same result, whatever its version."""
+    """The results are pinned, because sidecars of all releases must agree on them."""
     picker = WeightedPicker({1: 50, 2: 30, 3: 20})
     assert [picker.pick_by_hash(b"user-%d" % number) for number in range(12)] == EXPECTED_STICKY_VERSIONS
 

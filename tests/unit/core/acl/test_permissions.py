@@ -1,4 +1,4 @@
-"""Rights as expressions; tests/contract/broker/test_permissions.py holds them against brokers."""
+"""The generated permission expressions. tests/contract/broker/test_permissions.py checks them on real brokers."""
 
 import re
 from collections.abc import Sequence
@@ -43,7 +43,7 @@ def regex_matches(expression: str, text: str) -> bool:
 
 
 def find_forbidden(required: Topology, **limits: list[str]) -> list[str]:
-    """What a service with its rights could not declare of it."""
+    """Return the parts of the topology that a service's permissions do not let it declare."""
     granted = build_permissions("orders", **limits)  # type: ignore[arg-type]
     readable = {each.exchange: each.read for each in granted.topics}
     missing = [queue.name for queue in required.queues if not regex_matches(granted.configure, queue.name)]

@@ -1,4 +1,4 @@
-"""The circuit breaker (promise 11 of docs/behaviour.md)."""
+"""The circuit breaker (guarantee 11 of docs/behaviour.md)."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What becomes of a message: each answer of the app, row by row; for waited calls and then for durable messages."""
+"""The delivery decision for each outcome of an attempt, for request-reply calls and durable messages."""
 
 from datetime import UTC, datetime
 from email.utils import format_datetime
@@ -66,7 +66,7 @@ def test_refused_connection_republishes_call_without_using_attempt(request_: Req
 @pytest.mark.parametrize("failure", [FailureKind.CONNECTION_BROKEN, FailureKind.TIMEOUT, FailureKind.CANCELLED])
 @pytest.mark.parametrize("request_", [GET, KEYED])
 def test_idempotent_call_with_unknown_outcome_is_retried_once(failure: FailureKind, request_: Request) -> None:
-    """Attempts may also be its caller's, who was cut off from the broker: those broke nobody."""
+    """The attempt count may include resends by a disconnected caller, which do not count as crashes."""
     retry_decision = decide_after_call(request_._replace(attempt=3), RequestFailure(failure, "why"), 5)
     assert retry_decision == Republish(request_._replace(attempt=4, crash_count=1), RepublishReason.RETRY)
     assert isinstance(decide_after_call(retry_decision.request, RequestFailure(failure, "why"), 5), Problem)
@@ -108,7 +108,7 @@ def test_call_with_oversized_response_is_not_retried(request_: Request) -> None:
     assert (problem.code, problem.retryable) == (Code.BAD_GATEWAY, False)
 
 
-# --- before it starts --------------------------------------------------------------------------------------------------------
+# --- before the attempt -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("remaining_ms", "over"), [(None, False), (1, False), (0, True), (-5, True)])
@@ -163,7 +163,7 @@ def test_call_matching_selector_starts() -> None:
     )
 
 
-# --- how long it has -----------------------------------------------------------------------------------------------------------
+# --- remaining time ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_call_matching_selector_starts() -> None:
 def test_remaining_time_uses_mesh_clock_only_when_synchronised(
     deadline: int | None, remaining_ms: int | None, synchronised: bool, expected: int | None
 ) -> None:
-    """At mesh time 100,000, one second after it came; clocks that are not both the mesh's are not compared."""
+    """Evaluated at mesh time 100,000, one second after arrival. Unsynchronised clocks are not compared."""
     request = GET._replace(deadline_ms=deadline, remaining_ms=remaining_ms)
     assert get_remaining_ms(request, 100_000, synchronised, 1000) == expected
 
@@ -377,7 +377,7 @@ def test_retry_after_with_a_non_ascii_digit_is_ignored() -> None:
 
 
 def http_date(seconds: int) -> str:
-    """As HTTP writes a time, so many seconds from now."""
+    """Return the HTTP date that is `seconds` from now."""
     return format_datetime(datetime.fromtimestamp(NOW_MS // 1000 + seconds, UTC), usegmt=True)
 
 

@@ -26,7 +26,7 @@ EVENT = PAY._replace(target=b"/", event="payments.settled.v1")
 
 
 def bearer_token(**claims: Any) -> bytes:
-    """A token that nobody signed."""
+    """Return an unsigned JWT."""
     payload = urlsafe_b64encode(json.dumps(claims).encode()).rstrip(b"=")
     return b"Bearer e30." + payload + b"."
 

@@ -1,4 +1,4 @@
-"""From what became of a durable call to its record, and from the record to what its caller sees."""
+"""Encoding a durable call's outcome as a result, and converting the result to the caller's response."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What crashes its app is told from what was there by chance, and kept from it."""
+"""Poison requests are blocked, and requests that were merely in flight during a crash are not."""
 
 import pytest
 
@@ -16,7 +16,7 @@ OTHER = CRASH._replace(target=b"/")
 
 
 def detector_after_crashes(times: int, in_flight: int = 1) -> PoisonRequestDetector:
-    """At 0 s, with an answer to others before each time."""
+    """Record the crashes at time 0, each preceded by a response to another request."""
     detector = PoisonRequestDetector()
     for _ in range(times):
         detector.record_response(OTHER)

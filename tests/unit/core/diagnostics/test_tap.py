@@ -1,4 +1,4 @@
-"""What a tap shows of messages, what it leaves out, and who may ask."""
+"""The tap's filtering, redaction and authorisation."""
 
 import asyncio
 import json
@@ -39,7 +39,7 @@ GOOD, BAD = HttpResponse(200, []), HttpResponse(503, [])
 
 
 def _tapped_ids(**query: str) -> list[Any]:
-    """Ids of those that a tap of an instance of orders 2.1.0 shows, and the tap's answer."""
+    """Return the ids of the messages that a tap on an instance of orders 2.1.0 captures."""
     journal, tap = Journal(), Tap(parse_tap_filter(query), Version(2, 1, 0), 0.0)
     journal.listeners.append(tap.on_entry)
     journal.record_attempt(CALL, "orders.v2", 0.0, 0.0, 0.1, GOOD, GOOD)
@@ -127,7 +127,7 @@ def test_credentials_in_text_are_redacted(text: str, shown: str) -> None:
     ids=["names", "letters", "lines", "element", "url"],
 )
 def test_redaction_is_fast_on_pathological_text(text: str) -> None:
-    """It would hold up all messages of the sidecar; these took from seconds to hours."""
+    """Slow redaction blocks the whole sidecar. With a backtracking pattern these inputs take seconds to hours."""
     assert redact_text(text) == text
 
 
@@ -157,7 +157,7 @@ def test_json_value_is_redacted_if_sibling_name_is_secret() -> None:
 
 @pytest.mark.parametrize("body", ["[" * 700 + "]" * 700, '{"a": "\\ud800"}'], ids=["deep", "half a pair"])
 def test_deeply_nested_or_invalid_unicode_body_can_be_serialised(body: str) -> None:
-    """These could not be shown, and so nothing was."""
+    """One body that cannot be serialised would fail the whole poll."""
     assert json.loads(json_response(redact_body(JSON, body.encode())).body) == body
 
 
@@ -171,7 +171,7 @@ def test_tap_permit_is_valid_only_for_its_token_service_and_time() -> None:
 
 
 def test_control_api_drops_malformed_tap_messages() -> None:
-    """Any service can register an address, and answer there whatever it likes."""
+    """Any service can register an admin address and return arbitrary data from it."""
     journal, tap = Journal(), Tap(parse_tap_filter({"payload": "true"}), Version(1, 0, 0), 0.0)
     journal.listeners.append(tap.on_entry)
     journal.record_attempt(CALL, "orders.v1", 0.0, 0.0, 0.1, GOOD, GOOD)

@@ -1,4 +1,4 @@
-"""Tasks of Celery as requests to an app, and calls of an app as tasks. The messages are as Celery 5 writes them."""
+"""Conversion between Celery tasks and HTTP requests, using messages as Celery 5 writes them."""
 
 import json
 from typing import Any

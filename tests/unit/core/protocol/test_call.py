@@ -1,4 +1,4 @@
-"""A request on its way out: where it goes, what of it crosses, how long its caller waits."""
+"""Parsing an outbound request into a call: its address, forwarded headers and timeout."""
 
 import pytest
 
@@ -81,7 +81,7 @@ def test_request_is_parsed_into_call_without_hop_by_hop_headers() -> None:
 
 
 def test_missing_host_defaults_to_localhost() -> None:
-    """HTTP/1.0 needs none; an app that speaks 1.1 does."""
+    """Host is optional in HTTP/1.0, but the app is called with HTTP/1.1."""
     request = HttpRequest(b"GET", b"/", [TRACE], None)
     assert parse_call(request, ORDERS, b"/").headers == [(b"Host", b"localhost"), TRACE]
 

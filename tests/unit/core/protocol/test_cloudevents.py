@@ -1,4 +1,4 @@
-"""CloudEvents as publishers write them: what is filled in, what is refused, what the structured mode and batches become."""
+"""Parsing published CloudEvents: defaults, validation, and conversion of structured mode and batches."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""Dead letters, read: what lies there, why it is dead, and under which topic it is found."""
+"""Parsing dead letters: their contents, reason and topic."""
 
 from typing import Any
 
@@ -48,7 +48,7 @@ def test_sidecar_dead_letter_record_is_parsed() -> None:
 
 
 def test_dead_letter_topic_comes_from_its_dead_letter_queue() -> None:
-    """Also where it names another: what the broker refused from a sender's spool lies with the sender."""
+    """The record may name another topic: a spooled message that the broker rejects is stored with its sender."""
     assert make_entry(encode_dead_letter(make_dead_letter(queue="meshq.billing.v1.work"))).topic == "orders.v2"
 
 
@@ -83,7 +83,7 @@ def test_undecodable_dead_letter_keeps_body_and_gets_unique_id() -> None:
 
 
 def test_broker_delivery_limit_is_read_from_x_death() -> None:
-    """The message itself, with the header that RabbitMQ adds; its latest death is the first entry."""
+    """The body is the original message, and the first x-death entry is the most recent."""
     deaths = [x_death_entry(WORK_QUEUE, "delivery_limit"), x_death_entry("meshq.delay.0", "expired")]
     entry = make_entry(encode_request(REQUEST), headers={"x-death": deaths}, message_id=REQUEST.id)
     assert (entry.id, entry.topic, entry.reason, entry.queue) == (

@@ -1,4 +1,4 @@
-"""What is left of a client's declarations when one of them is withdrawn."""
+"""Which resources remain desired after one topology is removed."""
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DesiredTopology, Topology, base_topology, dead_letter_topology, subtract
@@ -38,7 +38,7 @@ def test_removing_part_of_declaration_has_no_effect() -> None:
 
 
 def test_removing_unknown_declaration_returns_its_unneeded_parts() -> None:
-    """By an earlier process, perhaps."""
+    """An earlier process may have declared it."""
     desired = DesiredTopology(DEAD)
     assert desired.remove(ONE) == subtract(ONE, DEAD)
     assert desired.combined == DEAD

@@ -1,4 +1,4 @@
-"""The wire format, held to its vectors, and what it does with bytes that are meant to hurt."""
+"""The wire format, checked against its test vectors and against malicious input."""
 
 import json
 import struct
@@ -91,11 +91,11 @@ def test_error_reply_converts_to_problem() -> None:
     assert ErrorReply("m1", Code.DEADLINE, "late", True).as_problem() == Problem(Code.DEADLINE, "late", True)
 
 
-# --- bytes that are meant to hurt ------------------------------------------------------------------------------------------
+# --- malicious input --------------------------------------------------------------------------------------------------
 
 MIB = 2**20
 HEADER_START = b"\x82\xa1i\xa1a\xa1k"
-"""The header of something with the id `a`, as far as its kind."""
+"""The start of a record header with the id `a`, up to the value of its kind."""
 BOMBS = {
     "arrays in arrays": record(HEADER_START + b"\x91" * 1000 + b"\xc0"),
     "arrays in arrays, deeper than any stack": record(HEADER_START + b"\x91" * (MAX_RECORD_HEADER_BYTES - 6)),
@@ -141,7 +141,7 @@ def test_msgpack_bomb_is_rejected_with_bounded_memory(name: str, monkeypatch: py
     finally:
         tracemalloc.stop()
     assert max(seen, default=0) <= MAX_RECORD_HEADER_BYTES
-    # An element of a byte becomes an object of up to 72 bytes: what one header can become is the constant part.
+    # A one-byte element decodes to an object of up to 72 bytes, so the header size limit gives the constant term.
     assert peak <= 2 * len(BOMBS[name]) + 80 * MAX_RECORD_HEADER_BYTES
 
 

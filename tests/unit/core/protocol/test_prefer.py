@@ -1,4 +1,4 @@
-"""The Prefer field: the grammar of RFC 7240, and forgiving of what is not."""
+"""Parsing the Prefer header (RFC 7240), ignoring malformed preferences."""
 
 import pytest
 

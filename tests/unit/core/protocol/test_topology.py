@@ -1,4 +1,4 @@
-"""Names and arguments on the broker, and the delay ladder walked with every kind of delay."""
+"""Queue names and arguments, and routing through the delay levels."""
 
 from collections import Counter
 
@@ -127,7 +127,7 @@ def test_unordered_subscription_binds_every_partition(mode: SubscriptionMode, ar
 
 
 def test_subscription_queue_names_are_stable() -> None:
-    """Two releases that disagree would each get every event."""
+    """If two releases used different names, each would receive every event."""
     assert SETTLED == "meshq.orders.on.settled.efa52054"
     assert topology.version_queue(SETTLED, 2) == f"{SETTLED}.v2"
     assert topology.subscription_queue("orders", "settled", "payments.settled.v2") != SETTLED
@@ -179,7 +179,7 @@ def test_event_log_is_bounded_by_age_and_size() -> None:
 
 
 def test_every_service_queue_has_service_or_log_prefix() -> None:
-    """The broker's permissions of a service are `^meshq\\.orders\\.`."""
+    """A service's broker permissions cover only names that start with its prefix, such as `meshq.orders.`."""
     for queue in full_topology().queues:
         assert queue.name.startswith(("meshq.orders.", "meshq.log."))
     keys = {
@@ -205,7 +205,7 @@ def test_every_service_queue_has_service_or_log_prefix() -> None:
     ],
 )
 def test_partition_of_ordering_key_is_stable(key: str, partition: int) -> None:
-    """Two versions that disagree would handle one key in two places. These are also for other implementations."""
+    """If releases disagreed, one key would be handled in two partitions. The values also serve as test vectors."""
     assert topology.get_partition(key) == partition
 
 
@@ -233,7 +233,7 @@ def test_all_shared_exchanges_except_lost_are_topic_exchanges() -> None:
 
 
 def test_every_quorum_queue_sets_delivery_limit() -> None:
-    """The default differs between the broker's versions, and what exceeds it would be lost."""
+    """The default differs between RabbitMQ versions, and messages that exceed it would be lost."""
     for queue in (shared_topology() + full_topology()).queues:
         arguments = dict(queue.arguments)
         if arguments.get("x-queue-type") == "quorum":
@@ -249,7 +249,7 @@ def test_adding_topologies_removes_duplicates() -> None:
 
 
 def simulate_delay(routing_key: str) -> int:
-    """Through the ladder as the broker would go: the sum of the waits, to the exchange that returns."""
+    """Route a key through the delay levels as the broker would, and return the total wait."""
     shared = shared_topology()
     ttl = {q.name: dict(q.arguments) for q in shared.queues}
     key = routing_key.split(".")
@@ -281,7 +281,7 @@ def test_delay_out_of_range_is_rejected(seconds: int) -> None:
 
 
 def delay_exit_queues(declared: Topology, routing_key: str) -> set[str]:
-    """Where a message with this key comes out of the ladder."""
+    """Return the queues that a message with this key reaches after its delay."""
     words = routing_key.split(".")
     return {b.destination for b in declared.bindings if b.source == RETURN_EXCHANGE and topic_matches(b.key, words)}
 

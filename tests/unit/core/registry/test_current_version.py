@@ -19,7 +19,7 @@ SCALED_TO_ZERO = V1._replace(scaled_to_zero=True)
 
 
 def make_service(instances: str, current: CurrentVersionRecord | None) -> ServiceRecord:
-    """Return a service with the majors 1 to 3. An instance is written as `<major>:<state>:<workload>`."""
+    """Return a service with the major versions 1 to 3. An instance is written as `<major>:<state>:<workload>`."""
     majors = {major: parse_version(f"{major}.0.0") for major in (1, 2, 3)}
     parts = (each.split(":") for each in instances.split())
     records = tuple(

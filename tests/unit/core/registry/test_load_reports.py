@@ -134,7 +134,7 @@ def test_report_keeps_only_busiest_topics() -> None:
 
 
 def test_invalid_unicode_in_health_message_is_encodable() -> None:
-    """The app's JSON may have half of a surrogate pair, which is no text."""
+    """The app's JSON may contain a lone surrogate, which UTF-8 cannot encode."""
     report = truncate_report(LoadReport(unready=NotReadyStatus("\ud800" + "x" * 1000, 1.0)))
     assert decode_report(encode_report(report)).unready == NotReadyStatus("?" + "x" * (MAX_TEXT_LENGTH - 1), 1.0)
 

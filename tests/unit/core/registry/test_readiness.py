@@ -1,4 +1,4 @@
-"""Whether an instance consumes, for every mix of what speaks for and against it."""
+"""An instance's state and whether it consumes, for every combination of readiness inputs."""
 
 from itertools import product
 
@@ -38,7 +38,7 @@ def test_instance_state_follows_readiness_inputs(inputs: ReadinessInputs) -> Non
         assert reported is InstanceState.UNHEALTHY
     else:
         assert reported is InstanceState.READY
-    # Its own view is what the registry makes of what it is told.
+    # The instance's own view equals the state that the registry derives from its report.
     own = Pause() if inputs.paused else None
     orders = OperatorCommands(Pause() if inputs.paused_by_operator else None)
     assert state is visible_state(reported, own, orders, 0, expired=False, evicted=False)

@@ -1,4 +1,4 @@
-"""A registry that lost data takes nobody out of the picture before they had time to return, and no rule with it."""
+"""After registry data loss, instances stay in the snapshot until they could re-register, and policies survive."""
 
 from dataclasses import replace
 
@@ -21,7 +21,7 @@ def make_service(name: str, *instance_ids: str, majors: tuple[int, ...] = (1,)) 
 def make_snapshot(
     revision: int, epoch: str, *services: ServiceRecord, put: tuple[int, Policy | None] | None = None
 ) -> Snapshot:
-    """`put`: when the policy of orders was put, or (None) taken away."""
+    """Build a snapshot, optionally with the time at which the policy of orders was set or removed."""
     policies: dict[str, Policy] = {}
     policy_ms: dict[str, int] = {}
     if put is not None:
@@ -90,7 +90,7 @@ def test_newest_policy_survives_registry_data_loss(
 ) -> None:
     recovery = SnapshotRecovery()
     recovery.on_snapshot(make_snapshot(9, "first", make_service("orders", "a"), put=(5, newest)), 100.0)
-    for revision in (10, 11):  # as after a loss that something lifted above all earlier revisions
+    for revision in (10, 11):  # the revision may also be higher after a loss
         assert not recovery.on_snapshot(
             make_snapshot(revision, "first", make_service("orders", "a"), put=in_registry), 100.0 + revision
         )

@@ -1,4 +1,4 @@
-"""The picture of the mesh as JSON: its keys are a promise to whoever reads it."""
+"""The JSON views of the registry snapshot, whose keys are a public contract."""
 
 from meshq.core.names import parse_version
 from meshq.core.registry import views

@@ -1,4 +1,4 @@
-"""What a reader sees of an instance (meshq.core.registry.instances.visible_state)."""
+"""An instance's state as shown in the snapshot (`visible_state`)."""
 
 import pytest
 

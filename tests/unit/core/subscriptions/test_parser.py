@@ -1,4 +1,4 @@
-"""Subscriptions as values: how they are written, what they need on the broker, which events they admit."""
+"""Subscriptions: parsing, broker topology and filters."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -255,7 +255,7 @@ QUEUE = subscription_queue("shop", "settled", "payments.*.v1")
 
 
 def declared_resources(mode: SubscriptionMode) -> tuple[list[str], list[str], set[str]]:
-    """Its durable queues, the queues that it declares, its keys on the exchange of events."""
+    """Return the mode's durable queues, declared queues, and binding keys on the events exchange."""
     subscription = Subscription("settled", EventPattern("payments.*"), "/x", mode)
     topology = build_subscription_topology(subscription, "shop", 2, "shop-a")
     assert {b.source for b in topology.bindings} <= {EVENTS_EXCHANGE, RETURN_EXCHANGE}
@@ -317,7 +317,7 @@ def test_filter_matches_percent_encoded_cloudevents_attribute() -> None:
     )
 
 
-# --- queues and exchanges of others ---------------------------------------------------------------------------------------
+# --- external queues and exchanges ------------------------------------------------------------------------------------
 
 
 def test_external_queue_exchange_or_stream_is_accepted_as_source() -> None:

@@ -1,4 +1,4 @@
-"""Subscriptions as the registry remembers them."""
+"""Subscription records as stored in the registry."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""How many an app is given at once: a model of apps that work on so many, fed as a sidecar feeds them."""
+"""The adaptive concurrency limit, driven by simulated apps with a fixed number of workers."""
 
 import heapq
 from collections.abc import Callable
@@ -15,7 +15,7 @@ DurationSampler = Callable[[Random], float]
 
 
 class BacklogSimulation:
-    """What became of a backlog at an app with so many workers, each of whose messages takes what `draw` says."""
+    """Simulates an app with a fixed number of workers draining a backlog, with random processing times."""
 
     def __init__(
         self,
@@ -26,7 +26,7 @@ class BacklogSimulation:
         timeout: float = TIMEOUT,
     ) -> None:
         self.timed_out = 0
-        """Messages whose time ran out at the app."""
+        """Messages that timed out inside the app."""
         self.seconds = self.work = 0.0
         random, free, in_flight = Random(1), [0.0] * workers, list[tuple[float, int, float, int, bool]]()
         while messages or in_flight:

@@ -1,4 +1,4 @@
-"""A queue in virtual time, before which calls are refused that it cannot answer in time."""
+"""Load shedding in front of a simulated queue, in virtual time."""
 
 from collections import deque
 from collections.abc import Callable
@@ -11,7 +11,6 @@ import pytest
 from meshq.core.traffic.load_shedding import LoadShedder
 
 CALL_TIMEOUT_SECONDS = 10.0
-"""Seconds that each call has."""
 
 
 class SimulationResult(NamedTuple):
@@ -23,8 +22,7 @@ class SimulationResult(NamedTuple):
 def simulate(
     demand: Callable[[float], float], speed: Callable[[float], float], seconds: int, work: float = 0.0
 ) -> SimulationResult:
-    """`demand` and `speed`: calls a second that come, and that the service can answer. `work`: seconds that it takes for each
-    besides."""
+    """Simulate a queue, given the arrival and service rates per second and each call's extra processing time."""
     shedder, queue, working = LoadShedder(0.0), deque[float](), deque[tuple[float, float]]()
     completed = late = shed = 0
     arrivals = done = 0.0
@@ -70,7 +68,7 @@ def test_service_with_enough_capacity_sheds_no_calls(work: float) -> None:
 
 
 def test_long_polls_do_not_trigger_shedding() -> None:
-    """Each client asks again as soon as it has an answer: mostly after 8 s with no news, and at times soon."""
+    """Each client polls again immediately. Most polls return empty after 8 s, and some return early."""
     shedder, chance = LoadShedder(0.0), Random(1)
     polls = [(chance.uniform(0, 8), 0.0) for _ in range(30)]
     for _ in range(3000):

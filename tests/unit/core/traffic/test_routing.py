@@ -1,4 +1,4 @@
-"""From an address and the picture of the mesh to a topic, branch by branch."""
+"""Routing an address to a topic, given a registry snapshot."""
 
 import pytest
 

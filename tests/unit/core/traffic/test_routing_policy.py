@@ -1,4 +1,4 @@
-"""Route policies applied: where calls go, and what is said with it."""
+"""Routing under a route policy: the selected topic, and the headers and options of the route."""
 
 from collections import Counter
 from random import Random
@@ -20,7 +20,7 @@ READY, PAUSED, UNHEALTHY, DOWN = InstanceState.READY, InstanceState.PAUSED, Inst
 
 
 def make_snapshot(states: dict[int, list[InstanceState]], policy: Policy | None = None) -> Snapshot:
-    """`orders` with instances of each major in these states."""
+    """Return a snapshot in which each major version of `orders` has instances in the given states."""
     instances = tuple(
         Instance("orders", f"i{major}-{number}", parse_version(f"{major}.0.0"), (major,), state)
         for major, of_major in states.items()
@@ -111,7 +111,7 @@ def test_operator_message_goes_to_highest_weight() -> None:
         assert found.topic == topic
 
 
-# --- sticking -----------------------------------------------------------------------------------------------------------------
+# --- sticky routing ---------------------------------------------------------------------------------------------------
 
 
 def topics_by_user(driver: RoutingDriver, key: str = "") -> dict[int, str]:
@@ -144,7 +144,7 @@ def test_same_ordering_key_goes_to_same_version(sticky: str | None) -> None:
     assert len({topic for found in by_key.values() for topic in found}) == 2
 
 
-# --- nobody is ready ----------------------------------------------------------------------------------------------------------
+# --- no ready instance ------------------------------------------------------------------------------------------------
 
 
 def test_same_idempotency_key_goes_to_same_version() -> None:
@@ -334,7 +334,7 @@ def test_policy_timeout_applies_to_every_address() -> None:
 
 
 def mirrored_calls(driver: RoutingDriver, count: int, made: Call | None = None) -> list[tuple[str, str]]:
-    """(topic of the call, topic of the copy) for calls that are copied."""
+    """Return (call topic, mirror topic) for each mirrored call."""
     source, found = Random(5), []
     for _ in range(count):
         random = source.randbytes(16)

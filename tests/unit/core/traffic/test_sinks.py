@@ -1,4 +1,4 @@
-"""Events and calls to clients without meshq: how they are set up, and what such a client gets."""
+"""Events and calls to external AMQP clients: their configuration, and the resulting native messages."""
 
 from typing import Any
 
@@ -153,7 +153,7 @@ def test_event_is_rejected_if_routing_key_template_cannot_be_rendered() -> None:
 def test_native_event_headers_are_size_limited() -> None:
     with pytest.raises(ProblemError, match="at most 65536 bytes"):
         convert_event((b"X-Large", bytes(70_000)))
-    text = b"\xe9" * 30_000  # in Latin-1, which would be three times as long with the usual replacements
+    text = b"\xe9" * 30_000  # Latin-1; replacing each byte with U+FFFD would triple the size
     _, properties, _ = convert_event((b"X-Latin", text), (b"ce-latin", text), sink=PLACED._replace(cloudevents=True))
     assert [len(properties["headers"][name].encode()) for name in ("X-Latin", "cloudEvents:latin")] == [30_000, 30_000]
 
