@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from meshq.core.backoff import backoff_seconds
 from meshq.sdk.errors import Problem
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.times import Seconds, to_seconds
@@ -61,7 +62,7 @@ class Retry:
         """
         if attempt >= self.attempts or not problem.retryable:
             return None
-        backoff = min(to_seconds(self.max_backoff), to_seconds(self.initial_backoff) * 2.0 ** (attempt - 1))
+        backoff = backoff_seconds(attempt - 1, to_seconds(self.initial_backoff), to_seconds(self.max_backoff))
         delay = random() * backoff + (problem.retry_after or 0.0)
         return None if remaining is not None and delay >= remaining else delay
 

@@ -17,6 +17,7 @@ import pika
 from meshq.adapters.amqp.channel import ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.url import AmqpUrl, describe_connection_error
+from meshq.core.backoff import backoff_seconds
 from meshq.tasks import wait_for_event
 
 logger = logging.getLogger(__name__)
@@ -76,9 +77,7 @@ class ReconnectingConnection:
             rounds, remainder = divmod(failures, len(self.url.hosts))
             if rounds:
                 self.first_attempt_done.set()
-            backoff = (
-                INITIAL_BACKOFF_SECONDS if remainder else min(INITIAL_BACKOFF_SECONDS * 2**rounds, MAX_BACKOFF_SECONDS)
-            )
+            backoff = backoff_seconds(0 if remainder else rounds, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             await wait_for_event(self._stop, backoff * random.uniform(0.5, 1.5))
 
     async def close(self, timeout: float) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery.decisions import SendToDeadLetters, is_expired, is_safe_to_retry
 from meshq.core.errors import Problem
 from meshq.core.protocol import dead_letters, topology
@@ -457,7 +458,7 @@ class Settler:
         delay = (
             WINDOW_FULL_RETRY_SECONDS
             if outcome is PublishOutcome.FULL
-            else min(MIN_RETRY_DELAY_SECONDS * 2**retry_count, MAX_RETRY_DELAY_SECONDS)
+            else backoff_seconds(retry_count, MIN_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS)
         )
         self._timers.call_later(delay, self._publish, settlements, publication, min(retry_count + 1, 8))
 

@@ -27,6 +27,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from meshq.core.backoff import backoff_seconds
 from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.names import parse_topic
 from meshq.core.protocol import dead_letters, topology
@@ -289,7 +290,7 @@ class SpoolForwarder:
         if not self._in_flight and self._timer is None:
             self._polling_broker = True
             self._start_timer(
-                min(MIN_POLL_INTERVAL_SECONDS * (1 << min(self._consecutive_polls, 20)), MAX_POLL_INTERVAL_SECONDS)
+                backoff_seconds(self._consecutive_polls, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
             )
             self._consecutive_polls += 1
             self._error = ""
@@ -338,7 +339,7 @@ class SpoolForwarder:
         self._start_timer(
             random.uniform(
                 MIN_BACKOFF_SECONDS,
-                min(MIN_BACKOFF_SECONDS * (1 << min(self._consecutive_failures - 1, 20)), MAX_BACKOFF_SECONDS),
+                backoff_seconds(self._consecutive_failures - 1, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS),
             )
         )
 
