@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from meshq import __version__
-from meshq.cli import help_examples, output, top
+from meshq.cli import help_examples, top
 from meshq.cli.commands import (
     bench,
     call,
@@ -22,6 +22,7 @@ from meshq.cli.commands import (
     route,
     scale,
     serve,
+    status,
     subscriptions,
 )
 
@@ -40,9 +41,9 @@ app.command("dev")(serve.dev)
 app.command("call")(call.call)
 app.command("publish")(call.publish)
 app.command("check")(check.check)
-app.command("services")(output.services)
-app.command("instances")(output.instances)
-app.command("queues")(output.queues)
+app.command("services")(status.services)
+app.command("instances")(status.instances)
+app.command("queues")(status.queues)
 app.command("top")(top.top)
 app.command("tap")(inspect.tap)
 app.command("trace")(inspect.trace)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshq.cli import client, tables
+from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
 from meshq.cli.tables import Cell, Table
 from meshq.core.http import get_header
@@ -56,32 +56,6 @@ ControlUrl = Annotated[
         help="URL of the control API, or directory of a running dev mesh. Default: MESHQ_CONTROL_URL.",
     ),
 ]
-
-
-def services(output: FormatOption = Format.TABLE, watch: Watch = False, control: ControlUrl = None) -> None:
-    """List services and their versions."""
-    show_view(control, "/v1/services", {}, tables.services_table, output, watch)
-
-
-def instances(
-    service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
-    output: FormatOption = Format.TABLE,
-    watch: Watch = False,
-    control: ControlUrl = None,
-) -> None:
-    """List instances and their states."""
-    show_view(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
-
-
-def queues(
-    service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
-    include_all: Annotated[bool, typer.Option("--all", help="Also show delay and reply queues.")] = False,
-    output: FormatOption = Format.TABLE,
-    watch: Watch = False,
-    control: ControlUrl = None,
-) -> None:
-    """List queues with their backlog and message rates."""
-    show_view(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)
 
 
 def show_view(

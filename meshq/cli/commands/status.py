@@ -1,0 +1,34 @@
+"""`meshq services`, `meshq instances` and `meshq queues`: the commands that list the state of the mesh."""
+
+from typing import Annotated
+
+import typer
+
+from meshq.cli import tables
+from meshq.cli.output import ControlUrl, Format, FormatOption, Watch, show_view
+
+
+def services(output: FormatOption = Format.TABLE, watch: Watch = False, control: ControlUrl = None) -> None:
+    """List services and their versions."""
+    show_view(control, "/v1/services", {}, tables.services_table, output, watch)
+
+
+def instances(
+    service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
+    output: FormatOption = Format.TABLE,
+    watch: Watch = False,
+    control: ControlUrl = None,
+) -> None:
+    """List instances and their states."""
+    show_view(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
+
+
+def queues(
+    service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
+    include_all: Annotated[bool, typer.Option("--all", help="Also show delay and reply queues.")] = False,
+    output: FormatOption = Format.TABLE,
+    watch: Watch = False,
+    control: ControlUrl = None,
+) -> None:
+    """List queues with their backlog and message rates."""
+    show_view(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)
