@@ -1,4 +1,4 @@
-"""The service that the SDK's suite calls: orders 2.0.0, with a handler for each thing that handlers do, and what they saw."""
+"""The service that the SDK contract tests call: orders 2.0.0, with one recording handler per feature."""
 
 import asyncio
 import threading
@@ -26,7 +26,7 @@ class Receipt(BaseModel):
 
 @dataclass
 class Parcel:
-    """A body that is no pydantic model."""
+    """A body type that is not a pydantic model."""
 
     id: str
     size: float
@@ -57,7 +57,7 @@ RESPONSE_VALUES: dict[str, Any] = {
 
 
 class Observations:
-    """What the handlers saw, by the name of the run that it belongs to; from the test's thread."""
+    """Values recorded by the handlers, grouped by test run. Read from the test's thread."""
 
     def __init__(self) -> None:
         self._by_run: dict[str, list[Any]] = {}
@@ -73,7 +73,7 @@ class Observations:
             return list(self._by_run.get(run, ()))
 
     async def wait(self, run: str, predicate: Callable[[list[Any]], bool], seconds: float = 90) -> list[Any]:
-        """What was seen, once it is `predicate`."""
+        """Wait until the values recorded for `run` satisfy `predicate`, and return them."""
 
         def wait_blocking() -> list[Any]:
             with self._changed:
@@ -89,7 +89,7 @@ class Observations:
 
 
 class HandlerGates:
-    """Handlers that wait until the test lets them go on."""
+    """Gates that block handlers until the test opens them."""
 
     def __init__(self) -> None:
         self._gates: dict[str, threading.Event] = {}
@@ -232,7 +232,7 @@ def _add_nested_call_routes(service: Service, blocking: SyncMesh, seen: Observat
 
     @service.post("/twice/{run}")
     async def twice(run: str, ctx: Context) -> str:
-        """Fails after it has called, so that it is handled again."""
+        """Fail after making nested calls, so that the message is redelivered."""
         for _ in range(2):
             await ctx.mesh.call("orders", f"POST /count/{run}-nested", {"n": 1})
         await ctx.mesh.publish("nested.happened", {"run": run})

@@ -1,5 +1,8 @@
-"""What the SDK's suite runs on: two sidecars, of `checkout`, which calls, and of `build_orders_service` (app.py), which is called; over the
-embedded broker or over RabbitMQ and Redis. All of it lives on one event loop in a thread, because the tests' own loops come and go."""
+"""The fixture of the SDK contract tests: a calling sidecar (`checkout`) and one that serves app.py.
+
+They use either the embedded broker, or RabbitMQ and Redis. Everything runs on one event loop in a background thread,
+because the tests' own loops are short-lived.
+"""
 
 import asyncio
 import threading
@@ -35,14 +38,14 @@ TIMEOUT_SECONDS = 90
 
 
 class AdapterFactories(NamedTuple):
-    """Where the sidecars keep things: makes an adapter of each kind for a service."""
+    """Factories for the adapters that each sidecar uses."""
 
     broker: Callable[[str], Broker]
     registry: Callable[[], Registry]
     store: Callable[[], Store]
     close: Callable[[], Coroutine[Any, Any, None]]
     max_body_bytes: int
-    """Bytes of a body."""
+    """The maximum body size."""
 
 
 def embedded_adapters(clock: Clock) -> AdapterFactories:
@@ -52,7 +55,7 @@ def embedded_adapters(clock: Clock) -> AdapterFactories:
 
 def external_adapters(broker_url: str, registry_url: str, clock: Clock) -> AdapterFactories:
     async def close() -> None:
-        """They stay."""
+        """Do nothing: the adapters stay open."""
 
     return AdapterFactories(
         lambda service: factory.create_broker(broker_url, f"sdk {service}", service, clock, (None, None, None)),
@@ -64,7 +67,7 @@ def external_adapters(broker_url: str, registry_url: str, clock: Clock) -> Adapt
 
 
 class SidecarPair:
-    """Use: `with sidecar_pair(...)`. What it has is on its own loop; `run` has a coroutine run there."""
+    """Two sidecars on their own event loop, created with `sidecar_pair`. `run` executes a coroutine on that loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, adapters_factory: Callable[[Clock], AdapterFactories]) -> None:
         self.seen = Observations()
@@ -120,7 +123,7 @@ class SidecarPair:
         return sidecar
 
     async def dead_letter(self, call_id: str) -> dict[str, Any]:
-        """What is said of the dead message, once it is there."""
+        """Wait for the call to be dead-lettered, and return the dead letter's details."""
         while True:
             for row in (await self.dead_letters.list_summaries(TOPIC, DeadLetterFilter())).rows:
                 if row["id"] == call_id:
@@ -162,11 +165,11 @@ def sidecar_pair(adapters_factory: Callable[[Clock], AdapterFactories]) -> Itera
         loop.close()
 
 
-# --- one suite over both ------------------------------------------------------------------------------------------------------
+# --- Running one suite against Mesh and SyncMesh ---
 
 
 class SdkClients:
-    """One pair, and the API that the test uses. What `mesh` gives has the methods of Mesh, whichever it is behind them."""
+    """A sidecar pair and the client API under test. `mesh` returns an async client backed by Mesh or SyncMesh."""
 
     def __init__(self, pair: SidecarPair, api: str) -> None:
         self.pair = pair
@@ -192,7 +195,7 @@ class SdkClients:
 
 
 class ThreadedSyncMesh:
-    """SyncMesh, or what it gives, each call in a thread."""
+    """An async wrapper that runs each method of a SyncMesh, or of an object that it returns, in a thread."""
 
     def __init__(self, inner: SyncMesh | SyncTicket) -> None:
         self._inner = inner

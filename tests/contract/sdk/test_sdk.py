@@ -1,4 +1,4 @@
-"""The SDK: the same results and the same errors, async and blocking, over every broker."""
+"""Contract tests of the SDK: the async and blocking clients return the same results and errors on every broker."""
 
 import asyncio
 import time
@@ -56,7 +56,7 @@ def sdk(request: pytest.FixtureRequest, running_pair: SidecarPair) -> SdkClients
 
 @pytest.fixture
 def run() -> str:
-    """A name for what this test does alone."""
+    """A unique name that separates this test's observations from those of other tests."""
     return f"r{uuid4().hex[:12]}"
 
 
@@ -66,7 +66,7 @@ async def expect_call_error(call: Any) -> CallError:
     return caught.value
 
 
-# --- bodies and answers -------------------------------------------------------------------------------------------------------
+# --- Request and response bodies ---
 
 
 async def test_models_and_dataclasses_round_trip_through_call(sdk: SdkClients) -> None:
@@ -322,7 +322,7 @@ async def test_failed_durable_calls_are_retried_without_repeating_nested_calls(s
         assert await later.result(timeout=60) == "later"
         assert (sdk.seen.get(run), sdk.seen.get(f"{run}-later")) == ([1, 2], [1, 2])
         assert await nested.result(timeout=60) == "done"
-        # Handled twice; but what it asked for was done once, though it asked for it twice each time.
+        # The message was handled twice, with two nested calls each time, but those calls were deduplicated.
         assert sdk.seen.get(f"{run}-twice") == [1, 2]
         assert len(sdk.seen.get(f"{run}-twice-nested")) == 2
         await sdk.seen.wait_for_count(f"{run}-twice-event", 1)
@@ -345,14 +345,15 @@ async def test_nested_calls_inherit_deadline_and_trace(sdk: SdkClients, run: str
     headers = {"traceparent": f"00-{trace}-{'1' * 16}-01", "baggage": "user=1"}
     async with sdk.mesh() as mesh:
         call = partial(mesh.call, "orders", f"POST /{outer}/{run}", headers=headers)
-        result = await call(timeout=25)  # less than the 30 s of a call that names none: else that bounds the inner one
+        # below the default of 30 s, which would otherwise be the limit of the nested call
+        result = await call(timeout=25)
         assert result["outer"]["deadline"] is not None
         assert result["inner"]["deadline"] == result["outer"]["deadline"]
         assert result["inner"]["trace"] == result["outer"]["trace"] == trace
         assert result["inner"]["baggage"] == "user=1"
         assert (
             result["inner"]["key"] == result["inner"]["id"]
-        )  # a waited call without a key is handled once: nothing to remember
+        )  # a request-reply call without a key is never redelivered, so nested calls need no key
         keyed = await call(timeout=60, idempotency_key=run)
         assert keyed["inner"]["key"] not in (keyed["inner"]["id"], run)
 
@@ -415,7 +416,8 @@ async def test_publish_many_reports_rejected_events(sdk: SdkClients, run: str) -
         await sdk.seen.wait_for_count(run, 4)
         problem = await expect_call_error(many())
         assert (problem.code, problem.fields["published"]) == ("bad-request", 2)
-        large = [bytes(400_000), bytes(5 * 2**20), b"small"]  # each alone: together they are more than a sidecar takes
+        # one batch each: together they exceed the sidecar's body limit
+        large = [bytes(400_000), bytes(5 * 2**20), b"small"]
         outcomes = await mesh.publish_many("nobody.listens", large, partial=True)
         assert [outcome.problem is None for outcome in outcomes] == [True, False, False]
         assert await mesh.publish_many("stock.moved", []) == []
@@ -432,7 +434,7 @@ async def test_filtered_pattern_and_broadcast_subscriptions_receive_matching_eve
         assert sorted(seen) == [("parcels.lost.v1", "express"), ("parcels.sent.v1", "express")]
 
 
-# --- who is there -------------------------------------------------------------------------------------------------------------
+# --- Service discovery ---
 
 
 async def test_service_discovery_lists_services_and_versions(sdk: SdkClients) -> None:

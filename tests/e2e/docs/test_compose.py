@@ -1,4 +1,4 @@
-"""broker-config/compose.yaml brings up what a mesh needs."""
+"""broker-config/compose.yaml starts the servers that a mesh needs."""
 
 import pytest
 import redis

@@ -1,4 +1,4 @@
-"""`mode: async` in a real browser: a page while the app works, then its answer. With scripts and without."""
+"""`mode: async` in a real browser, with and without JavaScript: a status page, followed by the app's response."""
 
 import asyncio
 from collections.abc import Callable
@@ -34,7 +34,7 @@ PENDING_HEADING, FINISHED_HEADING = (
 )
 
 Responder = Callable[[HttpResponse], None]
-"""Has the app answer the request that it got."""
+"""Makes the app send a response to the request that it received."""
 
 
 def serve_form(exchange: HttpExchange) -> None:
@@ -42,7 +42,7 @@ def serve_form(exchange: HttpExchange) -> None:
 
 
 def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, scripts: bool) -> None:
-    """`visit` begins on a page that has the form. The app must get the request once, whatever the browser does."""
+    """Run `visit` on a page with the form, and check that the app receives the request exactly once."""
     errors: list[str] = []
 
     def open_page(port: int, send_response: Responder) -> None:
@@ -82,7 +82,8 @@ def test_status_page_turns_into_response_and_back_button_returns_to_form(tmp_pat
     def visit(page: "Page", send_response: Responder) -> None:
         page.reload()
         page.wait_for_selector(PENDING_HEADING)
-        send_response(HttpResponse(202, [HTML], b"<h1>Report</h1>"))  # the app's own 202 is an answer too
+        # a 202 from the app itself is a final response too
+        send_response(HttpResponse(202, [HTML], b"<h1>Report</h1>"))
         page.wait_for_selector("h1:text-is('Report')")
         page.go_back()
         page.wait_for_selector("button")
@@ -93,10 +94,11 @@ def test_status_page_turns_into_response_and_back_button_returns_to_form(tmp_pat
 
 
 def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
-    """No script may look there, but the browser can go there."""
+    """The same-origin policy stops a script from fetching the target, but the browser can navigate to it."""
 
     def visit(page: "Page", send_response: Responder) -> None:
-        elsewhere = f"http://localhost:{urlsplit(page.url).port}/"  # for browsers another site than 127.0.0.1
+        # browsers treat localhost and 127.0.0.1 as different sites
+        elsewhere = f"http://localhost:{urlsplit(page.url).port}/"
         send_response(HttpResponse(303, [(b"Location", elsewhere.encode())]))
         page.wait_for_url(elsewhere)
 

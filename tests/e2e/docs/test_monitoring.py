@@ -1,4 +1,4 @@
-"""A real Prometheus that scrapes a running mesh takes every alert rule and every question of the Grafana dashboards."""
+"""A real Prometheus that scrapes a running mesh accepts every alert rule and every Grafana dashboard query."""
 
 import json
 import re
@@ -19,7 +19,7 @@ from tests.support.servers.requirements import require_program
 
 @contextmanager
 def prometheus(folder: Path, *targets: str) -> Iterator[str]:
-    """Its URL, once it answers."""
+    """Start Prometheus, and yield its URL once it responds."""
     program = require_program("prometheus")
     intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     scraped = [{"job_name": "meshq", "static_configs": [{"targets": targets}]}]
@@ -59,5 +59,5 @@ def test_prometheus_accepts_all_alert_rules_and_dashboard_queries(tmp_path: Path
             groups = http_request(url, "GET", "/api/v1/rules").body["data"]["groups"]
             return {rule["health"] for group in groups for rule in group["rules"]}
 
-        until(lambda: "unknown" not in health())  # each was evaluated
+        until(lambda: "unknown" not in health())  # every rule has been evaluated
         assert health() == {"ok"}

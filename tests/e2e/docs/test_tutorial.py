@@ -1,4 +1,4 @@
-"""docs/tutorial.md as a reader follows it: the files of the page, its commands, and what the page says that they print."""
+"""Follows docs/tutorial.md: creates its files, runs its commands, and compares their output with the page."""
 
 import re
 import subprocess
@@ -15,23 +15,23 @@ from tests.support.processes.example_mesh import PATH, reassign_ports
 
 
 def parse_steps(block: str) -> Iterator[tuple[str, list[str]]]:
-    """Each command, and the lines that it shows."""
+    """Yield each command of a console block with its expected output lines."""
     for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
         command, *expected = step.splitlines()
         yield command, [line for line in expected if line != "..."]
 
 
 def normalize_output(lines: list[str]) -> list[str]:
-    """The same for every run: without ids, ages and the widths of columns."""
+    """Remove the details that vary between runs: IDs, ages and column widths."""
     return [
         re.sub(r"\b[0-9a-f]{12,}\b", "ID", re.sub(r"\b\d[\d.m]*s\b", "AGE", " ".join(line.split()))) for line in lines
     ]
 
 
 def run_command(command: str, folder: Path) -> list[str]:
-    """As a terminal shows it."""
+    """Run a shell command, and return its output as it would appear in a terminal."""
     done = subprocess.run(
-        ["bash", "-c", command.replace("curl ", "curl --silent ")],  # whose progress no terminal shows
+        ["bash", "-c", command.replace("curl ", "curl --silent ")],  # curl shows no progress meter in a terminal
         cwd=folder,
         env=environment(PATH=PATH),
         stdout=subprocess.PIPE,
@@ -60,7 +60,7 @@ def test_tutorial_commands_print_documented_output(tmp_path: Path) -> None:
                         dev.wait_for(r"\s+".join(map(re.escape, line.split())))
                     continue
                 until = time.monotonic() + WAIT_TIMEOUT_SECONDS
-                # A reader is slower than a message on its way, so a command that came too early is given again.
+                # The test runs faster than a reader and may overtake a message in flight, so retry the command.
                 while normalize_output(
                     output := run_command(command.replace(":3600", f":{first}"), tmp_path)
                 ) != normalize_output(expected):

@@ -1,6 +1,6 @@
-"""An app of the SDK, without a port, that serves its sidecar over a link: `python -m tests.e2e.sdk.linked_app JOURNAL [hold]`.
+"""An SDK app without a port, served over the link: `python -m tests.e2e.sdk.linked_app JOURNAL [hold]`.
 
-What it handles it writes to the journal first, as held_app.py does. With `hold` it answers nothing.
+It writes each request to the journal before handling it, as held_app.py does. With `hold`, it never responds.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The examples with the SDK: what their apps answer, through `meshq dev` and over the embedded broker."""
+"""Runs the SDK examples with `meshq dev` on the embedded broker, and checks their responses."""
 
 import ast
 import json
@@ -162,7 +162,7 @@ def test_stdlib_client_calls_and_publishes_without_sdk(shop: RunningExample) -> 
         order = http_request(url, "GET", f"/v1/call/orders@1/orders/{durable[1]}").body
         assert (order["customer"], order["quantity"]) == ("bob", 3)
         assert re.search(r"^published: [0-9a-f]{32}$", output, re.MULTILINE), output
-    # The second time it is an order that was counted before, by its id.
+    # The second time, the order is recognised by its ID as already counted.
     wait_for(lambda: get_ordered_count(shop, "scone") == 3, 60, "the storefront to hear of it")
     assert before == 0
 

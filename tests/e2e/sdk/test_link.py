@@ -1,4 +1,4 @@
-"""An app without a port, that its sidecar reaches over the link alone: killed, frozen, and its sidecar restarted."""
+"""Failure handling for an app that is reachable only over the link: a killed or frozen app, a restarted sidecar."""
 
 import json
 import sys
@@ -26,7 +26,7 @@ SERVERS = pytest.param("servers", id="servers", marks=[pytest.mark.rabbitmq, pyt
 
 
 class LinkedApp:
-    """The process of linked_app.py; those of one sidecar share its journal."""
+    """A process running linked_app.py. All processes of one sidecar share a journal."""
 
     def __init__(self, sidecar: SidecarProcess, folder: Path, *options: str) -> None:
         self._journal = folder / "linked.journal"
@@ -46,7 +46,7 @@ class LinkedApp:
 
 
 class Pod:
-    """One service: a sidecar on which nothing is set of its app, and the app's processes."""
+    """One service instance: a sidecar without any app settings, and the app's processes."""
 
     def __init__(self, processes: ProcessMesh) -> None:
         self._folder = processes.folder
@@ -59,7 +59,7 @@ class Pod:
         return app
 
     def wait_ready(self) -> None:
-        """The app takes messages."""
+        """Wait until the app is ready to receive messages."""
         self.sidecar.wait(lambda: self.sidecar.checks().get("app") == "ok" and self.sidecar.ready, "the app's link")
 
         def routed() -> bool:
@@ -69,7 +69,7 @@ class Pod:
         self.sidecar.wait(routed, "orders.v1 in its own picture")
 
     def send(self, name: str) -> str:
-        """Durably. Returns the id."""
+        """Make a durable call, and return its ID."""
         response = self.sidecar.call("orders", f"/{name}", "POST", ASYNC_HEADERS)
         assert response.status == 202, response.body
         return str(json.loads(response.body)["id"])
@@ -109,7 +109,7 @@ def test_killed_app_loses_no_in_flight_durable_messages(pod: Pod) -> None:
         first.process.kill()
         assert (
             pending_call.result(WAIT_TIMEOUT_SECONDS).status == 502
-        )  # a POST that may have been handled is not repeated
+        )  # a POST that may have been handled is not retried
     second = pod.app()
     responses = [pod.result(call_id) for call_id in sent]
     assert [response.status for response in responses] == [200] * 20
@@ -118,7 +118,7 @@ def test_killed_app_loses_no_in_flight_durable_messages(pod: Pod) -> None:
     assert sorted(again) == sorted(f"/n{n}" for n in range(20))
 
 
-@pytest.mark.long  # unit/sidecar/inbound/test_links.py has a link that does not answer pings
+@pytest.mark.long  # unit/sidecar/inbound/test_links.py covers a link that does not respond to pings
 @pytest.mark.parametrize("pod", [EMBEDDED], indirect=True)
 def test_frozen_app_is_marked_unhealthy_without_using_up_attempts(pod: Pod) -> None:
     app = pod.app()

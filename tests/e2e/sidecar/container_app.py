@@ -1,4 +1,4 @@
-"""The app in a container: `/relay/<address>/<path>` calls through its sidecar, anything else answers who it is."""
+"""The app in a container. `/relay/<address>/<path>` calls through its sidecar; other paths return its identity."""
 
 import json
 import os

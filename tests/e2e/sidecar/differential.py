@@ -1,8 +1,7 @@
-"""The same request to an app directly and through the mesh, and every difference between the two answers.
+"""Differential testing: sends the same request to an app directly and through the mesh, and compares the responses.
 
-The client is a bare socket and a parser of its own, because HTTP libraries tidy up what is to be compared: paths, repeated
-headers, bodies where none should be. What may differ is listed in this file, each entry with its reason; all else is a
-difference.
+The client is a raw socket with its own parser, because HTTP libraries normalise the very things to be compared: paths,
+repeated headers and unexpected bodies. The permitted differences are listed in this file, each with its reason.
 """
 
 import gzip
@@ -22,15 +21,15 @@ HeaderList = list[tuple[bytes, bytes]]
 
 
 class Case(NamedTuple):
-    """One request. Latin-1 text stands for bytes: what is not ASCII goes out as it is."""
+    """One request. Strings are encoded as Latin-1, so non-ASCII characters are sent as raw bytes."""
 
     name: str
     method: str
     path: str
-    """Path and query just as on the request line, from the first `/` on."""
+    """The path and query exactly as on the request line, starting with `/`."""
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes | None = None
-    """None: no body framing at all. b"": `Content-Length: 0`."""
+    """None sends no body framing at all, and b"" sends `Content-Length: 0`."""
     chunked: bool = False
     raw: frozenset[Flag] = frozenset()
     """trickle: sent a few bytes at a time. expect-continue: the body waits for a 100. http/1.0: an old client.
@@ -53,20 +52,20 @@ class Response(NamedTuple):
 
 
 class InvalidResponseError(Exception):
-    """The peer sent what is not HTTP, or broke off."""
+    """The peer sent invalid HTTP, or closed the connection early."""
 
 
 # --- sending ---------------------------------------------------------------------------------------------------------
 
 
 def app_host(mode: AddressingMode, port: int, service: str = "httpbin") -> str:
-    """The `Host` that the app sees of a request by this way to a sidecar's `port`; a direct one is to send the same."""
+    """Return the `Host` that the app receives in this addressing mode. The direct request must send the same value."""
     names = {AddressingMode.HOST: f"{service}.localhost:{port}", AddressingMode.PROXY: f"{service}.mesh"}
     return names.get(mode, f"localhost:{port}")
 
 
 def render(case: Case, mode: AddressingMode, host: str, address: str = "httpbin@0") -> tuple[bytes, bytes]:
-    """Head and body of the request on the wire. `host` is the one that the app is to see."""
+    """Return the raw head and body of the request. `host` is the `Host` that the app should receive."""
     target = {
         AddressingMode.PATH: f"/v1/call/{address}{case.path}",
         AddressingMode.PROXY: f"http://{host}{case.path}",
@@ -111,9 +110,9 @@ def exchange(
     ip: str = "127.0.0.1",
     timeout: float = 30,
 ) -> Response:
-    """Sends a case on a connection of its own and reads the whole answer.
+    """Send a case on a new connection, and read the whole response.
 
-    `timeout` is in seconds, for each read and write. Raises InvalidResponseError or OSError.
+    `timeout` is in seconds, and applies to each read and write. Raises InvalidResponseError or OSError.
     """
     head, body = render(case, mode, host, address)
     with socket.create_connection((ip, port), timeout) as connection:
@@ -122,7 +121,7 @@ def exchange(
         if "expect-continue" in case.raw:
             connection.sendall(head)
             interim = reader.head()
-            if interim[0] != 100:  # the final answer, given without the body
+            if interim[0] != 100:  # the final response, sent before the request body
                 return reader.response(case.method, *interim)
             connection.sendall(body)
         elif "trickle" in case.raw:
@@ -134,7 +133,7 @@ def exchange(
 
 
 class _ResponseReader:
-    """Reads responses off a socket, and takes nothing that RFC 9112 does not allow."""
+    """A strict response parser that rejects anything that RFC 9112 does not allow."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.buffer = connection, b""
@@ -210,18 +209,18 @@ class _ResponseReader:
         self.buffer += piece
 
 
-# --- what may differ -------------------------------------------------------------------------------------------------
+# --- Permitted differences ---
 
-# Of one connection, not of the response: each hop frames anew (RFC 9110 7.6.1).
+# Hop-by-hop headers: each hop does its own framing (RFC 9110 7.6.1).
 HOP_BY_HOP = {b"connection", b"keep-alive", b"transfer-encoding"}
 
-# When the answer was made, which is another second for the other one.
+# The time of the response, which may differ by a second between the two.
 TIME_DEPENDENT_HEADERS = {b"date"}
 
-# Said about the call by the mesh. Each has to be there, once.
+# Headers that the mesh adds to describe the call. Each must be present exactly once.
 ADDED_TO_RESPONSES = (b"meshq-message-id", b"meshq-served-by", b"meshq-attempt")
 
-# What httpbin draws by lot, by the header it stands in. Only values of this very shape are taken for equal.
+# Values that httpbin generates randomly, by header. Only values that match the pattern are treated as equal.
 RANDOM_HEADERS: dict[bytes, Callable[[bytes], bytes]] = {
     # /cache: the ETag is a random UUID, and Last-Modified is the time of the request.
     b"etag": lambda value: re.sub(rb"^[0-9a-f]{32}$", b"<random>", value),
@@ -230,26 +229,26 @@ RANDOM_HEADERS: dict[bytes, Callable[[bytes], bytes]] = {
     b"www-authenticate": lambda value: re.sub(rb'(nonce|opaque)="[0-9a-f]{32,128}"', rb"\1=<random>", value),
 }
 
-# /uuid: the whole of the answer is one.
+# /uuid: the whole response body is random.
 RANDOM_UUID = re.compile(
     rb'(\{\s*"uuid": ")[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}("\s*\}\s*)'
 )
 
-# httpbin repeats the request's headers in its answers. These are the mesh's own, where the caller
-# sent none by that name.
+# httpbin echoes the request headers in its responses. The mesh adds these, unless the caller sent a header of that
+# name.
 ADDED_TO_REQUESTS = re.compile(r"meshq-.+|traceparent|tracestate|x-forwarded-prefix", re.IGNORECASE)
 
-# By the path way httpbin's URLs have this in front, and so have its redirects to itself and its cookies.
+# In path-based addressing, httpbin's URLs, its redirects to itself and its cookie paths have this prefix.
 PREFIX = b"/v1/call/httpbin@0"
 PREFIXED_URL_PATTERNS: dict[bytes, re.Pattern[bytes]] = {
     b"location": re.compile(rb"^(http://localhost:\d+)?(?=/)"),
     b"set-cookie": re.compile(rb"(; Path=)(?=/)"),
 }
 
-# What was sent chunked may arrive with its length instead: framing again, as above.
+# A chunked body may arrive with a Content-Length instead, because framing is hop-by-hop.
 CHUNKED_FRAMING_HEADERS = ("Transfer-Encoding", "Content-Length")
 
-# Whoever is next on the way gives the 100 that it asks for (RFC 9110 10.1.1), so the app need not see it.
+# The next hop sends the 100 Continue (RFC 9110 10.1.1), so the app need not receive the Expect header.
 EXPECT_HEADER = "Expect"
 
 
@@ -257,7 +256,7 @@ EXPECT_HEADER = "Expect"
 
 
 def compare(direct: Response, meshed: Response, mode: AddressingMode) -> list[str]:
-    """The differences, in words; none is an empty list. With Way.DIRECT the second is held to add nothing either."""
+    """Return a description of each difference. With `AddressingMode.DIRECT`, no added headers are permitted either."""
     bodies_differ, lengths_comparable = _compare_bodies(direct, meshed, mode)
     differences = [] if direct.status == meshed.status else [f"status {direct.status} became {meshed.status}"]
     expected, actual = _end_to_end(direct), _end_to_end(meshed)
@@ -275,7 +274,7 @@ def compare(direct: Response, meshed: Response, mode: AddressingMode) -> list[st
 
 
 def _end_to_end(response: Response) -> dict[bytes, list[bytes]]:
-    """Values by lower-case name, repeated ones in their order."""
+    """Return the end-to-end header values by lower-case name, keeping repeated values in order."""
     headers: dict[bytes, list[bytes]] = {}
     for name, value in response.headers:
         key = name.lower()
@@ -285,7 +284,7 @@ def _end_to_end(response: Response) -> dict[bytes, list[bytes]]:
 
 
 def _compare_bodies(direct: Response, meshed: Response, mode: AddressingMode) -> tuple[list[str], bool]:
-    """The difference of the bodies, and whether Content-Length has to be the same on both sides."""
+    """Return the differences between the bodies, and whether both must have the same Content-Length."""
     same_framing = not {direct.framing, meshed.framing} & {"chunked", "close"}
     if direct.body == meshed.body:
         return [], same_framing
@@ -293,7 +292,7 @@ def _compare_bodies(direct: Response, meshed: Response, mode: AddressingMode) ->
     if mode is not AddressingMode.DIRECT:
         before, after = _without_additions(before, after)
     if before == after:
-        return [], False  # equal but for what may differ, which may be of another length
+        return [], False  # equal except for permitted differences, which may change the length
     at = next((i for i, (a, b) in enumerate(zip(before, after, strict=False)) if a != b), min(len(before), len(after)))
     around = slice(max(at - 40, 0), at + 40)
     return [
@@ -302,14 +301,14 @@ def _compare_bodies(direct: Response, meshed: Response, mode: AddressingMode) ->
 
 
 def _decoded(response: Response) -> bytes:
-    """The content without its coding: a gzip member carries its time, and a compressed echo hides what was added."""
+    """Return the decompressed body. gzip includes a timestamp, and compression hides headers added to an echo."""
     coding = next((value for name, value in response.headers if name.lower() == b"content-encoding"), b"")
     decode = {b"gzip": gzip.decompress, b"deflate": zlib.decompress, b"br": brotlicffi.decompress}.get(coding, bytes)
     return decode(response.body) if response.body else b""
 
 
 def _without_additions(direct: bytes, meshed: bytes) -> tuple[bytes, bytes]:
-    """Both bodies without the request headers that the mesh may add, where both are httpbin's echo of a request."""
+    """If both bodies are httpbin's echo of a request, remove the request headers that the mesh may add."""
     expected, actual = _Echo.read(direct), _Echo.read(meshed)
     if expected is None or actual is None or len(expected.documents) != len(actual.documents):
         return direct, meshed
@@ -325,20 +324,20 @@ def _drop_additions(sent: dict[str, str], arrived: dict[str, str]) -> None:
     for headers in (sent, arrived):
         for name in ignored:
             headers.pop(name, None)
-        # A trace goes on with a span of the mesh's: the same trace id, another parent id.
+        # The mesh continues a trace with its own span: the trace ID stays, and the parent ID changes.
         if "Traceparent" in headers:
             headers["Traceparent"] = re.sub(r"^(00-[0-9a-f]{32})-[0-9a-f]{16}-", r"\1-<span>-", headers["Traceparent"])
 
 
 class _Echo(NamedTuple):
-    """httpbin's JSON with a `headers` object: one document, or one a line (/stream)."""
+    """An httpbin JSON response with a `headers` object: one document, or one per line (/stream)."""
 
     documents: list[dict[str, Any]]
     indent: int | None
 
     @classmethod
     def read(cls, body: bytes) -> "_Echo | None":
-        """None unless writing it again gives the same bytes, so that nothing is lost between reading and writing."""
+        """Parse a body. Return None unless serialising it again gives the same bytes, so that parsing hides nothing."""
         for texts, indent in (([body], 2), (body.splitlines(), None)):
             try:
                 echo = cls([json.loads(text) for text in texts], indent)

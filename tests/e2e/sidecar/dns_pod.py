@@ -1,8 +1,10 @@
-"""What an unmodified app sees in a pod whose resolver is the sidecar: `unshare --net --mount python -m tests.e2e.sidecar.dns_pod FOLDER`.
+"""Probes DNS and HTTP as an unmodified app would, in a pod whose resolver is the sidecar.
 
-In namespaces of its own, so that port 53 and 80 of loopback and /etc/resolv.conf are this pod's. The sidecars of the app and of
-`orders` run there on the embedded broker, and a resolver at 127.0.0.2 that stands for the cluster's. `former_service` was in the mesh, and runs without
-a sidecar now, in another network. Prints one JSON map: probe -> what came of it.
+Usage: `unshare --net --mount python -m tests.e2e.sidecar.dns_pod FOLDER`. The namespaces give the pod its own loopback
+ports 53 and 80 and its own /etc/resolv.conf. They contain the sidecars of the app and of `orders`, on the embedded
+broker, and a fake cluster resolver at 127.0.0.2. A former mesh service now runs without a sidecar, in another network.
+
+Prints one JSON object that maps each probe to its result.
 """
 
 import json
@@ -85,7 +87,7 @@ NAMES = ("orders", "legacy", "orders.other", "outside.example", "v1.orders.mesh"
 
 
 def _status(url: str, proxy: dict[str, str] | None = None, **headers: str) -> str:
-    """Of a GET by the system's own resolver."""
+    """Send a GET using the system resolver, and return its status."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxy or {}))
     try:
         with opener.open(urllib.request.Request(url, headers=headers), timeout=WAIT_TIMEOUT_SECONDS) as response:
@@ -126,7 +128,7 @@ def _create_sidecar_pair(folder: Path, app_port: int) -> ServerProcess:
 
 
 def _start_former_service() -> "subprocess.Popen[bytes]":
-    """A server of HTTP that knows of no mesh, and the way to it."""
+    """Start an HTTP server outside the mesh, and set up the network route to it."""
     up = f"until ip addr add {FORMER_SERVICE_IP}/24 dev pod; do sleep 0.05; done; ip link set pod up"
     serve = f"exec {sys.executable} -m http.server 80 --bind {FORMER_SERVICE_IP}"
     server = subprocess.Popen(

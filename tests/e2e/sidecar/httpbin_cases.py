@@ -1,4 +1,4 @@
-"""Requests to httpbin that a proxy may get wrong, as data. Send them one at a time: some seed httpbin's one generator."""
+"""httpbin requests that a proxy could mishandle. Send them sequentially: some seed httpbin's random generator."""
 
 import base64
 import hashlib
@@ -27,7 +27,7 @@ def _basic(user: str, password: str) -> tuple[str, str]:
 
 
 def _digest(path: str, password: str, qop: str, algorithm: str = "MD5", body: bytes = b"") -> tuple[str, str]:
-    """The Authorization header of RFC 7616. httpbin keeps no nonces, so a fixed one does."""
+    """Return an RFC 7616 Authorization header. httpbin does not store nonces, so a fixed one works."""
 
     def digest(text: str) -> str:
         return hashlib.new(algorithm.replace("-", ""), text.encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""A pod's own network and resolver on a machine without pods: Linux namespaces."""
+"""Uses Linux namespaces to give a test process its own network and resolver, like a pod."""
 
 import fcntl
 import os
@@ -14,7 +14,7 @@ SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 
 
 def in_namespaces(*command: str, timeout: float = 120) -> "subprocess.CompletedProcess[str]":
-    """In a network and with mounts of its own; nothing that it starts outlives it."""
+    """Run a command in its own network and mount namespaces. No process that it starts outlives it."""
     require_linux()
     require_program("ip")
     as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
@@ -32,7 +32,7 @@ def in_namespaces(*command: str, timeout: float = 120) -> "subprocess.CompletedP
 
 
 def enter(folder: Path, resolv_conf: str) -> None:
-    """What a process does first that `in_namespaces` started: loopback is up, and `resolv_conf` is read by the resolver."""
+    """Set up a process started by `in_namespaces`: bring up loopback, and make the resolver use `resolv_conf`."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         request = struct.pack("16sh14x", b"lo", 0)
         flags = struct.unpack("16sh14x", fcntl.ioctl(any_socket, SIOCGIFFLAGS, request))[1]

@@ -1,4 +1,4 @@
-"""The formula in docs/deploying.md, "What a mesh takes of the broker", beside what a real one counts."""
+"""Compares the broker resource formula in docs/deploying.md with the counts of a real broker."""
 
 from collections import Counter
 from pathlib import Path
@@ -45,7 +45,7 @@ CASES: dict[str, tuple[dict[str, str], BrokerUsage]] = {
         BrokerUsage(DEFAULT_USAGE.queues + 1, DEFAULT_USAGE.channels + 2),
     ),
 }
-"""Service -> its settings, and what it takes with one pod."""
+"""For each service, its settings and the broker resources that it uses with one pod."""
 
 
 @pytest.mark.long

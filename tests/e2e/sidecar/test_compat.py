@@ -1,4 +1,4 @@
-"""The short form of `make compat`: every client with every server, without a look at the clock."""
+"""A short version of `make compat`: every client with every server, without timing checks."""
 
 import os
 

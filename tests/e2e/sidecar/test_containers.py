@@ -1,4 +1,4 @@
-"""The sidecar's own image beside an app, as in a pod: one network namespace for the two, servers reached by name."""
+"""Runs the sidecar image next to an app, as in a pod: they share a network namespace, and reach servers by name."""
 
 import http.client
 import json
@@ -23,7 +23,7 @@ READY_TIMEOUT_SECONDS = 60
 class ContainerPair(NamedTuple):
     sidecar: DockerContainer
     ports: dict[int, int]
-    """Those of the app's container, and what leads to them on this machine."""
+    """The host port to which each port of the app's container is published."""
 
     def get(self, port: int, path: str) -> tuple[int, http.client.HTTPMessage, bytes]:
         connection = http.client.HTTPConnection(LOOPBACK, self.ports[port], timeout=35)
@@ -71,7 +71,7 @@ def _pair(service: str, image: str, network: Network) -> Iterator[ContainerPair]
             MESHQ_BROKER_URL="amqp://guest:guest@rabbitmq:5672/%2F",
             MESHQ_REGISTRY_URL="redis://redis:6379",
         )
-        # As examples/kubernetes/pod.yaml has it.
+        # The same as in examples/kubernetes/pod.yaml.
         sidecar.with_kwargs(
             network_mode=f"container:{app.get_container_id()}",
             read_only=True,
@@ -117,7 +117,7 @@ def test_sidecar_image_runs_as_non_root_without_pip(pairs: ContainerPairs) -> No
 
 
 def test_sidecar_image_adds_less_than_60_mb_to_base(pairs: ContainerPairs) -> None:
-    """`make release` looks at the whole image, packed. Here the base image may be a larger stand-in for the public one."""
+    """`make release` checks the whole compressed image. Here the base may be a larger substitute for the public one."""
     size = pairs.orders.sidecar.exec(["du", "--summarize", "--bytes", "/opt/meshq"]).output
     assert int(size.split()[0]) < 60_000_000
 

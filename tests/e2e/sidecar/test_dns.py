@@ -1,4 +1,4 @@
-"""Mesh DNS of real sidecars, asked as people ask (dig, Debian's bind9-dnsutils), by dnspython and by the system's own resolver."""
+"""Queries the mesh DNS of real sidecars with dig (Debian's bind9-dnsutils), dnspython and the system resolver."""
 
 import json
 import re
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
 def dig(port: int, *args: str) -> str:
-    """What dig prints, without its comments on the way there and back."""
+    """Run dig, and return its output without the comments about the query and its transport."""
     command = [require_program("dig"), f"@{LOOPBACK}", "-p", str(port), "+tries=1", "+time=20", *args]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=WAIT_TIMEOUT_SECONDS).stdout
 

@@ -1,4 +1,4 @@
-"""docs/from-rabbitmq.md as a reader follows it: its programs and its settings, on servers of the test."""
+"""Runs the programs and settings of docs/from-rabbitmq.md against the test's servers."""
 
 import re
 import subprocess
@@ -26,7 +26,7 @@ def test_migrated_consumer_receives_messages_from_existing_amqp_publisher(
     (console_output,) = (block.text for block in blocks if block.language == "console")
 
     def run(program: str) -> str:
-        one_node = re.sub(",[^/]*", "", broker_url)  # pika takes no more in a URL
+        one_node = re.sub(",[^/]*", "", broker_url)  # pika accepts only one host in a URL
         return subprocess.run(
             [sys.executable, str(tmp_path / program)],
             env=environment({"AMQP_URL": one_node}),
@@ -43,7 +43,7 @@ def test_migrated_consumer_receives_messages_from_existing_amqp_publisher(
     app.start()
     try:
         wait_for(lambda: is_listening(port), WAIT_TIMEOUT_SECONDS, "the app")
-        run("publisher.py")  # it declares the queue, as it always did
+        run("publisher.py")  # the unmodified publisher declares the queue
         with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
             processes.sidecar("invoices", config=str(tmp_path / "sidecar.yaml"), app_port=str(port)).wait_ready()
             run("publisher.py")

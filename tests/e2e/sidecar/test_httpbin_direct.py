@@ -1,4 +1,4 @@
-"""The differential test's own check: httpbin compared with itself differs in nothing, and planted differences are found."""
+"""Tests the differential test itself: httpbin does not differ from itself, and injected differences are detected."""
 
 import socket
 import subprocess
@@ -27,7 +27,7 @@ HOST = app_host(AddressingMode.PROXY, 0)
 
 @pytest.fixture(scope="module")
 def httpbin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The port of a real httpbin. The socket listens before gunicorn has it, so there is nothing to wait for."""
+    """Start httpbin and yield its port. The socket listens before gunicorn inherits it, so no wait is needed."""
     log = tmp_path_factory.mktemp("httpbin") / "gunicorn.log"
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("wb") as output:
         command = [
@@ -64,13 +64,13 @@ def test_case_names_are_unique() -> None:
 
 
 def with_header(response: Response, name: bytes, change: Callable[[bytes], bytes | None]) -> Response:
-    """The response with every value of a header changed, or with the header left out."""
+    """Return the response with every value of a header changed, or removed if `change` returns None."""
     changed = [(n, change(v) if n.lower() == name else v) for n, v in response.headers]
     return response._replace(headers=[(n, v) for n, v in changed if v is not None])
 
 
 def simulate_mesh_response(response: Response, extra: bytes = b"") -> Response:
-    """The response as it comes through the mesh: with its three headers, and an echo showing what it adds to requests."""
+    """Add the mesh's three response headers, and add its request headers to the echo in the body."""
     added = [(b"Meshq-Message-Id", b"m-1"), (b"Meshq-Served-By", b"httpbin/0.10.4/i-1"), (b"Meshq-Attempt", b"1")]
     echo = response.body.replace(
         b'"Host": "httpbin.mesh"', b'"Host": "httpbin.mesh", \n    "Meshq-Attempt": "1"' + extra
@@ -122,7 +122,7 @@ TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 def request_echo(
     port: int, *headers: tuple[str, str], chunked: bool = False, raw: frozenset[Flag] = frozenset()
 ) -> Response:
-    """httpbin's echo of a POST with these headers: what it says depends on them and on the framing only."""
+    """Return httpbin's echo of a POST with these headers. It depends only on the headers and the framing."""
     return exchange(Case("echo", "POST", "/post", headers, b"same", chunked, raw), AddressingMode.DIRECT, port, HOST)
 
 

@@ -1,5 +1,7 @@
-"""Every case of httpbin_cases sent straight to httpbin and through the mesh, in each of the four ways, on either broker: the
-same status, the same end-to-end headers, the same bytes."""
+"""Sends every case of httpbin_cases both directly and through the mesh, in each addressing mode and on each broker.
+
+The status, the end-to-end headers and the body must be identical.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -31,14 +33,14 @@ MODES = [
 class HttpbinPorts(NamedTuple):
     httpbin: int
     port: int
-    """Of the calling side's sidecar."""
+    """The port of the caller's sidecar."""
     intercepted: int
-    """The port there that is httpbin's."""
+    """The port on which that sidecar intercepts calls to httpbin."""
 
 
 @pytest.fixture(scope="module")
 def httpbin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The port of a real httpbin, whose generator of random bytes is one for all of its threads."""
+    """Start httpbin and yield its port. All of its threads share one random generator."""
     folder = tmp_path_factory.mktemp("httpbin")
     port = free_port()
     options = ["--bind", f"{LOOPBACK}:{port}", "--threads", "8", "--no-control-socket", "--chdir", str(folder)]
@@ -133,7 +135,7 @@ def find_differences(case: Case, mode: AddressingMode, httpbin_ports: HttpbinPor
 def test_httpbin_responses_are_identical_directly_and_through_mesh(
     httpbin_ports: HttpbinPorts, mode: AddressingMode
 ) -> None:
-    """One after the other: some cases seed httpbin's generator."""
+    """The cases run sequentially, because some of them seed httpbin's random generator."""
     assert len(CASES) >= 80
     found = [difference for case in CASES for difference in find_differences(case, mode, httpbin_ports)]
     assert found == [], f"{len(found)} differences:\n" + "\n".join(found)

@@ -1,4 +1,4 @@
-"""How an injected pod begins and ends: its hooks, in the order in which Kubernetes runs them."""
+"""Runs the lifecycle hooks of an injected pod in the order in which Kubernetes runs them."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ SETTINGS = "brokerUrl: 'embedded:'\nregistryUrl: 'embedded:'\napiToken: secret\n
 
 
 def test_wait_hook_returns_once_sidecar_is_up_and_drain_hook_drains_it(tmp_path: Path) -> None:
-    """Also where the token that the sidecar asks for is in its Secret."""
+    """The hooks also work when the sidecar requires an API token that comes from its Secret."""
     secret = tmp_path / "sidecar.yaml"
     secret.write_text(SETTINGS)
     sidecar = SidecarProcess("orders", {"MESHQ_CONFIG": str(secret)}, tmp_path / "log")

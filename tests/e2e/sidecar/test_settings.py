@@ -26,7 +26,7 @@ Start = Callable[..., SidecarProcess]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Starts a sidecar without an application. Its servers are embedded unless the settings name others."""
+    """Start sidecars without an application. They use embedded servers unless the settings name others."""
     with ExitStack() as running:
 
         def start(**settings: str) -> SidecarProcess:

@@ -1,4 +1,4 @@
-"""The `meshq-sidecar` program on RabbitMQ and Redis: one test for each part of its composition."""
+"""The `meshq-sidecar` process on RabbitMQ and Redis, with one test for each component that it wires together."""
 
 import json
 import random
@@ -119,7 +119,7 @@ def test_results_and_registrations_are_shared_only_within_one_mesh(services: Ser
     accepted = services.shop.call("orders", "/status/201", "POST", ASYNC)
     assert wait_for_result(services.shop, accepted).status == 201
 
-    # These start after the result was stored, so they can only know it from Redis.
+    # These start after the result was stored, so they can only read it from Redis.
     replica, other_mesh_sidecar = (services.mesh.sidecar("shop", mesh=name) for name in ("trial", "other"))
     other_mesh_sidecar.wait_ready()
     assert wait_for_result(replica.wait_ready(), accepted).status == 201

@@ -1,4 +1,4 @@
-"""A route policy that changes under load: an operator's command, the real registry, two callers, two versions."""
+"""Changes a route policy under load, with the CLI, the real registry, two callers and two versions."""
 
 import threading
 import time
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 CALLS = 5000
 CALLERS = 4
-"""At once, on each of two sidecars."""
+"""Concurrent callers on each of the two sidecars."""
 SHARE_TOLERANCE = 0.03
 
 
@@ -27,7 +27,7 @@ class Call(NamedTuple):
     started_at: float
     status: int
     served_by: str
-    """`orders/2.0.0/<instance>`"""
+    """The instance that handled the call, as `orders/2.0.0/<instance>`."""
 
     @property
     def version(self) -> str:
@@ -35,7 +35,7 @@ class Call(NamedTuple):
 
 
 class Callers:
-    """They call until they are told to stop."""
+    """Callers that send requests continuously until they are stopped."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -98,7 +98,7 @@ def test_weight_set_to_0_under_load_shifts_traffic_without_errors(
     earlier = [call.version for call in callers.calls if call.started_at < before]
     assert abs(earlier.count("1") / len(earlier) - 0.9) <= SHARE_TOLERANCE
     assert versions([call for call in callers.calls if call.started_at > applied]) == {"2"}
-    cli.until(_v1_is_empty, "queues", "--all")  # the figures are up to 5 s old
+    cli.until(_v1_is_empty, "queues", "--all")  # queue statistics are up to 5 s old
 
 
 def versions(calls: list[Call]) -> set[str]:

@@ -1,4 +1,4 @@
-"""The command line: wrong usage, exit codes, tables; what it shows of a running mesh is in tests/e2e/cli/test_cli.py."""
+"""CLI usage errors, exit codes and tables. Output for a running mesh is tested in tests/e2e/cli."""
 
 import io
 import json
@@ -35,7 +35,7 @@ run = CliRunner().invoke
 
 @pytest.fixture(autouse=True)
 def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int) -> Path:
-    """A folder without a dev mesh, an environment that names no mesh and no cluster, and nobody on the usual port."""
+    """Ensure that no mesh is found: an empty directory, a clean environment, and nothing on the default port."""
     for name in (
         "MESHQ_CONTROL_URL",
         "MESHQ_BROKER_URL",
@@ -153,7 +153,7 @@ def test_unreachable_control_api_exits_with_69(free_port: int) -> None:
 
 
 def test_bench_prefers_control_option_over_meshq_url(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
-    """Not to the sidecar of the shell in which somebody calls it."""
+    """The calls must not go to the sidecar that MESHQ_URL names in the user's shell."""
     monkeypatch.setenv("MESHQ_URL", "http://127.0.0.1:1")
     given = ["--control", f"http://127.0.0.1:{free_port}", "-c", "1", "--rate", "1", "--for", "1s"]
     result = run(app, ["bench", "orders", *given])
@@ -261,7 +261,7 @@ def test_cli_runs_as_subprocess() -> None:
 
 
 def test_help_imports_no_server_code() -> None:
-    """It is there at once only because the commands import what they need when they run."""
+    """The help is fast only because the commands import their dependencies lazily."""
     script = (
         "import sys; sys.argv = ['meshq', '--help']\nfrom meshq.__main__ import main\n"
         "try: main()\nexcept SystemExit: pass\nprint('|'.join(sys.modules))"
@@ -339,13 +339,13 @@ def test_instances_table_layout() -> None:
 
 
 def test_instances_table_shows_why_instance_is_not_ready() -> None:
-    error = {"reason": "GET /healthz answered 503", "since": "2026-11-22T11:58:50.000Z"}
+    error = {"reason": "GET /healthz returned 503", "since": "2026-11-22T11:58:50.000Z"}
     unhealthy = {**INSTANCES[0], "state": "unhealthy", "error": error}
     unsure = {**unhealthy, "error": {**error, "since": None}}
     gateway = {**INSTANCES[0], "metadata": {"error": "port 443 is taken\x1b"}}
     assert [row[-1].text for row in tables.instances_table([unhealthy, unsure, gateway], NOW).rows] == [
-        "unhealthy for 1m10s: GET /healthz answered 503",
-        "unhealthy: GET /healthz answered 503",
+        "unhealthy for 1m10s: GET /healthz returned 503",
+        "unhealthy: GET /healthz returned 503",
         "port 443 is taken?",
     ]
 
@@ -411,7 +411,7 @@ def test_watch_prints_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str])
 
 
 def walk_commands(command: Any) -> Iterator[Any]:
-    """With those in its groups."""
+    """Yield the command and, recursively, its subcommands."""
     yield command
     for subcommands in getattr(command, "commands", {}).values():
         yield from walk_commands(subcommands)
@@ -421,13 +421,13 @@ def test_every_command_has_examples_and_untruncated_summary() -> None:
     program: Any = typer.main.get_command(app)
     for command in walk_commands(program):
         assert "\n  meshq " in (command.epilog or ""), command.name
-    max_width = 78 - 6 - max(map(len, program.commands))  # at a terminal of 80 columns
+    max_width = 78 - 6 - max(map(len, program.commands))  # in an 80-column terminal
     assert [name for name, each in program.commands.items() if each.get_short_help_str(max_width).endswith("...")] == []
 
 
 @pytest.mark.parametrize("example", [line for lines in EXAMPLES.values() for line in lines])
 def test_help_example_parses_without_error(example: str) -> None:
-    """As far as its words are looked at before something is done."""
+    """Only the argument validation that happens before the command runs is covered."""
     args, command = shlex.split(example.partition(" | ")[0]), typer.main.get_command(app)
     while args and args[0] in (subcommands := getattr(command, "commands", {})):
         command = subcommands[args.pop(0)]

@@ -1,4 +1,4 @@
-"""How the command line reaches a mesh: whom it trusts with the operators' token, and how long it waits."""
+"""How the CLI connects to a mesh: which servers receive the operator token, and its timeouts."""
 
 import json
 import os
@@ -23,7 +23,7 @@ from meshq.dev.state import RUN_INFO_FILE, STATE_DIR_NAME
 
 
 class FakeControlApi(ThreadingHTTPServer):
-    """Answers like a control API, and keeps what it was sent."""
+    """A fake control API that records the requests that it receives."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -68,7 +68,7 @@ def with_a_token(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
 
 
 def write_dev_mesh_state(folder: Path, url: str) -> Path:
-    """A dev mesh that runs there, as its file says."""
+    """Write the state file of a dev mesh that is running at `url`."""
     (folder / STATE_DIR_NAME).mkdir()
     file = folder / STATE_DIR_NAME / RUN_INFO_FILE
     file.write_text(json.dumps({"control": url, "pid": os.getpid(), "file": "mesh.yaml"}))
@@ -79,7 +79,7 @@ def list_services(control: str | None = None) -> Any:
     return request_json(connect.create_client(control), build_request("GET", "/v1/services"))
 
 
-# --- the operators' token -----------------------------------------------------------------------------------------------------
+# --- Operator token ---
 
 
 def test_token_is_sent_to_explicitly_configured_control_api(
@@ -146,11 +146,11 @@ def test_dev_mesh_is_trusted_only_for_same_user_and_loopback(
     assert str(raised.value).startswith(f"{file} belongs to another user, or names a control API on another")
 
 
-# --- how long it waits --------------------------------------------------------------------------------------------------------
+# --- Timeouts ---
 
 
 def test_direct_client_request_times_out() -> None:
-    """A registry that accepts and says nothing."""
+    """The registry accepts the connection but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mesh_client = DirectClient("", f"redis://127.0.0.1:{silent.getsockname()[1]}", {})
         try:
@@ -161,7 +161,7 @@ def test_direct_client_request_times_out() -> None:
 
 
 def test_direct_client_closes_while_another_thread_sleeps() -> None:
-    """As `meshq top` does."""
+    """`meshq top` does this when it exits."""
     mesh_client = DirectClient("", "", {})
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(mesh_client.sleep, 0.2)
@@ -172,7 +172,7 @@ def test_direct_client_closes_while_another_thread_sleeps() -> None:
 
 
 class SlowMeshClient:
-    """cli.reach.Reach to a mesh that takes its time, and in which nothing drains."""
+    """A `MeshClient` for a mesh that responds slowly, and whose instances never finish draining."""
 
     def __init__(self, clock: ManualClock, latency: float) -> None:
         self._clock = clock

@@ -1,4 +1,4 @@
-"""`meshq dead` and `meshq call --async`: what they print, and their exit codes."""
+"""The output and exit codes of `meshq dead` and `meshq call --async`."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -194,7 +194,7 @@ async def test_dead_drop_continues_when_progress_count_fails(harness: Harness, m
     def count(client: MeshClient, topic: str) -> int:
         counted.append(topic)
         if len(counted) > 1:
-            raise MeshUnreachableError("it does not answer")
+            raise MeshUnreachableError("timed out")
         return 1
 
     monkeypatch.setattr(cli_dead, "sys", type("sys", (), {"stdin": Terminal(), "stderr": Terminal()}))

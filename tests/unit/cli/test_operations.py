@@ -101,7 +101,7 @@ async def test_drain_with_wait_returns_when_the_running_call_has_finished(harnes
     orders, shop = await harness.start("orders"), await harness.start_client("shop")
     orders.app.respond_with(200, after=20)
     call = shop.call("orders")
-    await asyncio.sleep(10)  # the registry learns of the call with the next lease renewal
+    await asyncio.sleep(10)  # the next heartbeat reports the call to the registry
 
     assert await run(harness, "drain orders-1 --wait") == "orders/orders-1 is drained\n"
     assert call.result().status == 200

@@ -1,4 +1,4 @@
-"""`meshq scale status` and `terms_table` as tables."""
+"""The tables of `meshq scale status` and `meshq scale explain`."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""`meshq scale simulate`: what the command prints."""
+"""The output of `meshq scale simulate`."""
 
 import json
 import re
@@ -18,11 +18,11 @@ APP.command("simulate")(simulate)
 
 @APP.callback()
 def _force_command_group() -> None:
-    """So that the command keeps its name."""
+    """A callback makes typer treat the app as a group, so that the single command keeps its name."""
 
 
 def write_trace(file: Path, rate: int = 2) -> str:
-    """Five minutes, with three times as much in the third of them."""
+    """Write a five-minute trace whose rate triples in the third minute."""
     times = [at / rate / (3 if 120 <= at / rate < 180 else 1) for at in range(rate * 300)]
     header = "# lasts: 320\n# slots: 2\n# replicas: 1\n# wait: 5s\n# max: 10\nat,service\n"
     file.write_text(header + "".join(f"{at:.4f},0.6\n" for at in sorted(times)))

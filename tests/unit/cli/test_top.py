@@ -1,4 +1,4 @@
-"""`meshq top` at a control API of this process, driven as somebody's keys would."""
+"""Drives `meshq top` with simulated key presses, against an in-process control API."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -25,13 +25,14 @@ from meshq.interfaces import Publication, QueueStats
 
 TIMEOUT_SECONDS = 120.0
 POLL_INTERVAL_SECONDS = 0.5
-"""Seconds between two looks of the control API. After each key textual waits until this process is idle, up to two seconds, and the
-control API runs in it."""
+"""The control API's sampling interval. After each key press, Textual waits up to 2 s for this process to become idle,
+and the control API runs in the same process.
+"""
 TopPilot = Pilot[None]
 
 
 def screen_text(pilot: TopPilot) -> str:
-    """The table as it stands on the screen."""
+    """Return the table as currently displayed."""
     return str(pilot.app.query_one(Rows).render())
 
 

@@ -1,4 +1,4 @@
-"""Any ASGI application on the link."""
+"""Serving any ASGI application over the link."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""Bodies to bytes and back."""
+"""Encoding and decoding of bodies."""
 
 import json
 from contextlib import suppress
@@ -76,7 +76,7 @@ def test_json_values_round_trip(value: Any) -> None:
 
 @given(json_values | st.binary())
 def test_msgpack_values_round_trip(value: Any) -> None:
-    if isinstance(value, bytes):  # as they are, whatever they are said to be
+    if isinstance(value, bytes):  # bytes are sent unchanged, whatever the content type
         assert encode(value, MSGPACK) == EncodedBody(value, MSGPACK)
     else:
         assert decode(*encode(value, MSGPACK), Any) == value

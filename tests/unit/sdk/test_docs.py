@@ -1,4 +1,4 @@
-"""The SDK's docstrings: what they show is so, and every public name has one that says what a user needs."""
+"""The SDK's docstrings: their examples pass, and every public name is documented."""
 
 import doctest
 import importlib
@@ -15,7 +15,7 @@ MODULES = sorted(found.name for found in pkgutil.walk_packages(meshq.sdk.__path_
 EXPORTS = {name: getattr(meshq, name) for name in meshq.__all__} | {"Context": meshq.sdk.context.Context}
 CLASSES = sorted(name for name, value in EXPORTS.items() if inspect.isclass(value))
 CALLS = ("call", "send", "publish", "publish_many", "watch")
-"""What has an example in `Mesh`."""
+"""The methods of `Mesh` whose docstrings must have an example."""
 
 
 @pytest.mark.parametrize("name", MODULES)
@@ -40,7 +40,7 @@ def test_every_public_name_has_docstring(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["Mesh", "Service", "Context", "Ticket"])
 def test_methods_that_raise_document_their_exceptions(name: str) -> None:
-    """Of those whose own code can refuse: what a caller has to be ready for is in the docstring."""
+    """A method that raises exceptions itself must list them in its docstring."""
     undocumented = [
         member
         for member, value in public_members(name)

@@ -1,4 +1,4 @@
-"""What a handler did not await, call or mean does not look done, and what it asks others for is done once: with real sidecars."""
+"""Common handler mistakes, with real sidecars: unfinished work is never acknowledged, and nested calls run once."""
 
 import asyncio
 import functools
@@ -18,7 +18,7 @@ ORDER = {"cents": 500}
 
 
 class Billing:
-    """It counts what it is asked."""
+    """A service that counts the calls that it receives."""
 
     def __init__(self) -> None:
         self.call_counts: Counter[str] = Counter()
@@ -55,7 +55,7 @@ async def test_retried_message_with_deadline_does_not_repeat_nested_call() -> No
         await ctx.mesh.call("billing", "POST /charge", order)
         await ctx.mesh.call("billing", "POST /ask", order, idempotency_key="")
         if ctx.attempt == 1:
-            raise LookupError("the database is away")
+            raise LookupError("the database is unavailable")
 
     async with TestMesh() as mesh:
         await mesh.serve(billing.service)
@@ -75,7 +75,7 @@ async def test_context_retry_repeats_only_last_nested_call() -> None:
         if (await ctx.mesh.call("billing", "POST /pack", order))["time"] < 3:
             ctx.retry(after=1)
         if ctx.attempt == 3:
-            raise LookupError("the database is away")
+            raise LookupError("the database is unavailable")
         return ctx.attempt
 
     async with TestMesh() as mesh:
@@ -235,7 +235,7 @@ blocking = SyncMesh("http://127.0.0.1:1")
 
 
 def report() -> Any:
-    """Of the code under test: it blocks."""
+    """Blocking code under test."""
     return blocking.call("billing", "POST /charge", ORDER)
 
 

@@ -1,4 +1,4 @@
-"""The SDK is light: an app that imports it loads none of what the mesh's own programs need, and nothing that it does not use yet."""
+"""Importing the SDK loads no server dependencies, and no optional ones before they are used."""
 
 import json
 import re
@@ -19,7 +19,7 @@ HEAVY_MODULES = (
     *("hashlib", "hmac", "secrets", "meshq.core.registry.route_policy"),
 )
 MAX_IMPORT_TIME_RATIO = 4.0
-"""The SDK's import beside that of asyncio and json, which every app of it has: about twice as long when this was written."""
+"""Limit for the SDK's import time relative to asyncio and json, which every app imports. The ratio is about 2."""
 ROUNDS = 5
 
 _MODULES = "import json, sys; from meshq import Mesh, SyncMesh, Problem; print(json.dumps(sorted(sys.modules)))"
@@ -51,7 +51,7 @@ def test_sdk_import_does_not_load_heavy_module(name: str, modules: set[str]) -> 
 
 @pytest.mark.long  # it measures time; the test above names the slow imports
 def test_sdk_import_time_is_comparable_to_asyncio() -> None:
-    """In the same process, and the best of some: a machine that is busy is so for both."""
+    """Both are measured in the same process, as the best of several runs, so that machine load affects them equally."""
     pairs = [run_script(_TIMES) for _ in range(ROUNDS)]
     base, own = (min(each) for each in zip(*pairs, strict=True))
     assert own < MAX_IMPORT_TIME_RATIO * base, f"{own * 1000:.0f} ms beside {base * 1000:.0f} ms"
@@ -80,14 +80,14 @@ SETTINGS = {
     "MESHQ_BROKER_URL": "amqp://127.0.0.1",
     "MESHQ_REGISTRY_URL": "redis://127.0.0.1",
 }
-"""Of a sidecar: where they are wrong, it says that first."""
+"""Valid sidecar settings. Invalid settings would be reported before anything else."""
 
 
 @pytest.mark.parametrize(
     ("program", "module", "missing", "extra"),
     [
         ("meshq", "meshq.__main__", "typer", "cli"),
-        ("meshq", "meshq.__main__", "ruamel", "cli"),  # typer may be there for the app's own sake
+        ("meshq", "meshq.__main__", "ruamel", "cli"),  # the app may have installed typer for its own use
         ("meshq-sidecar", "meshq_sidecar.__main__", "uvloop", "sidecar"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The SDK in processes that fork, end, or have their own threads; without a sidecar, which nothing here gets as far as."""
+"""The SDK in processes that fork, exit or have their own threads. No test here needs a sidecar."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""The life of a served application: startup, failures after startup, and the end of the process."""
+"""The lifecycle of a served application: startup, failures after startup, and process exit."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""The SDK's values: problems, contexts, retries, where the sidecar is, what is sent; without a sidecar."""
+"""SDK types that need no sidecar: problems, contexts, retries, connection settings and request building."""
 
 import asyncio
 import json
@@ -175,7 +175,7 @@ def test_derived_idempotency_keys_are_stable_across_attempts_and_otherwise_uniqu
 
 
 def test_retried_call_keeps_its_idempotency_key() -> None:
-    """So that what was done by the attempt whose answer was lost is not done again."""
+    """If an attempt succeeded but its response was lost, the retry must not repeat the work."""
     requests: list[HttpRequest] = []
 
     class Transport:
@@ -237,12 +237,12 @@ def test_retry_raises_last_problem_and_does_not_retry_other_exceptions() -> None
         asyncio.run(call_with_retry(broken, Retry()))
     assert len(calls) == 1
     calls.clear()
-    with use_context(context((b"Meshq-Deadline", b"1"))), pytest.raises(Problem):  # nobody waits any more
+    with use_context(context((b"Meshq-Deadline", b"1"))), pytest.raises(Problem):  # the deadline has passed
         asyncio.run(call_with_retry(failing, Retry()))
     assert len(calls) == 1
 
 
-# --- where the sidecar is -----------------------------------------------------------------------------------------------------
+# --- Connection settings ---
 
 
 def test_sidecar_address_comes_from_arguments_environment_or_defaults() -> None:
@@ -277,7 +277,7 @@ def test_invalid_sdk_settings_raise_value_error(
         Mesh()
 
 
-# --- what is sent -------------------------------------------------------------------------------------------------------------
+# --- Request building ---
 
 
 @given(st.text())
@@ -302,7 +302,7 @@ def test_non_string_header_or_relative_deadline_is_rejected_with_hint() -> None:
     for options in ({"headers": {"X-User": 7}}, {"key": 7}):
         with pytest.raises(TypeError, match=r"7 is not a string: convert it with str"):
             build_headers_and_body(None, **options)  # type: ignore[arg-type]
-    for deadline in (30, timedelta(seconds=30)):  # from now
+    for deadline in (30, timedelta(seconds=30)):  # relative times
         with pytest.raises(ValueError, match=r"is not an absolute time: use, for example, datetime.now"):
             build_headers_and_body(None, deadline=deadline)  # type: ignore[arg-type]
 

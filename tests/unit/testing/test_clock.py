@@ -1,4 +1,4 @@
-"""The clock of a `TestMesh`: everybody's on its event loop, its user's to turn, and given back; and that nothing else is left."""
+"""The virtual clock of a `TestMesh`: it drives the whole event loop, and closing the mesh restores it without leaks."""
 
 import asyncio
 import gc
@@ -54,7 +54,7 @@ async def test_timers_set_by_test_follow_virtual_clock() -> None:
 async def test_sleep_below_clock_resolution_still_advances_clock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Sums of floats leave such a rest, in the first months after a machine's start."""
+    """Floating-point addition leaves such a remainder while the monotonic clock is small, for months after a boot."""
     monkeypatch.setattr(asyncio.SelectorEventLoop, "time", lambda _: 1000.0)
     async with TestMesh():
         now = asyncio.get_running_loop().time
@@ -162,7 +162,7 @@ async def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
 
     with pytest.raises(MeshStalledError, match=r"clock is at \+\d+\.\d+ s, and the next timer is due in \d+\.\d+ s"):
         await body()
-    await asyncio.wait_for(asyncio.sleep(0), 1)  # the task of the test is not cancelled any more
+    await asyncio.wait_for(asyncio.sleep(0), 1)  # the test's task is no longer cancelled
 
 
 @run
@@ -196,7 +196,7 @@ def test_uvloop_is_rejected() -> None:
 
 
 def test_periodic_task_names_match_sidecar_tasks() -> None:
-    """Otherwise ten days of a test are half a million renewals."""
+    """Otherwise, advancing the clock by ten days would run hundreds of thousands of heartbeats."""
     results: set[str] = set()
 
     @run
@@ -210,11 +210,11 @@ def test_periodic_task_names_match_sidecar_tasks() -> None:
     assert "serve orders" in results
 
 
-# --- what is left -------------------------------------------------------------------------------------------------------------
+# --- Cleanup ---
 
 
 def _succeed() -> None:
-    """The body goes well."""
+    """A test body that succeeds."""
 
 
 def _raise() -> None:
@@ -269,7 +269,7 @@ def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
 
 
 def test_test_mesh_opens_no_port() -> None:
-    """Beside a process that has a sidecar's ports, and many at once."""
+    """So a TestMesh can run next to a real sidecar, and many can run concurrently."""
     script = (
         "import socket\n"
         "from meshq.testing import SyncTestMesh\n"

@@ -12,7 +12,7 @@ SETTLED = "payments.settled"
 
 
 class Subscriber:
-    """One instance of a service that handles the event, and what it got."""
+    """One instance of a subscribing service, with the events that it received."""
 
     def __init__(self, mode: str, name: str = "shipping", **more: Any) -> None:
         self.received: list[Any] = []
@@ -133,7 +133,7 @@ async def test_publish_many_without_subscribers_is_recorded() -> None:
             mesh.assert_published(SETTLED, {"n": 9})
 
 
-@pytest.mark.timeout(30)  # two minutes, if each renewal were waited for
+@pytest.mark.timeout(30)  # this would take two minutes if every heartbeat were run
 @pytest.mark.parametrize("mode", ["shared", "broadcast", "ordered", "exclusive", "replay"])
 @run
 async def test_advancing_ten_idle_days_is_fast(mode: str) -> None:

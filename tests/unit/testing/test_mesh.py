@@ -1,4 +1,4 @@
-"""`TestMesh` as a user's tests use it: calls, retries, faults, dead letters, keys."""
+"""`TestMesh` from a user's point of view: calls, retries, fault injection, dead letters and keys."""
 
 import asyncio
 from collections import Counter
@@ -26,7 +26,7 @@ class Receipt:
 
 
 class Shop:
-    """Orders that ask billing for the price, and what each of them did."""
+    """An orders service that calls billing for the price, with a record of what each service did."""
 
     def __init__(self) -> None:
         self.handled: list[tuple[str, int]] = []
@@ -253,7 +253,7 @@ async def test_crash_fails_call_and_slow_delays_it() -> None:
         with pytest.raises(Problem) as caught:
             await web.call("orders", "POST /fast", Order("tea"))
         assert caught.value.code == "bad-gateway"
-        await mesh.advance(1)  # it connects again
+        await mesh.advance(1)  # the app reconnects
         mesh.slow("orders", "POST /fast", seconds=3)
         call = asyncio.create_task(web.call("orders", "POST /fast", Order("tea"), returns=Receipt))
         await mesh.advance(2.9)

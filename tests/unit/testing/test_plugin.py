@@ -1,4 +1,4 @@
-"""The pytest plugin as a user's project has it: pytest in a process of its own, with that plugin alone."""
+"""The pytest plugin as used in a user's project: pytest runs in a subprocess, with only this plugin loaded."""
 
 import subprocess
 import sys
@@ -29,7 +29,7 @@ def orders():
 @pytest.fixture
 def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    pytester.makeini("[pytest]")  # else pytest looks for settings in every folder above
+    pytester.makeini("[pytest]")  # otherwise pytest searches the parent directories for its configuration
     return pytester
 
 
