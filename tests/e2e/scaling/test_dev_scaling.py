@@ -1,5 +1,8 @@
-"""`scale:` in `meshq dev` with real processes: messages wait for an app that does not run, it comes, grows, ends its work and goes, and
-no message is taken from it before it is done."""
+"""Autoscaling in `meshq dev` with real processes.
+
+An app scales from zero, scales up, finishes its work and returns to zero, and no replica is stopped with a message in
+flight.
+"""
 
 import json
 import re
@@ -44,11 +47,11 @@ class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 64
 Server(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
 """
-"""SIGTERM ends it at once, whatever it does."""
+"""A worker that exits immediately on SIGTERM, even in the middle of a message."""
 
 
 def write_scaled_mesh(folder: Path, work_seconds: float, scale: dict[str, Any], **top: Any) -> str:
-    """A worker at zero replicas. Returns the URL of the sidecar of who calls it."""
+    """Write a mesh with a worker at zero replicas, and return the URL of its caller's sidecar."""
     first = free_port_block()
     worker = echo_app("worker", first + 10, command=f"{sys.executable} worker.py", env={"WORK_SECONDS": work_seconds})
     write_mesh(folder, echo_app("caller", first), {**worker, "scale": {"min": 0, **scale}}, **top)
@@ -61,27 +64,27 @@ def send(sidecar: str, number: int) -> TextResponse:
 
 
 def scaling_steps(dev: DevProcess) -> list[tuple[int, int]]:
-    """How the number of replicas went."""
+    """Return the (before, after) replica counts of each scaling step."""
     matches = (re.search(r"worker: (\d+) -> (\d+) replicas: .", line) for line in dev.lines)
     return [(int(step[1]), int(step[2])) for step in matches if step is not None]
 
 
 class WorkerLog:
-    """What the workers did."""
+    """The messages that the workers started and finished."""
 
     def __init__(self, folder: Path) -> None:
         lines = [line.split() for line in (folder / "log.txt").read_text().splitlines()]
         self.started = Counter(path for event, path, _ in lines if event == "begun")
         self.done = Counter(path for event, path, _ in lines if event == "done")
         self.workers = {worker for _, _, worker in lines}
-        """Their processes' ids."""
+        """The workers' process IDs."""
 
 
 def run_burst(folder: Path, dev: DevProcess, sidecar: str, messages: int) -> WorkerLog:
-    """To a worker at zero, until it is at zero again."""
+    """Send a burst to a worker that is scaled to zero, and wait until it is back at zero."""
     assert http_request(dev.control_url, "GET", "/v1/services/worker").status == 200, "known at zero replicas"
     assert send(sidecar, 0).status == 202
-    dev.wait_for("worker: 0 -> 1 replicas: a message arrived while scaled to zero")  # not at the next look
+    dev.wait_for("worker: 0 -> 1 replicas: a message arrived while scaled to zero")  # without waiting for a sample
     for number in range(1, messages):
         assert send(sidecar, number).status == 202
     until(lambda: _is_idle(dev))

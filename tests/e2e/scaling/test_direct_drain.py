@@ -1,5 +1,7 @@
-"""The direct mode over the real broker, registry and sidecars, as processes: a replica with a long message is not taken away before it
-has finished. The Kubernetes API is tests/support/fakes/kube_api.py, which deletes pods and leaves their processes alone."""
+"""Direct mode with a real broker, registry and sidecars: a replica is not removed in mid-message.
+
+The Kubernetes API is tests/support/fakes/kube_api.py, which deletes pods without stopping their processes.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -23,7 +25,7 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 TOPIC = "orders.v1"
 DRAIN_WAIT_SECONDS = 90.0
-"""Seconds for a drain: renewals come every 5 s."""
+"""Time allowed for a drain. Heartbeats are sent every 5 s."""
 
 
 @pytest.fixture
@@ -33,7 +35,7 @@ def process_mesh(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Pr
 
 
 class ScalerDriver:
-    """A pass over the registry's present picture whenever the test looks."""
+    """Runs a reconciliation pass on the current registry snapshot each time the test polls."""
 
     def __init__(self, process_mesh: ProcessMesh, kubernetes: KubernetesClient) -> None:
         clock = SystemClock()

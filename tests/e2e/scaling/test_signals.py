@@ -1,8 +1,8 @@
-"""`meshq signals` on a real mesh: a service at zero is woken, worked off and put to sleep; what people and clusters see meanwhile; how
-it ends, and what keeps it from starting.
+"""`meshq signals` on a real mesh: scaling from and to zero, its APIs, shutdown and startup errors.
 
-One mesh serves the tests that look. Three replicas of the server look at it: one in this process, which scales a Deployment of
-tests/support/fakes/kube_api.py and serves over TLS, and two processes, of which one asks RabbitMQ's management API and one the Prometheus endpoints.
+The read-only tests share one mesh and three server replicas. One replica runs in this process, scales a Deployment in
+tests/support/fakes/kube_api.py and serves TLS. The other two are subprocesses, which read RabbitMQ's management API and
+its Prometheus endpoints respectively.
 """
 
 import http.client
@@ -50,7 +50,7 @@ STATUS_KEYS = [
     "oldestAgeSeconds", "stale",
 ]  # fmt: skip
 PARKED_MESSAGES = 7
-"""Messages for a service that nobody starts."""
+"""Number of messages sent to a service that is never started."""
 SCALE = {"min": 0, "max": 5, "wait": "1s", "lead": "1s", "idle": "2s", "stabilization": "2s"}
 ASYNC = {"Prefer": "respond-async"}
 
@@ -59,13 +59,13 @@ class SignalsReplicas(NamedTuple):
     mesh: ProcessMesh
     caller: SidecarProcess
     cli: CliDriver
-    """That reaches the mesh directly."""
+    """A CLI that connects directly to the broker and registry."""
     settings: dict[str, str]
-    """Of a server of this mesh, without MESHQ_."""
+    """The settings of a server for this mesh, without the MESHQ_ prefix."""
     cluster: FakeKubeApi
     leader: SignalsHttpClient
     https_port: int
-    """Of the one that acts, and who vouches for it."""
+    """The leader's HTTPS port."""
     ssl_context: ssl.SSLContext
     via_management_api: SignalsProcess
     via_prometheus: SignalsProcess
@@ -132,7 +132,7 @@ def to_environment(settings: dict[str, str]) -> dict[str, str]:
 
 
 def scale_to_zero(mesh: ProcessMesh, cli: CliDriver, folder: Path, *services: str) -> None:
-    """They ran once, may be without replicas, and are."""
+    """Run each service once, allow it zero replicas, and stop it."""
     pods = [mesh.pod(service) for service in services]
     for pod, service in zip(pods, services, strict=True):
         pod.sidecar.wait_ready()
@@ -144,7 +144,7 @@ def scale_to_zero(mesh: ProcessMesh, cli: CliDriver, folder: Path, *services: st
 
 
 def issue_certificate(folder: Path) -> tuple[ssl.SSLContext, dict[str, str]]:
-    """A client's trust, and the settings of a server that is worth it."""
+    """Return a client TLS context, and the server settings for a certificate that it trusts."""
     authority = trustme.CA()
     issued = authority.issue_cert("localhost")
     key, cert = folder / "signals.key", folder / "signals.crt"
@@ -156,7 +156,7 @@ def issue_certificate(folder: Path) -> tuple[ssl.SSLContext, dict[str, str]]:
     return ssl_context, {"MESHQ_SIGNALS_CERT": str(cert), "MESHQ_SIGNALS_KEY": str(key)}
 
 
-# --- what a cluster sees --------------------------------------------------------------------------------------------------------
+# --- APIs for Kubernetes ---
 
 
 def test_service_scales_from_zero_handles_message_and_returns_to_zero(
@@ -232,7 +232,7 @@ def test_external_metrics_are_served_over_tls(replicas: SignalsReplicas) -> None
     assert [(item["value"], item["metricLabels"]["topic"]) for item in items] == [(str(PARKED_MESSAGES), "parked.v1")]
 
 
-# --- what people see ------------------------------------------------------------------------------------------------------------
+# --- CLI and control API ---
 
 
 @pytest.mark.long
@@ -285,7 +285,7 @@ def test_scale_command_reports_unknown_service_unknown_version_and_unreachable_s
     assert (unreachable.returncode, f"meshq signals at {nowhere} cannot be reached" in unreachable.stderr) == (69, True)
 
 
-# --- how it ends, and what keeps it from starting -------------------------------------------------------------------------------
+# --- shutdown and startup errors ---
 
 
 def test_server_exits_cleanly_on_sigterm_with_connected_clients(
@@ -328,7 +328,7 @@ def test_startup_error_names_missing_dependency(replicas: SignalsReplicas, tmp_p
 
 
 def test_server_exits_when_sampler_crashes(replicas: SignalsReplicas, tmp_path: Path) -> None:
-    """What it decided last would look like news for ever."""
+    """Otherwise the server would keep serving its last decisions as if they were fresh."""
     result = run_signals(replicas, tmp_path, "--grpc-port=0", "--http-port=0", prelude=CRASH_SAMPLER_SCRIPT)
     assert result.returncode == 1
     assert "RuntimeError: nobody expected this" in result.stderr
@@ -350,7 +350,7 @@ def hide_module_script(module: str) -> str:
 def run_signals(
     replicas: SignalsReplicas, folder: Path, *options: str, prelude: str = "", **settings: str
 ) -> "subprocess.CompletedProcess[str]":
-    """`meshq signals` that ends by itself, in a process that runs `first` before."""
+    """Run a `meshq signals` that is expected to exit, after executing `prelude` in its process."""
     arguments = ["signals", "--listen", LOOPBACK, *options]
     script = f"{prelude}\nimport sys; sys.argv[1:] = {arguments!r}\nfrom meshq.__main__ import main; main()"
     env = environment({"MESHQ_LOG_FORMAT": "text", **to_environment(replicas.settings), **settings})

@@ -1,4 +1,4 @@
-"""The table of pending calls against a plain dictionary, step by step."""
+"""Compares the table of pending calls with a plain dictionary after every operation."""
 
 import pytest
 from hypothesis import settings

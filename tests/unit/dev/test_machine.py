@@ -1,4 +1,4 @@
-"""What `meshq dev` asks of the machine and keeps on it: programs, ports, the folder .meshq, backoff."""
+"""How `meshq dev` uses the machine: executables, ports, the .meshq directory and process supervision."""
 
 import asyncio
 import contextvars

@@ -1,4 +1,4 @@
-"""mesh.yaml: what is taken, what is refused, where a fault is said to be; and what is made of a good file."""
+"""mesh.yaml: parsing, validation errors and their locations, and the plan built from a valid file."""
 
 from pathlib import Path
 
@@ -314,7 +314,7 @@ def test_only_first_replica_serves_intercepted_ports() -> None:
 
 def test_service_urls_point_to_ports_of_apps_own_sidecar() -> None:
     assert [dict(u.urls) for u in build_plan(TWO_AND_A_CALLER).replicas] == [
-        {"B_URL": "http://127.0.0.1:8081"},  # where the file has it listen already, also of the second replica
+        {"B_URL": "http://127.0.0.1:8081"},  # reuses the intercepted port, also for the second replica
         {"B_URL": "http://127.0.0.1:8081"},
         {"A_URL": "http://127.0.0.1:3626"},
         {"A_URL": "http://127.0.0.1:3636", "B_URL": "http://127.0.0.1:3637"},
@@ -594,7 +594,7 @@ def test_broker_url_with_options_is_rejected() -> None:
     assert error.startswith("line 1: broker: ")
 
 
-# --- apps that are scaled -----------------------------------------------------------------------------------------------------
+# --- autoscaled apps ---
 
 SCALED_AND_A_CALLER = """
 apps:

@@ -41,11 +41,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def log_message(self, *args): pass
 http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
 """
-"""Held at its work by the test. SIGTERM ends it wherever it is."""
+"""A worker whose requests the test can block. It exits immediately on SIGTERM."""
 
 
 class ScaledWorker:
-    """A scaled app `worker` with three places, none taken yet, and who calls it."""
+    """An autoscaled app `worker` with up to three replicas, none of them running yet, and its caller."""
 
     def __init__(
         self, folder: Path, plan: Plan, backends: servers.Backends, reaper: ProcessReaper, clock: SystemClock

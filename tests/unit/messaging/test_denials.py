@@ -1,4 +1,4 @@
-"""What the broker refuses us is not tried again for a while: each time costs the channel that all others are on."""
+"""The denial cache. A denied destination is not retried for a while, because each denial closes a shared channel."""
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, delay_routing_key

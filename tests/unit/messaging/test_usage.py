@@ -1,4 +1,4 @@
-"""What a service sends to, told at most once a minute for each topic."""
+"""Topic usage reports, which are sent at most once a minute per topic."""
 
 import pytest
 

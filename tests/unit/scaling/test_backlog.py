@@ -1,4 +1,4 @@
-"""Whatever only an instance of a workload can do keeps one awake, or wakes one; whose it is decides which."""
+"""Any work that needs an instance activates, or keeps running, the workload that owns it."""
 
 from collections.abc import Mapping, Sequence
 
@@ -25,7 +25,7 @@ def instance(version: str, *majors: int, in_flight: int = 0, state: InstanceStat
 
 
 def queues_with_backlog(name: str, count: int | None = 1) -> list[QueueStats]:
-    """Messages in this queue, and all others empty."""
+    """Return statistics in which only this queue has messages."""
     names = [f"meshq.{topic}.{kind}" for topic in (NEW, OLD) for kind in ("call", "work")]
     return [
         *(QueueStats(each, 0, 0, dequeued_total=0.0) for each in names if each != name),
@@ -39,7 +39,7 @@ def work_by_topic(
     reports: Mapping[tuple[str, str], LoadReport] | None = {},
     served_last: Mapping[int, str] = {1: "1.4.0", 2: "2.0.0"},
 ) -> dict[str, tuple[int | None, str | None]]:
-    """Topic -> messages that its replicas share, and what else there is to do."""
+    """Return (shared messages, description of other work) by topic."""
     majors = {major: parse_version(version) for major, version in served_last.items()}
     snapshot = Snapshot(1, {"orders": ServiceRecord("orders", majors, tuple(present))})
     mesh = MeshStats(queues, reports, SubscriptionBacklogs().attribute(queues or (), snapshot, 0.0))

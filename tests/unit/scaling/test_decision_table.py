@@ -1,4 +1,4 @@
-"""The decisions by topic."""
+"""The table of scaling decisions by topic."""
 
 from dataclasses import replace
 from typing import Any
@@ -24,7 +24,7 @@ class TableDriver:
         self._overrides: dict[str, Any] = {}
 
     def tick(self, **overrides: Any) -> None:
-        """The same of each topic; figures stay as they were told last."""
+        """Add the same sample to every topic. Overrides persist across calls."""
         self.at += SAMPLE_INTERVAL_SECONDS
         self._overrides |= overrides
         sample = replace(IDLE_SAMPLE, at=self.at, counted_at=self.at, reported_at=self.at)
@@ -80,7 +80,7 @@ def test_policy_change_applies_from_next_sample() -> None:
     assert driver.desired() == 3
 
 
-# --- wakes ----------------------------------------------------------------------------------------------------------------------
+# --- activation ---
 
 
 def test_activation_affects_only_known_topics_at_zero_replicas() -> None:
@@ -96,7 +96,7 @@ def test_activation_affects_only_known_topics_at_zero_replicas() -> None:
     assert driver.desired() == 1
 
 
-# --- what is not known ------------------------------------------------------------------------------------------------------------
+# --- missing statistics ---
 
 
 def test_missing_statistics_keep_replica_count() -> None:
@@ -107,7 +107,7 @@ def test_missing_statistics_keep_replica_count() -> None:
         assert driver.desired() == 4
 
 
-# --- leads ----------------------------------------------------------------------------------------------------------------------
+# --- startup time ---
 
 
 @pytest.mark.parametrize("via_activation", [False, True])

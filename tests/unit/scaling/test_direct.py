@@ -1,5 +1,8 @@
-"""The direct mode against a Kubernetes API: the real adapter speaks TLS with a bearer token to tests/support/fakes/kube_api.py, which answers in the
-shapes that Kubernetes documents; no cluster runs here."""
+"""Direct mode against a fake Kubernetes API.
+
+The real adapter connects with TLS and a bearer token to tests/support/fakes/kube_api.py, whose responses follow the
+Kubernetes documentation. No cluster is involved.
+"""
 
 import asyncio
 import logging
@@ -39,7 +42,7 @@ HEARTBEAT_MS = 5000
 
 
 class FakeSignals:
-    """`Signals` whose decisions the test makes."""
+    """A `SignalSource` whose decisions are set by the test."""
 
     def __init__(self) -> None:
         self.decisions: dict[str, Decision] = {}
@@ -82,15 +85,15 @@ class DirectScalerFixture:
         self.cluster = cluster
         self.signals = FakeSignals()
         self.instances: dict[str, Instance] = {}
-        """By pod: the instances of orders.v2, as the registry is told of them."""
+        """The registered instances of orders.v2, by pod name."""
         self.drain_requests: list[str] = []
-        """Pods whose instances were ordered to drain."""
+        """Pods whose instances received a drain request."""
         self.registry_unavailable = False
         self.clock = ManualClock()
         self.create_scaler(targets)
 
     def create_scaler(self, targets: Sequence[ScaledDeployment]) -> None:
-        """By a process that has just come to lead."""
+        """Create a new scaler, as after a change of leader."""
         self.drains = DrainTracker(
             lambda topic: list(self.instances.values()) if topic == "orders.v2" else [], self._request_drain, self.clock
         )
@@ -104,7 +107,7 @@ class DirectScalerFixture:
         return True
 
     def heartbeat(self, **in_flight: int) -> None:
-        """`orders_0=3`: the instance in orders-0 says so, and is registered if it was not."""
+        """Report in-flight counts, registering instances as needed: `orders_0=3` is for the pod orders-0."""
         for name, messages in in_flight.items():
             pod = name.replace("_", "-")
             now = self.instances.get(pod) or Instance(
@@ -119,7 +122,7 @@ class DirectScalerFixture:
             self.instances[pod] = replace(self.instances[pod], state=InstanceState.DRAINING)
 
     async def finish_draining(self, *pods: str) -> None:
-        """They have drained by now, and it was seen."""
+        """Complete the drains of these pods, and let the scaler observe that."""
         self.start_draining(*pods)
         self.drains.get_pod_instances("orders.v2")
         self.heartbeat(**{pod.replace("-", "_"): 0 for pod in pods})
@@ -155,7 +158,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
 
-# --- growing and shrinking --------------------------------------------------------------------------------------------------
+# --- scaling up and down ---
 
 
 async def _scale_up_scenario(folder: Path) -> None:
@@ -435,7 +438,7 @@ def test_change_made_by_another_leader_causes_no_warning(tmp_path: Path, caplog:
     assert warnings(caplog) == []
 
 
-# --- faults -----------------------------------------------------------------------------------------------------------------
+# --- errors ---
 
 
 @pytest.mark.parametrize(
@@ -571,7 +574,7 @@ def test_pod_list_is_parsed_from_api_response(tmp_path: Path) -> None:
     asyncio.run(_list_pods_scenario(tmp_path))
 
 
-# --- others who scale -------------------------------------------------------------------------------------------------------
+# --- other autoscalers ---
 
 
 async def _manual_change_scenario(folder: Path) -> None:
@@ -659,7 +662,7 @@ def test_external_metrics_are_served_only_if_no_other_service_owns_api(
     assert bool(reason) == bool(expected_reason)
 
 
-# --- the loop ---------------------------------------------------------------------------------------------------------------
+# --- reconciliation loop ---
 
 
 async def _new_decision_scenario(folder: Path) -> None:
@@ -681,7 +684,7 @@ def test_new_decision_is_applied_immediately(tmp_path: Path) -> None:
     asyncio.run(_new_decision_scenario(tmp_path))
 
 
-# --- where we are, and what is decided --------------------------------------------------------------------------------------
+# --- scaling plans and configuration ---
 
 
 def test_in_cluster_config_is_read_from_environment_and_service_account(tmp_path: Path) -> None:
@@ -711,7 +714,7 @@ MARKED_POD = Pod("a", deletion_cost=-1_000_000)
     [
         ([Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], 1, "b", {}, 2),
         ([Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], 2, "", {}, 2),
-        ([Pod("a"), Pod("b")], [], 1, "", {}, 1),  # nothing to choose by
+        ([Pod("a"), Pod("b")], [], 1, "", {}, 1),  # no instances, so Kubernetes chooses
         (
             [Pod("a"), Pod("b"), Pod("c")],
             [pod_instance("a", 2), pod_instance("b")],
@@ -719,8 +722,8 @@ MARKED_POD = Pod("a", deletion_cost=-1_000_000)
             "ba",
             {"c": -900_000},
             2,
-        ),  # c cannot be told
-        ([Pod("a"), Pod("b", ready=False)], [pod_instance("a")], 1, "", {}, 1),  # goes first by itself
+        ),  # c has no instance to drain
+        ([Pod("a"), Pod("b", ready=False)], [pod_instance("a")], 1, "", {}, 1),  # deleted first without a mark
         (
             [Pod("a"), Pod("b", ready=False)],
             [pod_instance("a"), pod_instance("b", 2)],
@@ -728,7 +731,7 @@ MARKED_POD = Pod("a", deletion_cost=-1_000_000)
             "b",
             {},
             2,
-        ),  # not ready, and at work
+        ),  # not ready, but busy
         (
             [Pod("a"), Pod("b"), Pod("c", terminating=True)],
             [pod_instance("a"), pod_instance("b"), pod_instance("c", 1, drains=True)],
@@ -748,7 +751,7 @@ MARKED_POD = Pod("a", deletion_cost=-1_000_000)
             "",
             {"a": 0},
             2,
-        ),  # a mark that does not hold any more
+        ),  # an outdated mark
         ([Pod("a", deletion_cost=50), Pod("b")], [pod_instance("a"), pod_instance("b")], 2, "", {}, 2),
         (
             [Pod("a"), Pod("b")],
@@ -757,7 +760,7 @@ MARKED_POD = Pod("a", deletion_cost=-1_000_000)
             "",
             {"a": -1_000_000},
             3,
-        ),  # another comes before it goes
+        ),  # a replacement starts before the deletion
         (
             [Pod("a"), Pod("b", ready=False), Pod("c")],
             [DRAINED, pod_instance("c")],
@@ -765,7 +768,7 @@ MARKED_POD = Pod("a", deletion_cost=-1_000_000)
             "",
             {"a": -1_000_000},
             3,
-        ),  # b starts
+        ),  # b is starting
         ([Pod("a", ready=False), Pod("b", ready=False)], [DRAINED], 1, "", {"a": -1_000_000}, 1),
         ([Pod("a", ready=False), Pod("b", ready=False, pending=True)], [DRAINED], 1, "", {}, 2),  # b would go first
         ([Pod("a", ready=False), Pod("b", ready=False, pending=True, unschedulable=True)], [DRAINED], 1, "", {}, 0),

@@ -1,4 +1,4 @@
-"""The Kubernetes External Metrics API: its exact JSON, and the official client over TLS (statement A5)."""
+"""The Kubernetes External Metrics API: its exact JSON, and the official client over TLS."""
 
 import asyncio
 import json
@@ -53,7 +53,7 @@ def failure(code: int, reason: str, message: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
-# --- its JSON -----------------------------------------------------------------------------------------------------------------
+# --- JSON format ---
 
 
 def test_discovery_returns_standard_api_resource_list(signals: FakeSignals) -> None:
@@ -124,7 +124,7 @@ def test_service_scaled_to_zero_reports_value_0(signals: FakeSignals) -> None:
     assert [item["value"] for item in metric_list["items"]] == ["0"]
 
 
-# --- which topics -------------------------------------------------------------------------------------------------------------
+# --- label selectors ---
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_invalid_label_selector_gets_400(signals: FakeSignals) -> None:
     assert body["message"].startswith("labelSelector: '")
 
 
-# --- what is not there, or not known ------------------------------------------------------------------------------------------
+# --- missing and unknown values ---
 
 
 def test_unknown_metric_gets_404(signals: FakeSignals) -> None:
@@ -206,7 +206,7 @@ def test_write_request_gets_405(signals: FakeSignals) -> None:
 @pytest.mark.parametrize("selector", ["", "service=orders", "service=orders,version=2"])
 @pytest.mark.parametrize("metric", external_metrics.METRICS)
 def test_one_stale_topic_makes_whole_response_503_keda_7180(signals: FakeSignals, metric: str, selector: str) -> None:
-    """Whoever adds up what is there would take a topic that is left out for 0 (kedacore/keda#7180)."""
+    """An HPA sums the values, so it would count an omitted topic as 0 (kedacore/keda#7180)."""
     signals.update(make_stale_signal("orders", 2, desired=3))
     status, body = request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector={selector}")
     assert (status, body) == (
@@ -314,7 +314,7 @@ def test_client_ca_restricts_access_to_apiserver_certificate(
         async with serving(signals, files._replace(client_ca=tmp_path / "proxy-ca.pem")) as port:
             assert await count_groups(port, "proxy.pem") == 1
             for rejected_cert in ("", "other.pem"):
-                with pytest.raises(urllib3.exceptions.HTTPError):  # there was no answer
+                with pytest.raises(urllib3.exceptions.HTTPError):  # no response
                     await count_groups(port, rejected_cert)
 
     uvloop.run(serve_and_check())

@@ -1,4 +1,4 @@
-"""What `meshq signals` serves over HTTP to people, to Prometheus and to kubelets."""
+"""The HTTP API of `meshq signals`: decisions, Prometheus metrics and health probes."""
 
 from dataclasses import replace
 from typing import Any
@@ -51,7 +51,7 @@ MetricSamples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
 def parse_metrics(text: bytes) -> MetricSamples:
-    """Sample name and labels -> value."""
+    """Return the values by sample name and labels."""
     families = text_string_to_metric_families(text.decode())
     return {(s.name, tuple(sorted(s.labels.items()))): s.value for family in families for s in family.samples}
 
@@ -154,7 +154,7 @@ def test_metrics_endpoint_exports_gauges_per_topic(signals: FakeSignals) -> None
 
 @pytest.mark.parametrize("desired", [None, 0, 3])
 def test_missing_statistics_have_no_series_and_never_0_keda_7180(signals: FakeSignals, desired: int | None) -> None:
-    """A statistic that is missing read as 0 scales to zero (kedacore/keda#7180)."""
+    """A missing statistic that is read as 0 would cause a scale to zero (kedacore/keda#7180)."""
     signals.update(make_signal_without_counts() if desired is None else make_stale_signal(desired=desired))
     response = make_client(signals).get("/metrics")
     assert topic_gauges(parse_metrics(response.content)) == {"meshq_scale_signal_stale": 1.0}
@@ -190,7 +190,7 @@ def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals
     assert samples["meshq_build_info", (("version", "1.2.3"),)] == 1
 
 
-# --- health, and the rest -----------------------------------------------------------------------------------------------------
+# --- health probes and other routes ---
 
 
 def test_server_stays_ready_after_first_statistics() -> None:

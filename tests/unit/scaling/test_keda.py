@@ -1,4 +1,4 @@
-"""KEDA's external scaler contract over real gRPC, driven by a client made from the .proto: all five calls (statement A4)."""
+"""All five RPCs of KEDA's external scaler contract, over real gRPC with a client generated from the .proto."""
 
 import asyncio
 import importlib
@@ -27,7 +27,7 @@ ORDERS = {"service": "orders", "version": "2", "scalerAddress": "meshq-signals:3
 INVALID, UNAVAILABLE = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.UNAVAILABLE
 
 Keda = Any
-"""The generated module of messages; `stub` is the generated client."""
+"""The generated protobuf module. `stub` is the generated client."""
 
 
 class Client(NamedTuple):
@@ -64,7 +64,7 @@ Run = Callable[[Callable[[Client], Coroutine[Any, Any, None]]], None]
 
 @pytest.fixture
 def run(stubs: tuple[Any, Any], signals: FakeSignals) -> Run:
-    """A scene with a client of a server of `signals`."""
+    """Return a function that runs a scenario with a client connected to a server for `signals`."""
 
     def run(scene: Callable[[Client], Coroutine[Any, Any, None]]) -> None:
         async def served() -> None:
@@ -106,7 +106,7 @@ async def next_activity(stream: Any) -> bool:
     return bool((await with_timeout(stream.read())).result)
 
 
-# --- calls with one answer ----------------------------------------------------------------------------------------------------
+# --- unary calls ---
 
 
 def test_metric_spec_has_target_of_one_per_replica(run: Run, signals: FakeSignals) -> None:
@@ -161,11 +161,11 @@ def test_invalid_metadata_is_rejected_by_every_rpc(run: Run) -> None:
     run(scenario)
 
 
-# --- what is not known --------------------------------------------------------------------------------------------------------
+# --- missing statistics ---
 
 
 def test_missing_statistics_are_unavailable_and_never_zero_keda_7180(run: Run, signals: FakeSignals) -> None:
-    """KEDA's own RabbitMQ scaler reads a statistic that is missing as 0, and scales to zero on it (kedacore/keda#7180)."""
+    """KEDA's own RabbitMQ scaler reads a missing statistic as 0, and scales to zero (kedacore/keda#7180)."""
 
     async def scenario(client: Client) -> None:
         for desired in (None, 0, 3):
@@ -264,7 +264,7 @@ def test_metric_spec_stream_matches_get_metric_spec(run: Run) -> None:
 
 
 def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
-    """After an error KEDA would come back ever later, up to a minute."""
+    """After an error, KEDA would reconnect with a backoff of up to a minute."""
 
     async def scenario() -> None:
         async with serving(signals) as (server, port), connect(stubs, port) as client:
@@ -304,13 +304,13 @@ def test_stream_count_is_limited_and_freed_on_client_cancel(
 
 
 async def read_when_admitted(client: Client) -> bool:
-    """What a new stream tells first, asked for until there is room for it."""
+    """Return the first value of a new stream, retrying until the server has capacity for it."""
     while True:
         with suppress(grpc.aio.AioRpcError):
             return await next_activity(client.stub.StreamIsActive(client.ref(ORDERS)))
 
 
-# --- who may ask, and how -------------------------------------------------------------------------------------------------------
+# --- TLS and client compatibility ---
 
 
 def test_tls_requires_client_certificate_only_with_client_ca(
@@ -339,7 +339,7 @@ def test_tls_requires_client_certificate_only_with_client_ca(
 
 
 def write_certificate(ca: trustme.CA, folder: Path) -> ServerTlsFiles:
-    """A certificate of `localhost`, and its key."""
+    """Write a certificate for `localhost` and its key."""
     issued = ca.issue_cert("localhost")
     files = ServerTlsFiles(folder / "cert.pem", folder / "key.pem")
     issued.cert_chain_pems[0].write_to_path(str(files.cert))
@@ -375,7 +375,7 @@ print(json.dumps({
 
 
 def test_client_of_older_four_rpc_contract_is_supported(signals: FakeSignals, tmp_path: Path) -> None:
-    """KEDA 2.20 and older; in a process of its own, because two versions of a contract do not fit into one."""
+    """Covers KEDA 2.20 and older. Uses a subprocess, because one process cannot load both versions of the .proto."""
     four = re.sub(r"(?m)^.*rpc StreamMetricSpec.*\n", "", PROTO_FILE.read_text())
     (tmp_path / "client.py").write_text(OLD_CLIENT_SCRIPT)
     command = [sys.executable, "client.py"]

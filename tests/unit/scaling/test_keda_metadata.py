@@ -1,4 +1,4 @@
-"""What a KEDA trigger's metadata means, and which faults are told."""
+"""Parsing and validation of a KEDA trigger's metadata."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Two replicas of the server at one embedded store: one of them leads."""
+"""Leader election between two server replicas that share an embedded store."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -14,7 +14,7 @@ from tests.support.virtual_time import pass_time, run
 
 
 class FlakyStore:
-    """What a replica asks of `ports.Store`, of one that can be away for it."""
+    """The lease operation of `interfaces.Store`, with outages that affect only one replica."""
 
     def __init__(self, store: Store) -> None:
         self.unavailable = False
@@ -107,7 +107,7 @@ def test_leader_steps_down_when_store_is_unavailable(caplog: pytest.LogCaptureFi
 
 
 def test_two_replicas_never_lead_simultaneously() -> None:
-    """Each loses the store for a while, in turn and together."""
+    """Each replica loses the store for a while, first in turn and then together."""
 
     async def scenario(one: Replica, other: Replica) -> None:
         leaders = set()

@@ -1,8 +1,9 @@
-"""The manifests of `meshq scale manifest`: what is in them as a cluster reads it, and which traps they name.
+"""The manifests of `meshq scale manifest`: their parsed content, and the pitfalls that their comments name.
 
-Kinds of Kubernetes are read into the models of its official client, which are made from its own API description; every field has to be
-one of the model, and has to come out of it as it went in. There is no such description of KEDA's ScaledObject here: its fields are
-compared with the documented ones."""
+Kubernetes kinds are loaded into the official client's models, which are generated from the API description. Every field
+must exist in the model and survive a round trip. There is no such model of KEDA's ScaledObject here, so its fields are
+compared with the documented ones.
+"""
 
 import json
 from collections.abc import Mapping
@@ -37,7 +38,7 @@ SCALED_OBJECT = {
     "advanced": {"horizontalPodAutoscalerConfig"},
     "triggers": None,
 }
-"""Those of the fields of its `spec` in KEDA's documentation that are used here."""
+"""The documented ScaledObject `spec` fields that the manifests use."""
 Document = dict[str, Any]
 
 app = typer.Typer()
@@ -55,7 +56,7 @@ def manifest_text(*arguments: str) -> str:
 
 
 def usage_error(*arguments: str) -> str:
-    """In one line: typer draws a box around what is wrong."""
+    """Return the usage error on one line, without the box that typer draws around it."""
     result = run(*arguments)
     assert result.exit_code == 2
     return " ".join(result.stderr.replace("│", " ").split())
@@ -71,7 +72,7 @@ def parse_documents(text: str) -> list[Document]:
 
 
 def _assert_matches_model(document: Document) -> None:
-    """Raises pydantic.ValidationError for a wrong type or a missing field; an unknown field is lost on the way."""
+    """An invalid or missing field raises `pydantic.ValidationError`; an unknown field fails the round trip."""
     model = MODELS[document["kind"]].from_dict(document)
     assert model is not None
     assert client.ApiClient().sanitize_for_serialization(model) == document
@@ -83,7 +84,7 @@ def find_document(kind: str, text: str) -> Document:
 
 
 def comments(text: str) -> str:
-    """All of them, in one line."""
+    """Return all comments of the manifest, joined into one line."""
     return " ".join(line.strip().removeprefix("#").strip() for line in text.splitlines() if line.strip()[:1] == "#")
 
 
@@ -206,7 +207,7 @@ def test_api_service_points_to_signals_service() -> None:
     assert subjects == ["horizontal-pod-autoscaler", "sig"]
 
 
-# --- the direct mode --------------------------------------------------------------------------------------------------------
+# --- direct mode ---
 
 
 def test_direct_manifest_grants_required_rbac_and_documents_setting() -> None:
@@ -230,7 +231,7 @@ def test_direct_manifest_grants_required_rbac_and_documents_setting() -> None:
     assert parse_targets(setting) == (ScaledDeployment("shop", "o2", "orders.v2"),)
 
 
-# --- what stands twice, because the manifests may not import the servers ------------------------------------------------------
+# --- constants that are duplicated because the manifests must not import the servers ---
 
 
 def test_api_service_name_and_version_match_server_constants() -> None:
@@ -240,7 +241,7 @@ def test_api_service_name_and_version_match_server_constants() -> None:
     assert f"/apis/{GROUP_VERSION}/namespaces/" in comments(manifest_text("orders", "--for", "hpa"))
 
 
-# --- all of them ------------------------------------------------------------------------------------------------------------
+# --- all kinds ---
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])

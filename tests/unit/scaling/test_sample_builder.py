@@ -1,4 +1,4 @@
-"""From the broker's counts, the registry's picture and the sidecars' reports to samples: what is not known is None, never 0."""
+"""Building samples from queue statistics, registry snapshots and load reports. Unknown values are None, not 0."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -53,7 +53,7 @@ def work(busy_seconds: float, handled: int, failed: int = 0, topic: str = TOPIC,
 
 
 class BuilderDriver:
-    """Of a mesh in which only `orders` is."""
+    """Drives a `SampleBuilder` for a mesh whose only service is `orders`."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
@@ -68,7 +68,7 @@ class BuilderDriver:
         registry_unavailable: bool = False,
         startup_times: Mapping[str, float | None] = {TOPIC: 9.0},
     ) -> Sample:
-        """`registry_unavailable`: the registry does not say who is there."""
+        """Build the next sample. With `registry_unavailable`, the observation has no snapshot."""
         self.at += SAMPLE_INTERVAL_SECONDS
         seen = Observation(self.at, queues, None if registry_unavailable else self.snapshot, reports)
         return self._builder.build_samples(list_workloads(self.snapshot), seen, startup_times)[TOPIC]
@@ -120,7 +120,7 @@ def test_counts_of_shared_queues_are_summed() -> None:
 
 
 def test_requeued_calls_do_not_count_as_dequeued() -> None:
-    """As those do that an instance has fetched when it is told to drain."""
+    """For example, an instance requeues its prefetched calls when it starts draining."""
     driver = BuilderDriver(make_snapshot(instance("a"), instance("b", InstanceState.DRAINING)))
     for returned in (0, 5):
         requeue_report = reported("b", LoadReport(inbound={TOPIC: InboundStats(requeued=returned)}))
@@ -214,7 +214,7 @@ def test_abandoned_subscription_is_excluded_from_backlog() -> None:
 
 
 def test_external_queue_counts_only_from_when_service_consumes_it() -> None:
-    """What it ever handed out, and what waits in it already, is no burst."""
+    """The queue's past deliveries and existing backlog must not appear as a burst."""
     driver, takes = (
         BuilderDriver(make_snapshot(instance("a"))),
         [reported("a", LoadReport(external_queues=("invoices",)))],

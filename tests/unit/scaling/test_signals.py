@@ -1,4 +1,4 @@
-"""What a trigger without a version scales: the current major, with those that replace it in one Deployment."""
+"""Aggregate workloads: a trigger without a version scales the current major version and its successors."""
 
 from dataclasses import replace
 
@@ -46,7 +46,7 @@ def test_aggregate_workload_includes_major_versions_of_same_deployment() -> None
 
 
 def test_aggregate_counters_continue_as_major_versions_change() -> None:
-    """What a major had counted before it came is not taken for what came at once."""
+    """The earlier counts of a major version that joins the aggregate must not appear as a burst."""
     aggregator = SampleAggregator()
 
     def aggregate(record: ServiceRecord, *dequeued: float) -> Sample:
@@ -97,7 +97,7 @@ def test_scaled_to_zero_flag_is_kept_until_replica_starts_or_activation_times_ou
 
 
 def test_rollout_to_next_major_version_keeps_replica_count() -> None:
-    """160 calls a second, each of half a second, at replicas that take 10 at once: they move over to the new major within a minute."""
+    """160 calls per second of 0.5 s each, at a concurrency of 10, shift to the new major version in one minute."""
     table, aggregator = DecisionTable(lambda topic: ScalingPolicy(quantile=0.5)), SampleAggregator()
     dequeued, desired = {1: 0.0, 2: 0.0}, set()
     for tick in range(200):

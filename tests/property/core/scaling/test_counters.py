@@ -1,4 +1,4 @@
-"""Counters that begin anew."""
+"""Properties of `CounterSet` when its counters reset."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,7 +8,7 @@ from meshq.core.scaling.counters import CounterSet
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 50), st.booleans()), min_size=1, max_size=60))
 def test_counter_set_never_overcounts_across_resets(steps: list[tuple[str, int, bool]]) -> None:
-    """`a`, `b` and `c` count, and restart; each look says at least what was added, and exactly that where it says so."""
+    """The reported increase never exceeds the true one, and equals it whenever it is marked exact."""
     counters, values = CounterSet(), {"a": 0.0, "b": 0.0, "c": 0.0}
     counters.update(0.0, values)
     for at, (name, more, restarts) in enumerate(steps, 1):

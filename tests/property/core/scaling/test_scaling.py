@@ -1,4 +1,4 @@
-"""What holds of every scaling decision (statement A1), and the oldest age of queues that are simulated message by message (A3)."""
+"""Invariants of scaling decisions, and the accuracy of the oldest-age estimate on simulated queues."""
 
 import math
 from dataclasses import replace
@@ -19,7 +19,7 @@ from meshq.core.scaling.queueing_model import (
 from meshq.core.scaling.recommender import recommend
 from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, NO_REPORTS, START_TIME, decide_after
 
-# --- the terms ------------------------------------------------------------------------------------------------------------------
+# --- replica estimates ---
 
 loads = st.builds(
     GroupLoad,
@@ -61,7 +61,7 @@ def test_longer_service_time_never_needs_fewer_replicas(work: GroupLoad, times: 
     assert replicas_for_arrival_rate(longer) >= replicas_for_arrival_rate(work)
     if (longer.service_seconds > work.startup_seconds) == (
         work.service_seconds > work.startup_seconds
-    ):  # from there on another rule counts slots
+    ):  # above that, the slot-based formula applies
         assert replicas_for_backlog(longer) >= replicas_for_backlog(work)
 
 
@@ -71,23 +71,23 @@ def test_additional_ready_or_pending_replicas_never_raise_backlog_estimate(work:
     assert replicas_for_backlog(work._replace(pending=work.pending + 5.0)) <= replicas_for_backlog(work)
 
 
-# --- whole stories --------------------------------------------------------------------------------------------------------------
+# --- sequences of samples ---
 
 
 class Step(NamedTuple):
-    """What happened within an interval, and which figures a look at its end did not get."""
+    """The events of one sample interval, and the statistics that are missing from its sample."""
 
     arrived: int
     dequeued: int
     fails: float
     seconds: float
-    """Of work a message."""
+    """The service time of each message."""
     after: float
     overrides: dict[str, Any]
     spooled: int
     single: bool
     resets_counters: bool
-    """All counters do."""
+    """Whether all counters reset in this step."""
 
 
 OPTIONAL_FIELDS = (
@@ -132,7 +132,7 @@ policies = st.builds(
 
 
 class Scenario:
-    """The group of the steps so far. As many replicas are there as were decided last, unless `replicas` says how many."""
+    """A consumer group driven by steps. Its replica count follows the last decision unless `replicas` is set."""
 
     def __init__(self, policy: ScalingPolicy, replicas: int) -> None:
         self.policy = policy
@@ -229,11 +229,11 @@ def test_missing_data_never_causes_scale_down(
         assert (group.feed(replace(last, **overrides)).desired or 0) >= min(before, policy.max)
 
 
-# --- the oldest age -------------------------------------------------------------------------------------------------------------
+# --- oldest age ---
 
 
 class Phase(NamedTuple):
-    """Of a queue: so many seconds, so many messages a second that come, and that are done while there are any; 0: a pause."""
+    """A period with a constant arrival rate and processing rate, in messages per second. 0 is a pause."""
 
     seconds: int
     arrival_rate: float
@@ -256,7 +256,7 @@ phases = st.lists(
 def test_oldest_age_estimate_is_within_two_intervals_or_five_percent(
     scenario: list[Phase], initial_depth: int, not_counted: set[int]
 ) -> None:
-    """`not_counted`: in these looks of every ten, nobody knew how many were done."""
+    """`not_counted` selects which of every ten samples lack the dequeue counter."""
     came, taken, arrivals, now = [START_TIME] * initial_depth, 0, ArrivalHistory(), START_TIME
     comes = leaves = 0.0
     for phase in scenario:

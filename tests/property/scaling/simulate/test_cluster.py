@@ -1,5 +1,7 @@
-"""Plans for a Deployment against a ReplicaSet that chooses, of equals, those that hurt most, while pods start, drain, finish and lose
-their readiness as they like: no work is ever ended, and what is wanted comes about."""
+"""Scaling plans against a worst-case ReplicaSet, while pods start, drain and lose readiness at random.
+
+No in-flight work may be interrupted, and the desired replica count must eventually be reached.
+"""
 
 from dataclasses import dataclass, replace
 
@@ -18,9 +20,9 @@ STEPS = st.lists(
 class Replica:
     number: int
     phase: int = 0
-    """0: finds no room, 1: its containers do not run yet, 2: they run, 3: ready."""
+    """0: unschedulable, 1: pending, 2: running, 3: ready."""
     started: bool = False
-    """The registry knows it."""
+    """Whether the pod's instance is registered."""
     in_flight: int = 0
     drain_requested: bool = False
     draining: bool = False
@@ -84,13 +86,13 @@ class SimulatedDeployment:
         replica.started = True
 
     def settle(self) -> None:
-        """Who was told to drain is done, and not ready any more."""
+        """Complete all requested drains, which makes those pods unready."""
         for replica in self.replicas:
             replica.draining, replica.in_flight = replica.drain_requested, 0
             replica.phase = min(replica.phase, 2) if replica.draining else replica.phase
 
     def reconcile(self) -> None:
-        """As the direct mode does."""
+        """Apply one scaling plan, as direct mode does."""
         known = [replica.pod_instance for replica in self.replicas if replica.started]
         plan = plan_scaling([replica.pod for replica in self.replicas], known, self.ordered, self.desired)
         by_name = {replica.pod.name: replica for replica in self.replicas}
@@ -101,7 +103,7 @@ class SimulatedDeployment:
         self.ordered = plan.replicas
 
     def run_replica_set(self) -> None:
-        """As Kubernetes does; of equals those that work go first."""
+        """Reconcile the pods as a ReplicaSet does, breaking ties by deleting busy pods first."""
 
         def rank(replica: Replica) -> tuple[object, ...]:
             return replica.phase > 0, replica.phase > 1, replica.phase > 2, replica.cost, not replica.is_working

@@ -1,4 +1,4 @@
-"""The simulated service, whatever comes and however it is scaled: nothing is lost, nothing is done twice at once, order holds."""
+"""Invariants of the simulator for any trace and scaling: no loss, no concurrent duplicates, FIFO order."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -23,7 +23,7 @@ TRACES = st.builds(
     failing=st.sampled_from(((), (FailurePeriod(TimeRange(0, DURATION_SECONDS), 0.5),))),
 )
 ScaleCommand = tuple[int, int, bool, bool]
-"""When, how many, whether the busy are spared, and whether those that go drain."""
+"""(Time, replica count, whether busy pods are spared, whether removed pods drain)."""
 SCALE_COMMANDS = st.lists(
     st.tuples(st.integers(0, DURATION_SECONDS), st.integers(0, 6), st.booleans(), st.booleans()), max_size=12
 ).map(sorted)

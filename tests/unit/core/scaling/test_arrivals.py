@@ -1,4 +1,7 @@
-"""What comes in and how old the oldest is, from counts alone (statement A3); see tests/property/core/scaling/test_scaling.py for queues at work."""
+"""Estimation of the arrival rate and the oldest message's age from queue counters.
+
+See tests/property/core/scaling/test_scaling.py for tests on simulated queues.
+"""
 
 import math
 from dataclasses import replace
@@ -30,7 +33,7 @@ def add_sample(
 
 
 def build_history(*counts: tuple[float | None, int]) -> ArrivalHistory:
-    """(done, waiting) every five seconds."""
+    """Build a history from one (dequeued, waiting) pair per five-second sample."""
     arrivals = ArrivalHistory()
     for number, (dequeued, waiting) in enumerate(counts):
         arrivals = add_sample(arrivals, START_TIME + number * SAMPLE_INTERVAL_SECONDS, dequeued, waiting)
@@ -38,7 +41,7 @@ def build_history(*counts: tuple[float | None, int]) -> ArrivalHistory:
 
 
 def add_steady_rate(rate: float, seconds: float, arrivals: ArrivalHistory = ArrivalHistory()) -> ArrivalHistory:  # noqa: B008 - frozen
-    """So many more a second, each done at once."""
+    """Extend the history with `rate` messages per second, each processed immediately."""
     for _ in range(round(seconds / SAMPLE_INTERVAL_SECONDS)):
         at = arrivals.times[-1] + SAMPLE_INTERVAL_SECONDS if arrivals.times else START_TIME
         arrivals = add_sample(
@@ -75,7 +78,7 @@ def test_counter_reset_does_not_change_arrival_rate() -> None:
 
 
 def test_double_counted_messages_are_deducted_from_later_arrivals() -> None:
-    """50 are gone and still in the queue, as far as one listing knows."""
+    """One inconsistent reading counts 50 messages as both dequeued and still queued."""
     arrivals = build_history((100, 80), (150, 80), (150, 30), (160, 30))
     assert arrivals.totals == (0, 50, 50, 50)
     assert arrivals.deficit == 40
@@ -117,7 +120,7 @@ def test_totals_are_interpolated_between_samples() -> None:
     ]
 
 
-# --- the rate ---------------------------------------------------------------------------------------------------------------------
+# --- rate forecast ---
 
 
 def test_rate_is_unknown_with_fewer_than_two_samples() -> None:
@@ -131,7 +134,7 @@ def test_forecast_equals_steady_rate(rate: float) -> None:
 
 
 def test_forecast_is_stable_under_poisson_noise() -> None:
-    """A Poisson process of one in two seconds: counted in the last ten alone, it would be anything from 0 to 1.5."""
+    """For a Poisson process of 0.5 messages per second, a 10 s window alone would give 0 to 1.5."""
     random, arrivals = Random(1), add_steady_rate(0.5, 300)
     seen = []
     for _ in range(400):
@@ -196,7 +199,7 @@ def test_rising_rate_is_extrapolated() -> None:
     assert (forecast_rate(arrivals, LEAD, WAIT) or 0.0) > (arrivals.smoothed_rate or 0.0) + 5.0
 
 
-# --- the oldest -------------------------------------------------------------------------------------------------------------------
+# --- oldest age ---
 
 
 def test_oldest_age_is_derived_from_fifo_position() -> None:

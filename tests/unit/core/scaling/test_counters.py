@@ -1,4 +1,4 @@
-"""Counters over time, and what came to a queue: each rule by itself. See tests/property/core/scaling/test_counters.py for queues at work."""
+"""Counter increases across resets and gaps. See also tests/property/core/scaling/test_counters.py."""
 
 from meshq.core.scaling.counters import COUNTER_TTL_SECONDS, CounterIncrease, CounterSet
 
@@ -46,7 +46,7 @@ def test_counter_recovering_from_partial_reading_is_not_double_counted() -> None
     assert counter.update(25.0, {"a": 515.0}) == exactly(5.0)
 
 
-# --- several ----------------------------------------------------------------------------------------------------------------
+# --- several counters ---
 
 
 def test_increases_of_several_counters_are_summed() -> None:

@@ -1,4 +1,4 @@
-"""Every decision says why in a sentence, of one as of many."""
+"""The one-sentence reason of each decision, in singular and plural forms."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""The terms of a scaling decision, against Erlang's formula as it is written down and what can be worked out by hand."""
+"""The replica estimates, checked against the textbook Erlang C formula and hand calculations."""
 
 import math
 from fractions import Fraction
@@ -24,18 +24,18 @@ LOAD = GroupLoad(
 )  # fmt: skip
 
 
-# --- flow ---------------------------------------------------------------------------------------------------------------------
+# --- replicas for arrivals ---
 
 
 def erlang_c(servers: int, load: int) -> float:
-    """Erlang C with its factorials: the part of all messages that find every server busy."""
+    """Return the probability that all servers are busy, by the factorial form of Erlang C."""
     top = Fraction(load**servers, math.factorial(servers)) * Fraction(servers, servers - load)
     return float(top / (sum(Fraction(load**n, math.factorial(n)) for n in range(servers)) + top))
 
 
 @pytest.mark.parametrize(("served_in_time", "agents"), [(0.79, 13), (0.795, 13), (0.88, 14), (0.8883, 14), (0.889, 15)])
 def test_replica_estimate_matches_textbook_call_centre_example(served_in_time: float, agents: int) -> None:
-    """100 calls in half an hour of 180 s each: with 14 agents 17.41 % wait, and 88.8 % are answered within 20 s."""
+    """100 calls of 180 s each per half hour: with 14 agents, 17.41 % wait and 88.8 % are served within 20 s."""
     assert erlang_c(14, 10) == pytest.approx(0.1741, abs=5e-5)
     assert (
         replicas_for_arrival_rate(
@@ -95,18 +95,18 @@ def test_only_zero_arrival_rate_needs_zero_replicas() -> None:
     )
 
 
-# --- drain --------------------------------------------------------------------------------------------------------------------
+# --- replicas for the backlog ---
 
 
 def test_backlog_up_to_half_of_target_wait_needs_no_replicas() -> None:
-    """Little: where the average message waits half of what it may, that much stands in the queue."""
+    """By Little's law, this is the queue length at which the mean wait is half of the target."""
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2)) == 0
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2 + 1)) == 2, "what keeps up, and a little more"
     assert replicas_for_backlog(LOAD._replace(waiting=0.0, ready=0.0)) == 0, "what will come is not there yet"
 
 
 def test_backlog_estimate_drains_queue_before_oldest_message_exceeds_target_wait() -> None:
-    """1,000 of 0.1 s within the 48 s that are left of a minute."""
+    """1,000 messages of 0.1 s must be processed in the remaining 48 s of a 60 s target."""
     work = LOAD._replace(arrival_rate=0.0, waiting=1000.0, ready=0.0, target_wait=60.0, oldest_age=12.0)
     assert replicas_for_backlog(work) == math.ceil(1000 * 0.1 / 48)
     assert replicas_for_backlog(work._replace(oldest_age=40.0)) == math.ceil(1000 * 0.1 / 20)
@@ -122,7 +122,7 @@ def test_backlog_estimate_drains_queue_before_oldest_message_exceeds_target_wait
 
 
 def test_backlog_estimate_credits_throughput_of_ready_and_pending_replicas() -> None:
-    """Ten of them do 100 a second: 1,200 are gone before a new one is ready; of ten that are starting half as many."""
+    """Ten ready replicas process 1,200 messages during one startup time; ten pending ones count for half."""
     work = LOAD._replace(arrival_rate=0.0, waiting=1200.0, ready=10.0)
     assert replicas_for_backlog(work) == 0
     assert replicas_for_backlog(work._replace(ready=9.0)) == math.ceil(120 / 12 / 10)
@@ -153,13 +153,13 @@ def test_required_replicas_are_largest_estimate() -> None:
 
 
 def arrivals(*counts: float) -> ArrivalHistory:
-    """Messages of every five seconds."""
+    """Build a history from the number of arrivals in each five-second interval."""
     totals = [float(sum(counts[:n])) for n in range(len(counts) + 1)]
     return ArrivalHistory(tuple(1000.0 + 5 * n for n in range(len(totals))), tuple(totals))
 
 
 def test_past_burst_reserves_replicas_when_startup_is_too_slow() -> None:
-    """600 in five seconds, to be taken within 2 s. Others are there after 12 s."""
+    """600 messages arrive in 5 s with a target wait of 2 s, and new replicas take 12 s to start."""
     work = LOAD._replace(target_wait=2.0)
     remembered = arrivals(10, 0, 600, 0, 0)
     assert replicas_for_past_bursts(remembered, work, 20) == math.ceil(BURST_MARGIN * 600 * 0.1 / 7)

@@ -1,4 +1,4 @@
-"""The decision: what is needed, and every guard that holds it back (statement A1)."""
+"""The recommender: the required replica count, and every rule that can override it."""
 
 import math
 from dataclasses import replace
@@ -37,7 +37,7 @@ from tests.support.scaling_group import (
 )
 
 BUSY_RATE = 50
-"""Messages a second of 0.1 s each: five replicas' work, so that six or seven are needed."""
+"""Messages per second. At 0.1 s each, this is an offered load of 5, which needs six or seven replicas."""
 
 
 WIDE_POLICY = ScalingPolicy(max=100)
@@ -46,14 +46,14 @@ WIDE_POLICY = ScalingPolicy(max=100)
 def busy_group(
     policy: ScalingPolicy = WIDE_POLICY, replicas: int = 10, seconds: float = 120, **overrides: Any
 ) -> SimulatedGroup:
-    """Replicas that keep up with a steady rate."""
+    """Return a group whose replicas keep up with a steady rate."""
     group = SimulatedGroup(policy, replicas=replicas, ready=replicas, in_flight=5, **overrides)
     group.pass_time(seconds, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
     return group
 
 
 def steady_group() -> SimulatedGroup:
-    """As many replicas as a steady rate needs, for long enough that all of it is known."""
+    """Return a correctly sized group that has run at a steady rate for long enough to have a full history."""
     group = SimulatedGroup(WIDE_POLICY, replicas=7, ready=7)
     group.pass_time(
         3 * ARRIVAL_HISTORY_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5, apply_decisions=True
@@ -62,14 +62,14 @@ def steady_group() -> SimulatedGroup:
 
 
 def saturated_group() -> SimulatedGroup:
-    """More waits than seven can do, and thirty do no more: something behind them is full."""
+    """Return a backlogged group in which 30 replicas are no faster than 7, because of a downstream bottleneck."""
     group = busy_group(ScalingPolicy(max=1000), replicas=7, waiting=5000)
     group.pass_time(12 * SAMPLE_INTERVAL_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=30, ready=30)
     return group
 
 
 def counters_for_service_time(seconds: float) -> dict[str, Any]:
-    """A hundred messages that took so long each."""
+    """Return the counters for 100 messages with the given service time."""
     return {"handled": 100.0, "busy_seconds": 100 * seconds, "busy_squares": 100 * seconds**2}
 
 
@@ -77,7 +77,7 @@ def desired_and_limit(decision: Decision) -> tuple[int | None, str]:
     return decision.desired, decision.limited_by
 
 
-# --- what is known --------------------------------------------------------------------------------------------------------------
+# --- missing statistics ---
 
 
 def test_decision_is_unknown_without_samples() -> None:
@@ -167,7 +167,7 @@ def test_counter_reset_does_not_change_decision() -> None:
     assert again.terms["serviceSeconds"] == pytest.approx(0.1)
 
 
-# --- up -------------------------------------------------------------------------------------------------------------------------
+# --- scaling up ---
 
 
 def test_cold_start_requests_one_replica_until_service_time_is_known() -> None:
@@ -178,7 +178,7 @@ def test_cold_start_requests_one_replica_until_service_time_is_known() -> None:
 
 
 def test_scale_from_zero_assumes_last_known_slots_per_replica() -> None:
-    """5,000 of 0.05 s: 250 s of work, of which a replica does 16 at once."""
+    """5,000 messages of 0.05 s are 250 s of work, and a replica processes 16 concurrently."""
     group = SimulatedGroup(ScalingPolicy(max=50), service=0.05, slots=16.0, in_flight=8)
     group.pass_time(60, dequeued=800)
     group.take_sample(replicas=0, ready=0, slots=None, in_flight=0)
@@ -195,7 +195,7 @@ def test_backlog_triggers_immediate_scale_up() -> None:
 
 @pytest.mark.parametrize("dequeued", [0, BUSY_RATE * SAMPLE_INTERVAL_SECONDS])
 def test_rollout_surge_does_not_raise_desired_replicas(dequeued: int) -> None:
-    """A quarter more than there should be, from the first minute on: taken for what is wanted, they would bring a quarter more each time."""
+    """If the 25 % surge were taken as the desired count, every decision would add another 25 %."""
     group = SimulatedGroup(WIDE_POLICY, replicas=9, ready=9, in_flight=5)
     for _ in range(round(STABILIZATION_SECONDS / SAMPLE_INTERVAL_SECONDS)):
         surging = (group.desired or 0) * 5 // 4
@@ -232,7 +232,7 @@ def test_high_failure_ratio_caps_scale_up() -> None:
 
 
 def test_long_in_flight_messages_retain_their_replicas() -> None:
-    """Each of six has one message of ten minutes; none came for half of that."""
+    """Each of six replicas is processing a ten-minute message, and nothing has arrived for five minutes."""
     group = SimulatedGroup(replicas=6, ready=6, in_flight=6, **counters_for_service_time(600.0))
     decision = group.pass_time(300)
     assert desired_and_limit(decision) == (6, "")
@@ -242,7 +242,7 @@ def test_long_in_flight_messages_retain_their_replicas() -> None:
 
 
 def test_waiting_long_messages_need_one_slot_each() -> None:
-    """Four at work and six waiting, of ten minutes each, to begin within a minute."""
+    """Four ten-minute messages are in flight and six are waiting, with a target wait of one minute."""
     group = SimulatedGroup(
         ScalingPolicy(wait=60.0), replicas=4, ready=4, in_flight=4, waiting=6, **counters_for_service_time(600.0)
     )
@@ -300,7 +300,7 @@ def test_policy_min_overrides_saturation_and_stabilization() -> None:
     assert damped.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 21
 
 
-# --- down -----------------------------------------------------------------------------------------------------------------------
+# --- scaling down ---
 
 
 def test_scale_down_waits_for_full_stabilization_window_of_history() -> None:
@@ -344,7 +344,7 @@ def test_backlog_recommendation_expires_sooner_than_rate_recommendation() -> Non
 
 
 def test_scale_down_decision_is_stable_while_surplus_replicas_still_exist() -> None:
-    """Kubernetes looks every 15 s: were the number up again in between, it might never see the lower one."""
+    """An HPA polls every 15 s, so it could miss a lower count that is raised again in between."""
     group = busy_group(replicas=64, seconds=60)
     decisions = [group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS) for _ in range(100)]
     first = next(n for n, each in enumerate(decisions) if (each.desired or 0) < 64)
@@ -451,7 +451,7 @@ def test_scaling_history_stays_bounded() -> None:
     assert len(history.service_times.recent_samples) < 10
 
 
-# --- zero -----------------------------------------------------------------------------------------------------------------------
+# --- scaling to zero ---
 
 
 def test_last_replica_is_removed_only_after_idle_timeout() -> None:
@@ -467,7 +467,7 @@ def test_decision_reports_not_idle_before_idle_timeout() -> None:
 
 
 def test_service_with_short_work_between_samples_is_not_idle() -> None:
-    """One message a second of a few milliseconds: whoever looks every five seconds finds nothing there."""
+    """One message of a few milliseconds arrives per second, so every sample finds the queue empty."""
     group = SimulatedGroup(service=0.005)
     for _ in range(round(3 * IDLE_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)):
         decision = group.take_sample(dequeued=5)
@@ -531,7 +531,7 @@ def test_zero_stabilization_scales_down_once_rate_is_known() -> None:
     assert (group.desired or 0) < 10
 
 
-# --- a wake ---------------------------------------------------------------------------------------------------------------------
+# --- activation ---
 
 
 def test_activation_requests_one_replica_until_idle_timeout() -> None:
@@ -558,7 +558,7 @@ def test_activation_respects_policy_bounds(before: int | None, policy: ScalingPo
     assert (decision.desired, history.desired, history.last_busy_at) == (after, after, START_TIME)
 
 
-# --- leads ----------------------------------------------------------------------------------------------------------------------
+# --- startup time ---
 
 
 @pytest.mark.parametrize(

@@ -1,15 +1,15 @@
-"""Whether more replicas help."""
+"""Saturation detection: whether a scale-up raised throughput."""
 
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.core.scaling.saturation import SATURATION_HOLD_SECONDS, TRIAL_SECONDS
 from tests.support.scaling_group import SimulatedGroup
 
 RATE_PER_REPLICA = 10.0
-"""Messages a second that a replica is meant to do: 0.1 s each."""
+"""Expected messages per second of one replica, at 0.1 s each."""
 
 
 def backlogged_group(ready: int = 2, dequeued: float = 2 * RATE_PER_REPLICA) -> SimulatedGroup:
-    """More waits than they can do."""
+    """Return a group with a backlog that its replicas cannot clear."""
     group = SimulatedGroup(ScalingPolicy(max=50), replicas=ready, ready=ready, waiting=10_000)
     group.pass_time(60, dequeued=dequeued * SAMPLE_INTERVAL_SECONDS)
     return group
@@ -42,7 +42,7 @@ def test_empty_queue_clears_saturation() -> None:
 
 
 def test_second_scale_up_restarts_throughput_trial() -> None:
-    """One more, and, before it was looked whether that helps, ten: judged then, they would all be said to do nothing."""
+    """Ten replicas are added during the trial of one. Evaluated too early, they would appear to have no effect."""
     group = backlogged_group()
     group.pass_time(
         TRIAL_SECONDS - SAMPLE_INTERVAL_SECONDS, dequeued=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=3
@@ -67,7 +67,7 @@ def test_scale_from_zero_is_never_judged_as_saturation() -> None:
 
 
 def test_too_few_messages_do_not_indicate_saturation() -> None:
-    """Three of 20 s each should have done six in 40 s: fewer may be chance."""
+    """Three replicas at 20 s per message complete only six messages in 40 s, so a shortfall may be random."""
     group = SimulatedGroup(service=20.0, replicas=1, ready=1, waiting=100)
     group.pass_time(200, dequeued=0.25)
     group.pass_time(100, dequeued=0.25, ready=4)

@@ -1,4 +1,4 @@
-"""What a message takes, how much that varies, and which part fails, from the instances' own clocks."""
+"""Estimation of the service time, its variation and the failure ratio from instance reports."""
 
 from dataclasses import replace
 from typing import Any
@@ -21,7 +21,7 @@ from tests.support.scaling_group import IDLE_SAMPLE, NO_REPORTS, START_TIME
 
 
 class ReportingApp:
-    """What its instances report, all together."""
+    """The combined load reports of an app's instances."""
 
     def __init__(self, **first: Any) -> None:
         self.sample = replace(IDLE_SAMPLE, **first)
@@ -177,11 +177,11 @@ def test_failure_ratio_is_failed_over_handled_messages() -> None:
     assert compute_failure_ratio(app.times) == 0.25
 
 
-# --- slower than they were ------------------------------------------------------------------------------------------------------
+# --- slowdown detection ---
 
 
 def estimate_at_throughput(baseline: float, rate: float, *, waiting: int = 100, sample_count: int = 4) -> float | None:
-    """Of ten messages at once that took `baseline` before, while `rate` a second are settled."""
+    """Return the estimate for 10 in-flight messages, a past mean of `baseline` and a throughput of `rate`."""
     times, dequeued = ServiceTimes(messages=100.0, busy_seconds=100 * baseline), 0.0
     for number in range(sample_count):
         at = START_TIME + number * SAMPLE_INTERVAL_SECONDS

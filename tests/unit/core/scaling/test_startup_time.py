@@ -1,4 +1,4 @@
-"""How long replicas take to start, as it is seen from outside."""
+"""Measurement of replica startup times from the desired and ready replica counts."""
 
 import pytest
 
@@ -77,7 +77,7 @@ def test_scale_up_beyond_startup_timeout_is_not_measured(after: float, lead: flo
 
 
 def test_unobserved_start_does_not_distort_next_measurement() -> None:
-    """One came while another ended, as in a rollout: the next start is not measured from that order."""
+    """One replica starts while another stops, as in a rollout. The next start must not be matched to that request."""
     tracker = StartupTimeTracker()
     tracker.record(0.0, 2, 2)
     tracker.record(5.0, 3, 2)

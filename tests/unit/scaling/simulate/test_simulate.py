@@ -1,4 +1,4 @@
-"""The simulated service, and meshq's rule in it, on what can be worked out by hand."""
+"""The simulator and meshq's scaling rule, on traces whose results can be calculated by hand."""
 
 import itertools
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from meshq.scaling.simulate.traces import Outage, TimeRange, Trace
 
 
 class ScriptedController:
-    """Does at each second what it is told, and keeps what it saw."""
+    """A controller that follows a per-second script and records its observations."""
 
     poll_interval = 1
 
@@ -49,7 +49,7 @@ def trace(
     return DisruptedTrace("t", arrivals, duration, policy=ScalingPolicy(wait=wait, max=max_replicas), **other)
 
 
-# --- the service ----------------------------------------------------------------------------------------------------------------
+# --- simulated cluster ---
 
 
 def test_messages_wait_for_free_slot_in_fifo_order() -> None:
@@ -104,7 +104,7 @@ def test_starting_replica_is_removed_without_drain() -> None:
 
 @pytest.mark.parametrize(("spares_busy", "killed"), [(True, 0), (False, 1)])
 def test_busy_replica_is_spared_only_with_deletion_costs(spares_busy: bool, killed: int) -> None:
-    """The first replica is busy; without costs Kubernetes ends the newest, of equals the first."""
+    """The first replica is busy. Without deletion costs, Kubernetes deletes the newest, or the first on a tie."""
     scenario = trace((0.5, 50), replicas=2, duration=40, grace=0)
     assert run_scripted(scenario, {20: 1}, spares_busy)[0].killed == killed
 
@@ -130,7 +130,7 @@ def test_starting_replicas_are_removed_first() -> None:
 
 
 def test_deletion_order_uses_load_of_last_report() -> None:
-    """Both replicas were idle in the last report: the one that has begun since is as good a victim as the other."""
+    """Both replicas were idle in the last report, so one that has become busy since is not protected."""
     scenario = trace(*((at + 0.5, 0.4) for at in range(60)), replicas=2, duration=60)
     cluster = SimulatedCluster(scenario, 0)
     cluster.report(0)
@@ -183,7 +183,7 @@ def test_statistics_are_up_to_five_seconds_old_and_missing_during_outage() -> No
 
 
 def test_overprovisioned_run_reports_zero_wait_and_its_pod_seconds() -> None:
-    """Two replicas for a service that keeps one half busy: nothing waits."""
+    """Two replicas serve a load that needs half of one, so no message waits."""
     scenario = trace(*((float(at), 0.5) for at in range(300)), replicas=2, duration=300)
     outcome, _ = run_scripted(scenario, {})
     assert (outcome.messages, outcome.missed, outcome.p50, outcome.p99) == (300, 0, 0, 0)
@@ -200,11 +200,11 @@ def test_reversals_count_direction_changes_within_window(replicas: Sequence[int]
     assert count_reversals([ReplicaChange(601 * at, count) for at, count in enumerate(replicas)]) == 0
 
 
-# --- ours -----------------------------------------------------------------------------------------------------------------------
+# --- meshq's rule ---
 
 
 def with_fixed_recommendation(rule: type[MeshqRule], samples: list[Sample], desired: int) -> type[MeshqRule]:
-    """Wants the same always, one when it is woken, and keeps what it was given."""
+    """Return a rule that always recommends `desired`, or 1 on activation, and records its samples."""
 
     def advance(memory: object, sample: Sample, _: ScalingPolicy) -> tuple[object, Decision]:
         samples.append(sample)

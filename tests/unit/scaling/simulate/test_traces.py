@@ -1,4 +1,4 @@
-"""Traces as files."""
+"""Parsing and validation of trace files."""
 
 from pathlib import Path
 
