@@ -68,7 +68,7 @@ class ServerAdmin:
         try:
             facts = self._fetch_broker_facts()
         except OSError as error:
-            yield Finding(CheckStatus.BAD, "cannot read the broker's configuration", str(error))
+            yield Finding(CheckStatus.FAILED, "cannot read the broker's configuration", str(error))
         else:
             yield from check_broker(facts, url.vhost, size)
             has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in facts.nodes)
@@ -100,7 +100,7 @@ class ServerAdmin:
             info, is_open = asyncio.run(self.redis.get_info())
             yield from check_redis(info, is_open, size, datetime.now(UTC))
         except OSError as error:
-            yield Finding(CheckStatus.BAD, "cannot read the server's configuration", str(error))
+            yield Finding(CheckStatus.FAILED, "cannot read the server's configuration", str(error))
         yield from probe_findings
 
 

@@ -59,7 +59,7 @@ def check_certificates(certificates: Iterable[ServerCertificate], now: datetime)
     for server, expires_at, error in certificates:
         if expires_at is None:
             hint = f"{error}: reissue it for the host name in the URL, or add its CA to MESHQ_TLS_CA"
-            yield Finding(CheckStatus.BAD, f"the certificate of {server} is invalid", hint)
+            yield Finding(CheckStatus.FAILED, f"the certificate of {server} is invalid", hint)
         else:
             subject = f"the certificate of {server}"
             yield check_expiry(f"{subject} is", subject, expires_at, now, "renew it: connections fail after that")
@@ -85,7 +85,7 @@ def check_broker(info: BrokerInfo, vhost: str, size: MeshSize) -> Iterator[Findi
     yield from _check_nodes(info.nodes)
     if vhost not in {entry["name"] for entry in info.vhosts}:
         hint = "`meshq policy apply` or `rabbitmqctl add_vhost` creates it"
-        yield Finding(CheckStatus.BAD, f"virtual host {vhost} does not exist", hint)
+        yield Finding(CheckStatus.FAILED, f"virtual host {vhost} does not exist", hint)
         return
     yield good_finding(f"virtual host {vhost} exists")
     yield from list(_check_policies(info.policies, vhost)) or [good_finding("no policy limits the mesh's queues")]
@@ -99,7 +99,7 @@ def check_broker(info: BrokerInfo, vhost: str, size: MeshSize) -> Iterator[Findi
     yield check_that(
         without_quorum,
         "every queue has a quorum",
-        Finding(CheckStatus.BAD, f"{pluralize(len(without_quorum), 'queue')} without a quorum", hint),
+        Finding(CheckStatus.FAILED, f"{pluralize(len(without_quorum), 'queue')} without a quorum", hint),
     )
 
 
@@ -109,7 +109,7 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         down,
         f"{len(nodes)} of {len(nodes)} nodes are running",
         Finding(
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             f"{len(nodes) - len(down)} of {len(nodes)} nodes are running",
             f"start {abbreviate_list(down)}",
         ),
@@ -124,12 +124,12 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         alarmed = [node["name"] for node in nodes if node.get(alarm)]
         hint = f"the broker blocks publishers until the alarm clears: free {resource} on {abbreviate_list(alarmed)}"
         yield check_that(
-            alarmed, f"there is enough {resource}", Finding(CheckStatus.BAD, f"a {resource} alarm is active", hint)
+            alarmed, f"there is enough {resource}", Finding(CheckStatus.FAILED, f"a {resource} alarm is active", hint)
         )
     partitioned = [node["name"] for node in nodes if node.get("partitions")]
     if partitioned:
         yield Finding(
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "the cluster is partitioned",
             f"restart the nodes of the smaller partition; affected nodes: {abbreviate_list(partitioned)}",
         )
@@ -153,7 +153,7 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
         for name in as_object(policy.get("definition")):
             if name in DESTRUCTIVE_POLICY_KEYS:
                 yield Finding(
-                    CheckStatus.BAD,
+                    CheckStatus.FAILED,
                     f"the policy {policy['name']} {DESTRUCTIVE_POLICY_KEYS[name]} of the mesh ({name})",
                     hint,
                 )
@@ -178,7 +178,7 @@ def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, size: MeshSize
         text = f"the mesh needs about {required} {resource} for {size.description}"
         hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required}}}'"
         yield check_that(
-            0 <= limit < required, text, Finding(CheckStatus.BAD, f"{text}, but {vhost} is limited to {limit}", hint)
+            0 <= limit < required, text, Finding(CheckStatus.FAILED, f"{text}, but {vhost} is limited to {limit}", hint)
         )
     # A virtual host cannot limit channels.
     yield good_finding(f"the mesh needs about {BROKER_CHANNELS * size.pods} channels for {size.description}")
@@ -202,7 +202,7 @@ def check_redis(info: Mapping[str, Any], is_passwordless: bool, size: MeshSize, 
     yield check_that(
         max_memory and policy != "noeviction",
         "key eviction is off",
-        Finding(CheckStatus.BAD, f"keys are evicted when memory is full ({policy})", hint),
+        Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({policy})", hint),
     )
     yield check_that(
         not info.get("aof_enabled"),
@@ -220,7 +220,7 @@ def check_redis(info: Mapping[str, Any], is_passwordless: bool, size: MeshSize, 
     yield check_that(
         max_clients < required,
         text,
-        Finding(CheckStatus.BAD, f"{text}, but maxclients is {max_clients}", f"set maxclients {2 * required}"),
+        Finding(CheckStatus.FAILED, f"{text}, but maxclients is {max_clients}", f"set maxclients {2 * required}"),
     )
     skew = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
     direction = "ahead of" if skew > 0 else "behind"
@@ -236,7 +236,7 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
     """Yield the problems that the dashboard shows, as findings."""
     mesh_problems = sorted(problems.find_problems(overview), key=lambda problem: problem.severity)
     for problem in mesh_problems:
-        status = CheckStatus.BAD if problem.severity == problems.CRITICAL else CheckStatus.WARNING
+        status = CheckStatus.FAILED if problem.severity == problems.CRITICAL else CheckStatus.WARNING
         yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
     if without_rate := _find_versions_without_rate(overview):
         hint = "a control API has rates 30 s after the instances start: retry then, or select one with --control"

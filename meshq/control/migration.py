@@ -31,7 +31,7 @@ def check_queue(queue: QueueInfo) -> Iterator[Finding]:
     consumers = queue.get("consumer_details", [])
     if queue.get("exclusive"):
         hint = 'subscribe to the exchange that it is bound to, as in from: {exchange: shop, key: "order.#"}'
-        yield Finding(CheckStatus.BAD, "the queue is exclusive to the connection that declared it", hint)
+        yield Finding(CheckStatus.FAILED, "the queue is exclusive to the connection that declared it", hint)
         return
     yield good_finding(f"messages: {queue.get('messages', 'unknown')}; consumers: {len(consumers)}")
     if (destination := _get_dead_letter_destination(queue)) is not None:
@@ -59,7 +59,7 @@ def check_share(queue: QueueInfo, percent: int) -> Finding:
     """
     old_consumers = sum(consumer.get("consumer_tag") != CONSUMER_TAG for consumer in queue.get("consumer_details", []))
     if has_single_active_consumer(queue) or queue.get("type") == "stream":
-        return Finding(CheckStatus.BAD, "its consumers cannot share its messages", "migrate them all in one step")
+        return Finding(CheckStatus.FAILED, "its consumers cannot share its messages", "migrate them all in one step")
     if not old_consumers:
         return Finding(
             CheckStatus.WARNING, "it has no old consumer, so the sidecars get all messages", "start one first"

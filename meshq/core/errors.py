@@ -31,7 +31,7 @@ class Code(StrEnum):
     DENIED = "denied"
     UNKNOWN_SERVICE = "unknown-service"
     NO_SUCH_VERSION = "no-such-version"
-    ANSWER_NOT_KEPT = "answer-not-kept"
+    RESPONSE_NOT_STORED = "answer-not-kept"
     KEY_REUSED = "key-reused"
     TOO_LARGE = "too-large"
     MISDIRECTED = "misdirected"
@@ -50,7 +50,7 @@ CODE_INFO: dict[Code, CodeInfo] = {
     Code.DENIED: CodeInfo(403, "Policy forbids this caller", False),
     Code.UNKNOWN_SERVICE: CodeInfo(404, "No such service", False),
     Code.NO_SUCH_VERSION: CodeInfo(404, "No version satisfies the selector", False),
-    Code.ANSWER_NOT_KEPT: CodeInfo(409, "The stored response is not available", False),
+    Code.RESPONSE_NOT_STORED: CodeInfo(409, "The stored response is not available", False),
     Code.KEY_REUSED: CodeInfo(422, "The idempotency key was used with another body", False),
     Code.TOO_LARGE: CodeInfo(413, "The body is too large", False),
     Code.MISDIRECTED: CodeInfo(421, "The host is outside the mesh", False),

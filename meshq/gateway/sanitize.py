@@ -16,7 +16,7 @@ _PUBLIC_CODES = {
     Code.NO_SUCH_VERSION: Code.NO_INSTANCE,
     Code.OVERLOADED: Code.UNAVAILABLE,  # 429 would imply that this client exceeded a rate limit
 }
-_CLIENT_ERROR_CODES = frozenset({Code.BAD_REQUEST, Code.TOO_LARGE, Code.KEY_REUSED, Code.ANSWER_NOT_KEPT})
+_CLIENT_ERROR_CODES = frozenset({Code.BAD_REQUEST, Code.TOO_LARGE, Code.KEY_REUSED, Code.RESPONSE_NOT_STORED})
 
 
 def strip_internal_headers(headers: Headers) -> Headers:

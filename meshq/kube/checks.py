@@ -86,7 +86,7 @@ def check_rbac(allowed: Mapping[str, bool]) -> Finding:
     return check_that(
         missing,
         "you have permission to install meshq",
-        Finding(CheckStatus.BAD, f"you lack permission to create {abbreviate_list(missing)}", hint),
+        Finding(CheckStatus.FAILED, f"you lack permission to create {abbreviate_list(missing)}", hint),
     )
 
 
@@ -112,7 +112,7 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
         yield check_that(
             unready,
             "all meshq components are ready",
-            Finding(CheckStatus.BAD, f"{_format_pod_names(unready)} is not ready", hint),
+            Finding(CheckStatus.FAILED, f"{_format_pod_names(unready)} is not ready", hint),
         )
     yield from _check_injected_pods(facts.injected_pods, now)
     missing_sidecar = [
@@ -129,7 +129,7 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
             missing_sidecar,
             "every pod that should have a sidecar has one",
             Finding(
-                CheckStatus.BAD,
+                CheckStatus.FAILED,
                 f"{len(missing_sidecar)} pods are missing their sidecar: {_format_pod_names(missing_sidecar)}",
                 hint,
             ),
@@ -141,7 +141,7 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
         if facts.injection_namespaces:
             hint = "install it with `meshq install | kubectl apply -f -`"
             yield Finding(
-                CheckStatus.BAD,
+                CheckStatus.FAILED,
                 f"no webhook is installed to inject sidecars in {abbreviate_list(facts.injection_namespaces)}",
                 hint,
             )
@@ -154,7 +154,7 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
         not facts.dry_run.sidecar_version,
         f"the webhook injects sidecar version {facts.dry_run.sidecar_version}",
         Finding(
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "the webhook does not inject sidecars",
             f"{facts.dry_run.error or 'it does not respond'}: {logs_command}",
         ),
@@ -193,7 +193,7 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
     yield check_that(
         crash_loops,
         "no container is in a crash loop",
-        Finding(CheckStatus.BAD, f"containers are in a crash loop: {_format_pod_names(crashing_pods)}", hint),
+        Finding(CheckStatus.FAILED, f"containers are in a crash loop: {_format_pod_names(crashing_pods)}", hint),
     )
     stuck = [pod for pod in pods if pod not in crashing_pods and _is_stuck(pod, now)]
     if stuck:
@@ -201,7 +201,7 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
             f"{_format_kubectl_command(stuck, 'describe pod')} shows the cause; "
             "often a Secret is missing, which `meshq policy render` generates"
         )
-        yield Finding(CheckStatus.BAD, f"pods are stuck in Pending: {_format_pod_names(stuck)}", hint)
+        yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_pod_names(stuck)}", hint)
 
 
 # --- Pod helpers ------------------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ class _Step(NamedTuple):
     name: str
     run: Callable[[], Awaitable[object]]
     hint: str = _QUORUM_HINT
-    severity: CheckStatus = CheckStatus.BAD
+    severity: CheckStatus = CheckStatus.FAILED
 
 
 async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Mapping[str, ListQueues]) -> list[Finding]:
@@ -60,7 +60,7 @@ async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Map
     try:
         probe = _Probe(await connect(), connect, url.user)
     except ConnectionError as error:
-        return [Finding(CheckStatus.BAD, "cannot connect over AMQP", str(error))]
+        return [Finding(CheckStatus.FAILED, "cannot connect over AMQP", str(error))]
     try:
         findings = await probe.run(statistics)
     finally:
@@ -145,7 +145,7 @@ class _Probe:
                     f"read queue statistics from {source}",
                     partial(_wait_for_statistics, list_queues),
                     "" if index else "Autoscaling cannot work without them",
-                    CheckStatus.WARNING if index else CheckStatus.BAD,
+                    CheckStatus.WARNING if index else CheckStatus.FAILED,
                 )
                 for index, (source, list_queues) in enumerate(statistics.items())
             ),
@@ -164,7 +164,7 @@ class _Probe:
         findings = []
         for step in (*required, *independent):
             findings.append(await self._run_step(step))
-            if not self.connection.is_open or (step in required and findings[-1].status is not CheckStatus.GOOD):
+            if not self.connection.is_open or (step in required and findings[-1].status is not CheckStatus.OK):
                 break
         return findings
 
@@ -177,7 +177,7 @@ class _Probe:
                 reason, hint = "the broker blocks publishers", "free memory or disk: rabbitmq-diagnostics alarms"
             elif isinstance(error, ChannelClosedError) and error.code == ACCESS_REFUSED:
                 hint = f"give the user {self._user!r} all three permissions on ^meshq\\. (rabbitmqctl set_permissions)"
-            severity = step.severity if self.connection.is_open else CheckStatus.BAD  # the later steps are skipped
+            severity = step.severity if self.connection.is_open else CheckStatus.FAILED  # the later steps are skipped
             return Finding(severity, f"cannot {step.name}", f"{reason}. {hint}".strip())
         return good_finding(f"can {step.name}")
 

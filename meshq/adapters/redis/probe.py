@@ -49,7 +49,7 @@ async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -
     probe = _Probe(connection, url, mesh)
     try:
         findings = [await probe.check_commands()]
-        if findings[0].status is CheckStatus.GOOD:
+        if findings[0].status is CheckStatus.OK:
             findings += [*await probe.check_functions(), await probe.check_large_value()]
         return findings
     except REDIS_ERRORS as error:
@@ -153,4 +153,4 @@ class _Probe:
             hint = f"{hint.rstrip()}; {_SERVER_HINT}"
         elif isinstance(first_error, NoPermissionError):
             hint += "; `meshq check` needs the permissions of an administrator or of meshq-control"
-        return Finding(CheckStatus.BAD, f"cannot {operation}: {abbreviate_list(errors, 10)} failed", hint)
+        return Finding(CheckStatus.FAILED, f"cannot {operation}: {abbreviate_list(errors, 10)} failed", hint)

@@ -75,15 +75,15 @@ def check(
         hint = f"set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
     has_errors = any(
-        finding.status is CheckStatus.BAD for findings in findings_by_group.values() for finding in findings
+        finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
     )
     if output is Format.TABLE:  # the format of `linkerd check`
         for group, findings in findings_by_group.items():
             print_findings(group, findings)
-        typer.echo(f"Status check results are {(CheckStatus.BAD if has_errors else CheckStatus.GOOD).value}")
+        typer.echo(f"Status check results are {(CheckStatus.FAILED if has_errors else CheckStatus.OK).value}")
     else:
         rows = [
-            {"group": group, "status": finding.status.name.lower(), "message": finding.message, "hint": finding.hint}
+            {"group": group, "status": finding.status.label, "message": finding.message, "hint": finding.hint}
             for group, findings in findings_by_group.items()
             for finding in findings
         ]
@@ -116,7 +116,7 @@ def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Findi
     try:
         findings.extend(run_checks())
     except OSError as error:
-        findings.append(Finding(CheckStatus.BAD, "cannot complete the checks", str(error)))
+        findings.append(Finding(CheckStatus.FAILED, "cannot complete the checks", str(error)))
     return findings
 
 
@@ -125,6 +125,6 @@ def print_findings(group: str, findings: Iterable[Finding]) -> None:
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
         typer.echo(f"{finding.status.value} {sanitize_text(finding.message)}")
-        if finding.hint and finding.status is not CheckStatus.GOOD:
+        if finding.hint and finding.status is not CheckStatus.OK:
             typer.echo(f"    {sanitize_text(finding.hint)}")
     typer.echo()

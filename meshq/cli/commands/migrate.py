@@ -39,7 +39,7 @@ def plan(
     if share is not None:
         findings.append(migration.check_share(queue_info, share))
     print_findings(f"Queue {queue}", findings)
-    if any(finding.status is CheckStatus.BAD for finding in findings):
+    if any(finding.status is CheckStatus.FAILED for finding in findings):
         raise typer.Exit(EXIT_FAILURE)
     typer.echo("# Settings for the new app's sidecar")
     typer.echo(as_yaml(migration.build_sidecar_settings(queue_info)), nl=False)

@@ -95,7 +95,7 @@ def _error_count_cell(value: int | None) -> Cell:
 
 def _severity_cell(text: str, health: CheckStatus) -> Cell:
     """Return a cell with a status symbol, so that the severity is visible without colour."""
-    return Cell(f"{health.value} {text}", "red" if health is CheckStatus.BAD else "yellow")
+    return Cell(f"{health.value} {text}", "red" if health is CheckStatus.FAILED else "yellow")
 
 
 def format_sparkline(values: Sequence[int | None]) -> str:
@@ -218,7 +218,7 @@ PROBLEMS = View(
         "MESSAGE": Column(
             lambda row: (not row["bad"], row["summary"]),
             lambda value: _severity_cell(
-                tables.sanitize_line(value[1]), CheckStatus.WARNING if value[0] else CheckStatus.BAD
+                tables.sanitize_line(value[1]), CheckStatus.WARNING if value[0] else CheckStatus.FAILED
             ),
             align_right=False,
         ),

@@ -16,9 +16,14 @@ docs/deploying.md, "What a mesh takes of the broker", lists the features that ne
 class CheckStatus(Enum):
     """The outcome of a check. The value is the symbol printed for it."""
 
-    GOOD = "√"
+    OK = "√"
     WARNING = "‼"
-    BAD = "×"
+    FAILED = "×"
+
+    @property
+    def label(self) -> str:
+        """The status as it appears in JSON and YAML output."""
+        return {CheckStatus.OK: "good", CheckStatus.WARNING: "warning", CheckStatus.FAILED: "bad"}[self]
 
 
 EXPIRY_WARNING_PERIOD = timedelta(days=30)
@@ -35,7 +40,7 @@ class Finding(NamedTuple):
 
 
 def good_finding(message: str) -> Finding:
-    return Finding(CheckStatus.GOOD, message)
+    return Finding(CheckStatus.OK, message)
 
 
 def check_that(problem: object, ok_message: str, failure: Finding) -> Finding:
@@ -54,7 +59,7 @@ def check_expiry(certificates: str, authority: str, not_after: datetime, now: da
         hint: How to renew the certificate.
     """
     expiring = Finding(
-        CheckStatus.BAD if not_after < now else CheckStatus.WARNING,
+        CheckStatus.FAILED if not_after < now else CheckStatus.WARNING,
         f"{authority} expires on {not_after:%Y-%m-%d}",
         hint,
     )

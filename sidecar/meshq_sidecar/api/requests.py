@@ -139,7 +139,7 @@ class RequestsApi:
             return _pending_response(call_id, failed_attempt)
         self._recorded.pop(call_id, None)
         if record.expired:
-            return problem_response(410, "Gone", "the result expired after one hour", Code.ANSWER_NOT_KEPT)
+            return problem_response(410, "Gone", "the result expired after one hour", Code.RESPONSE_NOT_STORED)
         if record.status is not None:
             return _not_stored_response(record.status)
         assert record.result is not None
@@ -220,7 +220,7 @@ def _result_response(result: bytes) -> HttpResponse:
 
 def _not_stored_response(status: int) -> HttpResponse:
     detail = f"the app returned {status}, but the response was not stored: it was too large, or the store was full"
-    response = Problem(Code.ANSWER_NOT_KEPT, detail).as_response()
+    response = Problem(Code.RESPONSE_NOT_STORED, detail).as_response()
     # A status of 400 or above means that the message was dead-lettered.
     response.headers.append((b"Meshq-Request-Status", b"failed" if status >= 400 else b"done"))
     response.headers.append((b"Meshq-Request-Code", b"%d" % status))

@@ -204,7 +204,7 @@ class IdempotencyGuard:
         try:
             result = self._to_claim_result(await self._wait_for_claim(token, is_needed, wait_indefinitely), token)
             # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
-            while key_generated and isinstance(result, Problem) and result.code is Code.ANSWER_NOT_KEPT:
+            while key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
                 repeat_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials))
                 result = self._to_claim_result(await self._wait_for_claim(token, is_needed, wait_indefinitely), token)
@@ -216,7 +216,7 @@ class IdempotencyGuard:
             result = unavailable_problem("the key lookup failed; see the sidecar's log")
         if is_needed():
             if isinstance(result, StoredResponse) or (
-                isinstance(result, Problem) and result.code is Code.ANSWER_NOT_KEPT
+                isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED
             ):
                 self._metrics.count("deduplicated")
             elif isinstance(result, ClaimAcquired):
@@ -374,7 +374,7 @@ class IdempotencyGuard:
 
 
 def not_stored_problem(detail: str) -> Problem:
-    return Problem(Code.ANSWER_NOT_KEPT, detail)
+    return Problem(Code.RESPONSE_NOT_STORED, detail)
 
 
 def unavailable_problem(reason: str) -> Problem:

@@ -20,7 +20,7 @@ async def get_problems(url: str) -> list[Finding]:
     return [
         finding
         for finding in await probe_redis(parse_redis_url(url), None, MESH)
-        if finding.status is not CheckStatus.GOOD
+        if finding.status is not CheckStatus.OK
     ]
 
 
@@ -40,7 +40,7 @@ async def test_empty_server_passes_and_stays_empty(fault_redis: RedisServer) -> 
     (untested,) = await get_problems(operator_url(fault_redis.url))  # this user cannot delete a library
     assert untested.status is CheckStatus.WARNING
     (denied,) = await get_problems(create_user(fault_redis.url, "-function"))
-    assert denied.status is CheckStatus.BAD
+    assert denied.status is CheckStatus.FAILED
     assert list_keys_and_functions(fault_redis.url) == []
 
 
@@ -55,7 +55,7 @@ async def test_each_denied_command_is_named_in_finding(fault_redis: RedisServer)
     # The check reads INFO for the configuration. Connecting runs SELECT and ROLE where they are needed.
     for command in sorted(set(REDIS_COMMANDS) - {"info", "select", "role"}):
         (error,) = await get_problems(create_user(fault_redis.url, f"-{command}"))
-        assert error.status is CheckStatus.BAD
+        assert error.status is CheckStatus.FAILED
         assert f" {command.upper()} " in error.message
         assert list_keys_and_functions(fault_redis.url) == []
 
@@ -64,7 +64,7 @@ async def test_each_denied_command_is_named_in_finding(fault_redis: RedisServer)
 async def test_denied_key_prefix_is_an_error(redis_url: str, denied: str) -> None:
     allowed = (f"~{prefix}*" for prefix in ("meshq:", "mq:{test:", "mq:{test}") if prefix != denied)
     (error,) = await get_problems(create_user(redis_url, "resetkeys", *allowed))
-    assert error.status is CheckStatus.BAD
+    assert error.status is CheckStatus.FAILED
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ async def test_denied_key_prefix_is_an_error(redis_url: str, denied: str) -> Non
 async def test_unusable_server_is_an_error_with_a_remedy(options: dict[str, str], remedy: str) -> None:
     with dedicated_redis(options) as server:
         (error,) = await get_problems(server.url)
-    assert error.status is CheckStatus.BAD
+    assert error.status is CheckStatus.FAILED
     assert remedy in error.hint
 
 

@@ -49,7 +49,7 @@ REDIS = {
 
 
 def failed_checks(findings: Any) -> list[Finding]:
-    return [finding for finding in findings if finding.status is not CheckStatus.GOOD]
+    return [finding for finding in findings if finding.status is not CheckStatus.OK]
 
 
 def test_healthy_broker_and_redis_pass_all_checks() -> None:
@@ -82,15 +82,15 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
         ({"nodes": HEALTHY_BROKER.nodes[:1]}, CheckStatus.WARNING, "there are fewer than three nodes"),
         (
             {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "running": False}]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "2 of 3 nodes are running",
         ),
         (
             {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "mem_alarm": True}]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "a memory alarm is active",
         ),
-        ({"vhosts": [{"name": "/"}]}, CheckStatus.BAD, "virtual host shop does not exist"),
+        ({"vhosts": [{"name": "/"}]}, CheckStatus.FAILED, "virtual host shop does not exist"),
         (
             {"policies": [policy({"max-length": 9})]},
             CheckStatus.WARNING,
@@ -98,17 +98,17 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
         ),
         (
             {"policies": [policy({"expires": 9}, operator=True)]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "the policy p deletes queues of the mesh (expires)",
         ),
         (
             {"limits": [{"vhost": "shop", "value": {"max-connections": 50}}]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "needs about 60 connections for 10 services in 30 instances, but shop is limited to 50",
         ),
         (
             {"queues": [{"name": "q", "members": ["a", "b", "c"], "online": ["a"]}]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "1 queue without a quorum",
         ),
     ],
@@ -165,9 +165,9 @@ def test_certificate_check_reports_valid_expiring_and_invalid_certificates() -> 
         ServerCertificate("b:5671", None, "Hostname mismatch"),
     ]
     assert [(each.status, each.message) for each in check_certificates(certificates, NOW)] == [
-        (CheckStatus.GOOD, "the certificate of redis:6379 is valid until 2026-08-30"),
+        (CheckStatus.OK, "the certificate of redis:6379 is valid until 2026-08-30"),
         (CheckStatus.WARNING, "the certificate of a:5671 expires on 2026-06-10"),
-        (CheckStatus.BAD, "the certificate of b:5671 is invalid"),
+        (CheckStatus.FAILED, "the certificate of b:5671 is invalid"),
     ]
 
 
@@ -191,7 +191,7 @@ async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness
     while await get_findings() == [warning]:
         await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), LoadReport())
         await asyncio.sleep(1)
-    assert await get_findings() == [Finding(CheckStatus.GOOD, "no problems found in 1 service in 1 instance")]
+    assert await get_findings() == [Finding(CheckStatus.OK, "no problems found in 1 service in 1 instance")]
 
 
 async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> None:
@@ -201,7 +201,7 @@ async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> N
     overview = (await harness.control("GET /v1/overview")).json()["overview"]
     (finding,) = check_mesh(overview)
     assert (finding.status, finding.message) == (
-        CheckStatus.BAD,
+        CheckStatus.FAILED,
         "1 message is waiting for orders v1, which has no consumer",
     )
     assert "`meshq resume ID`" in finding.hint

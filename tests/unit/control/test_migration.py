@@ -29,8 +29,8 @@ SINGLE_ACTIVE_CONSUMER = {"arguments": {"x-single-active-consumer": True}}
 @pytest.mark.parametrize(
     ("found", "health", "message"),
     [
-        (queue(consumer("a")), CheckStatus.GOOD, "messages: 7; consumers: 1"),
-        (queue(exclusive=True), CheckStatus.BAD, "exclusive to the connection that declared it"),
+        (queue(consumer("a")), CheckStatus.OK, "messages: 7; consumers: 1"),
+        (queue(exclusive=True), CheckStatus.FAILED, "exclusive to the connection that declared it"),
         (queue(auto_delete=True), CheckStatus.WARNING, "the broker deletes it"),
         (queue(consumer("a"), **SINGLE_ACTIVE_CONSUMER), CheckStatus.WARNING, "single active consumer"),
         (queue(consumer("a"), consumer("b", prefetch=0)), CheckStatus.WARNING, "with unlimited prefetch: 1"),
@@ -77,7 +77,7 @@ def test_queue_check_suggests_the_dead_letters_setting(
 def test_share_check_computes_instance_counts_for_a_percentage(old: int, percent: int, message: str, hint: str) -> None:
     found = check_share(queue(consumer("sidecar", "meshq"), *[consumer("old")] * old), percent)
     assert (message in found.message, found.hint) == (True, hint)
-    assert check_share(queue(consumer("old"), **SINGLE_ACTIVE_CONSUMER), percent).status is CheckStatus.BAD
+    assert check_share(queue(consumer("old"), **SINGLE_ACTIVE_CONSUMER), percent).status is CheckStatus.FAILED
 
 
 def test_suggested_settings_are_a_valid_subscription() -> None:

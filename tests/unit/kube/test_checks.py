@@ -36,7 +36,7 @@ HEALTHY_CLUSTER = ClusterFacts(
 
 
 def test_healthy_cluster_has_only_good_findings() -> None:
-    assert {each.status for each in check_cluster(HEALTHY_CLUSTER, NOW)} == {CheckStatus.GOOD}
+    assert {each.status for each in check_cluster(HEALTHY_CLUSTER, NOW)} == {CheckStatus.OK}
 
 
 @pytest.mark.parametrize(
@@ -49,16 +49,16 @@ def test_healthy_cluster_has_only_good_findings() -> None:
             " expires on 2026-06-10",
             "kubectl -n mesh logs deployment/meshq-webhook",
         ),
-        ({"ca_expires_at": NOW - timedelta(days=1)}, CheckStatus.BAD, " expires on 2026-05-31", "kubectl -n mesh logs"),
+        ({"ca_expires_at": NOW - timedelta(days=1)}, CheckStatus.FAILED, " expires on 2026-05-31", "kubectl -n mesh logs"),
         (
             {"component_pods": [pod("meshq-control-1", ready="False")]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "shop/meshq-control-1 is not ready",
             "kubectl -n shop describe pod meshq-control-1",
         ),
         (
             {"injected_pods": [pod("orders-1", "Pending", "False")]},
-            CheckStatus.BAD,
+            CheckStatus.FAILED,
             "pods are stuck in Pending: shop/orders-1",
             "kubectl -n shop describe pod orders-1",
         ),
@@ -70,7 +70,7 @@ def test_cluster_problem_is_reported_with_hint(
     (found,) = [
         each
         for each in check_cluster(HEALTHY_CLUSTER._replace(**overrides), NOW)
-        if each.status is not CheckStatus.GOOD
+        if each.status is not CheckStatus.OK
     ]
     assert found.status is health
     assert summary in found.message

@@ -459,7 +459,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         match problem.code:
             case Code.UNAVAILABLE:
                 self._defer(job)
-            case Code.ANSWER_NOT_KEPT:
+            case Code.RESPONSE_NOT_STORED:
                 self._respond(job, problem)
             case code:
                 self._dead_letter(job, SendToDeadLetters(code.value, problem.detail))
