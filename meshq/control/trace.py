@@ -115,7 +115,7 @@ class TraceCollector:
         )
         last_decisions = {step["topic"]: step.get("then") for step in attempts}
         topics = (
-            [topic for topic, decision in last_decisions.items() if decision not in ("done", "answered")]
+            [topic for topic, decision in last_decisions.items() if decision not in ("done", "responded")]
             if last_decisions
             else [None]
         )
@@ -149,7 +149,7 @@ _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
         "replays": _NUMBER,
         "code": _CODE,
         "then": _TEXT,
-        "again": _OPTIONAL_NUMBER,
+        "retryAt": _OPTIONAL_NUMBER,
         "sentAt": _OPTIONAL_NUMBER,
         "fetchedAt": _NUMBER,
     },
@@ -298,16 +298,16 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
 
 
 _DECISION_SUFFIXES = {
-    "again": "; scheduled for a retry",
+    "retry": "; scheduled for a retry",
     "dead": "; no further attempts",
-    "put-back": "; requeued without counting against the retry limit",
-    "refused": "; an error was returned to the caller",
+    "requeued": "; requeued without counting against the retry limit",
+    "rejected": "; an error was returned to the caller",
 }
 _NOT_STARTED_TEXTS = {
-    "again": "not started here: the requested version runs on another instance",
-    "put-back": "not started here: the requested version runs on another instance",
+    "retry": "not started here: the requested version runs on another instance",
+    "requeued": "not started here: the requested version runs on another instance",
     "dead": "not started",
-    "refused": "not started; an error was returned to the caller",
+    "rejected": "not started; an error was returned to the caller",
     "expired": "not started, because its deadline had passed",
 }
 _STEP_TEMPLATES = {
@@ -392,11 +392,11 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
         return _Outcome("done", f"left the mesh: forwarded to {step['detail']}")
     if step["step"] == "dead" or decision == "dead":
         return _Outcome("done", f"no longer in the dead-letter queue of {step['topic']}: it was replayed or dropped")
-    if step["step"] == "repeated" or decision in ("done", "answered"):
+    if step["step"] == "repeated" or decision in ("done", "responded"):
         return _Outcome("done", f"{step['by']} has handled it")
-    if decision == "again" and (step["again"] or 0) > data.now_ms:
-        return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['again'])}")
-    if decision in ("again", "put-back"):
+    if decision == "retry" and (step["retryAt"] or 0) > data.now_ms:
+        return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['retryAt'])}")
+    if decision in ("retry", "requeued"):
         return _Outcome("waiting", _describe_queues(step["topic"], data))
     return _Outcome("failed", f"{step['topic']} did not handle it, and the caller was notified")
 

@@ -113,7 +113,7 @@ def format_message_row(message: dict[str, Any]) -> list[Cell]:
     label = message["event"] or message["request"] or UNKNOWN
     notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
     notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
-    notes += [{"again": "will be retried", "dead": "dead letter"}[decision]] if decision in ("again", "dead") else []
+    notes += [{"retry": "will be retried", "dead": "dead letter"}[decision]] if decision in ("retry", "dead") else []
     return [
         Cell(format_local_time(message["at"])),
         Cell(sanitize_line(code).rjust(3), "green" if code < "4" else "red"),

@@ -38,13 +38,13 @@ _GENERATED_ID = re.compile(r"[0-9a-f]{32}")
 SCAN_BATCH_SIZE = 500
 
 DECISION_NAMES = {
-    HttpResponse: "answered",
+    HttpResponse: "responded",
     Completion: "done",
-    RetryAfterDelay: "again",
+    RetryAfterDelay: "retry",
     SendToDeadLetters: "dead",
-    Requeue: "put-back",
-    Republish: "put-back",
-    Problem: "refused",
+    Requeue: "requeued",
+    Republish: "requeued",
+    Problem: "rejected",
     DropRequest: "expired",
 }
 """Maps a decision type to its name in the `then` field of trace and tap output."""
@@ -270,7 +270,7 @@ def _attempt_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> d
         "replays": attempt.replays,
         "code": attempt.code,
         "then": DECISION_NAMES[attempt.decision],
-        "again": to_mesh_ms(attempt.ended_at + attempt.delay) if attempt.decision is RetryAfterDelay else None,
+        "retryAt": to_mesh_ms(attempt.ended_at + attempt.delay) if attempt.decision is RetryAfterDelay else None,
         "sentAt": attempt.sent_ms,
         "fetchedAt": to_mesh_ms(attempt.fetched_at),
     }

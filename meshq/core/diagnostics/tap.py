@@ -134,7 +134,7 @@ class Tap:
         if (
             entry.code is None
             and isinstance(entry, AttemptEntry)
-            and DECISION_NAMES[entry.decision] in ("again", "put-back")
+            and DECISION_NAMES[entry.decision] in ("retry", "requeued")
         ):
             return  # another instance handles it
         event, version = ("", None) if request is None else (request.event, self._version)

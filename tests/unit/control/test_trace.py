@@ -82,7 +82,7 @@ def sent_step(**more: Any) -> dict[str, Any]:
 def attempt_step(**more: Any) -> dict[str, Any]:
     step = {
         "id": ID, "step": "tried", "by": "orders/2.1.0/o-1", "at": 3000, "seconds": 0.5, "topic": "orders.v2",
-        "attempt": 1, "replays": 0, "code": 400, "then": "dead", "again": None, "sentAt": 1001, "fetchedAt": 2999,
+        "attempt": 1, "replays": 0, "code": 400, "then": "dead", "retryAt": None, "sentAt": 1001, "fetchedAt": 2999,
     }  # fmt: skip
     return step | more
 
@@ -135,7 +135,7 @@ def test_only_generated_ids_match_by_prefix() -> None:
 
 
 def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
-    failed = attempt_step(seconds=0.0004, code=500, then="again", again=4000)
+    failed = attempt_step(seconds=0.0004, code=500, then="retry", retryAt=4000)
     steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
     assert [step["text"] for step in steps] == [
         "waited in the queue",
@@ -146,7 +146,7 @@ def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
 
 
 def test_retry_without_time_counts_as_waiting() -> None:
-    assert build_trace(ID, [attempt_step(code=500, then="again", again=None)], (), (), 10_000)["state"] == "waiting"
+    assert build_trace(ID, [attempt_step(code=500, then="retry", retryAt=None)], (), (), 10_000)["state"] == "waiting"
 
 
 def test_time_as_dead_letter_is_not_counted_as_queue_wait() -> None:
@@ -243,6 +243,6 @@ def test_access_log_has_one_line_per_journal_entry(caplog: pytest.LogCaptureFixt
         "200",
         0.5,
     )
-    assert (tried["direction"], tried["attempt"], tried["waited"], tried["then"]) == ("in", 1, 0.25, "answered")
+    assert (tried["direction"], tried["attempt"], tried["waited"], tried["then"]) == ("in", 1, 0.25, "responded")
     assert {line["id"] for line in (sent, tried)} == {ID}
     assert {line["logger"] for line in (sent, tried)} == {"meshq.access"}

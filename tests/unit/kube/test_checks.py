@@ -49,7 +49,12 @@ def test_healthy_cluster_has_only_good_findings() -> None:
             " expires on 2026-06-10",
             "kubectl -n mesh logs deployment/meshq-webhook",
         ),
-        ({"ca_expires_at": NOW - timedelta(days=1)}, CheckStatus.FAILED, " expires on 2026-05-31", "kubectl -n mesh logs"),
+        (
+            {"ca_expires_at": NOW - timedelta(days=1)},
+            CheckStatus.FAILED,
+            " expires on 2026-05-31",
+            "kubectl -n mesh logs",
+        ),
         (
             {"component_pods": [pod("meshq-control-1", ready="False")]},
             CheckStatus.FAILED,
@@ -68,9 +73,7 @@ def test_cluster_problem_is_reported_with_hint(
     overrides: dict[str, Any], health: CheckStatus, summary: str, hint: str
 ) -> None:
     (found,) = [
-        each
-        for each in check_cluster(HEALTHY_CLUSTER._replace(**overrides), NOW)
-        if each.status is not CheckStatus.OK
+        each for each in check_cluster(HEALTHY_CLUSTER._replace(**overrides), NOW) if each.status is not CheckStatus.OK
     ]
     assert found.status is health
     assert summary in found.message
