@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from meshq.control.errors import ConflictError
-from meshq.control.retire import VERSION_QUEUE_KINDS, VersionRetirer
+from meshq.control.retire import VersionRetirer
+from meshq.control.retire_obstacles import VERSION_QUEUE_KINDS
 from meshq.core.names import parse_topic
 from meshq.core.protocol.topology import QueueName, parse_queue_name, parse_results_service, parse_subscription_queue
 from meshq.core.registry.instances import Snapshot

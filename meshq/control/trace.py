@@ -1,17 +1,17 @@
 """Traces one message for `meshq trace` and the dashboard, through `GET /v1/trace/<id>`.
 
 The sources are every sidecar's journal (core/diagnostics/journal.py), the dead letters, and the broker's queue
-statistics. `build_trace` merges them into one timeline, without I/O.
+statistics. trace_timeline.py merges them into one timeline.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from types import NoneType
 from typing import Any, NamedTuple
 
 from meshq.control import SERVICE
 from meshq.control.dead_letters.manager import DeadLetterManager
-from meshq.control.dead_letters.views import DeadLetterFilter, shorten_id
+from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.sidecar_client import (
     AdminRequestSender,
@@ -20,17 +20,13 @@ from meshq.control.sidecar_client import (
     has_fields,
     query_sidecars,
 )
+from meshq.control.trace_timeline import Rows, Step, build_trace
 from meshq.core.diagnostics.journal import MIN_ID_PREFIX_LENGTH, Journal, matches_id
 from meshq.core.errors import Code, ProblemError, problem_error
-from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.protocol.message import is_valid_id
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock
-
-Step = dict[str, Any]
-Rows = Sequence[Mapping[str, Any]]
 
 
 class JournalSteps(NamedTuple):
@@ -187,251 +183,3 @@ def _format_not_found(message_id: str, unresponsive: list[str]) -> str:
         f"message {message_id} not found: a sidecar keeps only its last few thousand messages, the result of a "
         f"durable call is stored for an hour, and no dead letter has this id{length_hint}{unresponsive_hint}"
     )
-
-
-_HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "dead", "left")
-"""The kinds of steps that record past events, in their order within a millisecond. Others describe the current state.
-"""
-_STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "done")
-"""Message states, most urgent first. An event's state is the most urgent one among its subscribers."""
-
-
-class _Outcome(NamedTuple):
-    """The message's outcome at one service."""
-
-    state: str
-    text: str
-
-
-class _TraceData(NamedTuple):
-    id: str
-    steps: Sequence[Step]
-    dead_letters: Rows
-    """The `detail_row` of each dead letter."""
-    queues: Rows
-    """The rows of `/v1/queues`."""
-    now_ms: int
-
-    @property
-    def history(self) -> list[Step]:
-        return sorted((step for step in self.steps if step["step"] in _HISTORY_STEPS), key=_step_sort_key)
-
-    @property
-    def sent_step(self) -> Step | None:
-        return next((step for step in self.steps if step["step"] == "sent" and step["id"] == self.id), None)
-
-
-def build_trace(
-    message_id: str, steps: Sequence[Step], dead_letters: Rows, queues: Rows, now_ms: int
-) -> dict[str, Any]:
-    """Merge the collected data into the JSON of a trace.
-
-    Args:
-        message_id: The full id of the message.
-        steps: The validated journal steps of the message and its callbacks, in any order.
-        dead_letters: The `detail_row` of each of the message's dead letters.
-        queues: The rows of `/v1/queues`.
-        now_ms: The current mesh time, in Unix milliseconds.
-
-    Returns:
-        The trace. Its `state` is one of `_STATES_BY_URGENCY`, and `summary` describes that state. Its `steps` are in
-        chronological order, each with a `text`.
-    """
-    data = _TraceData(message_id, steps, dead_letters, queues, now_ms)
-    sent, history = data.sent_step, data.history
-    outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))
-    request, topic = None, next((step["topic"] for step in steps if step.get("topic")), None)
-    if sent is not None:
-        request, topic = sent["request"], sent["topic"]
-    elif dead_letters:
-        request, topic = (
-            f"{dead_letters[0].get('method') or ''} {dead_letters[0]['path'] or ''}".strip(),
-            dead_letters[0]["topic"],
-        )
-    return {
-        "id": message_id,
-        "request": request or None,
-        "topic": topic or None,
-        "state": outcomes[0].state,
-        "summary": "; ".join(dict.fromkeys(outcome.text for outcome in outcomes)),
-        "steps": [
-            _step_as_json(step, message_id)
-            for step in sorted([*history, *_derive_queue_waits(history, message_id)], key=_step_sort_key)
-        ],
-    }
-
-
-def _step_sort_key(step: Step) -> tuple[bool, int, int]:
-    """Sort steps by time, but always put `sent` first, because the clocks of two machines may differ."""
-    return step["step"] != "sent", step["at"], _HISTORY_STEPS.index(step["step"])
-
-
-def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
-    seconds = step["seconds"] if has_fields(step, {"seconds": _NUMBER}) else None
-    common: dict[str, Any] = {"at": format_unix_ms(step["at"]), "seconds": seconds, "step": step["step"]}
-    details: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "then") if name in step}
-    return {**common, "by": step["by"] or None, **details, "text": _describe_step(step, message_id)}
-
-
-def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[Step]:
-    """Yield a `waited` step for each period from entering a queue until delivery to the app.
-
-    Time spent in a dead-letter queue does not count.
-    """
-    enqueued: dict[str, tuple[int, int]] = {}
-    """Maps each topic to the replay count and the time at which the message re-entered the queue."""
-    for step in history:
-        if step["step"] == "replayed":
-            enqueued = {topic: (replays + 1, step["at"]) for topic, (replays, _) in enqueued.items()}
-        if step["step"] != "tried" or step["id"] != message_id:
-            continue
-        topic, replays = step["topic"], step["replays"]
-        first_enqueued_ms = step["fetchedAt"] if replays else step["sentAt"] or step["fetchedAt"]
-        previous_replays, started_ms = enqueued.get(topic, (replays, first_enqueued_ms))
-        if previous_replays != replays:
-            started_ms = step["fetchedAt"]
-        started_ms = min(started_ms, step["at"])
-        seconds = (step["at"] - started_ms) / 1000
-        yield {"id": message_id, "step": "waited", "at": started_ms, "seconds": seconds, "by": "", "topic": topic}
-        # An attempt may fail within its first millisecond; the next wait must still sort after it.
-        enqueued[topic] = replays, max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
-
-
-_DECISION_SUFFIXES = {
-    "retry": "; scheduled for a retry",
-    "dead": "; no further attempts",
-    "requeued": "; requeued without counting against the retry limit",
-    "rejected": "; an error was returned to the caller",
-}
-_NOT_STARTED_TEXTS = {
-    "retry": "not started here: the requested version runs on another instance",
-    "requeued": "not started here: the requested version runs on another instance",
-    "dead": "not started",
-    "rejected": "not started; an error was returned to the caller",
-    "expired": "not started, because its deadline had passed",
-}
-_STEP_TEMPLATES = {
-    "spooled": "stored in the sender's spool until the broker accepts it",
-    "result": "the result was received: {detail}",
-    "replayed": "an operator replayed it",
-    "waited": "waited in the queue",
-    "repeated": "deduplicated, because {detail}",
-    "dead": "dead-lettered: {detail}",
-    "left": "forwarded to {detail}",
-}
-
-
-def _describe_step(step: Step, message_id: str) -> str:
-    if step["step"] == "sent":
-        return _describe_send(step)
-    if step["step"] == "tried":
-        return _describe_attempt(step) if step["id"] == message_id else _describe_callback(step)
-    return _STEP_TEMPLATES[step["step"]].format_map(step)
-
-
-def _describe_send(step: Step) -> str:
-    code, subject = step["code"], step["request"] or "the event"
-    if not step["topic"] or (step["durable"] and not code.isdigit() and code != "no-subscriber"):
-        return f"{subject} was rejected: {code}"
-    if not step["durable"]:
-        return f"{subject} returned {code}"
-    return f"{subject} was accepted" + (", but has no subscriber" if code == "no-subscriber" else "")
-
-
-def _describe_attempt(step: Step) -> str:
-    code, decision = step["code"], step["then"]
-    if code is None:
-        return _NOT_STARTED_TEXTS.get(decision, "not started")
-    replay = f" after replay {step['replays']}" if step["replays"] else ""
-    result = f"the app returned {code}" if isinstance(code, int) else f"no response from the app ({code})"
-    return f"attempt {step['attempt']}{replay}: {result}{_DECISION_SUFFIXES.get(decision, '')}"
-
-
-def _describe_callback(step: Step) -> str:
-    result = f"returned {step['code']}" if isinstance(step["code"], int) else "did not respond"
-    return f"the result was posted to the app, which {result}{_DECISION_SUFFIXES.get(step['then'], '')}"
-
-
-def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
-    """Return the message's outcome at each service. The list is never empty."""
-    last_steps: dict[str, Step] = {}
-    for step in data.history:
-        if step["step"] in ("tried", "dead", "repeated", "left") and step["id"] == data.id:
-            last_steps[step["topic"]] = step
-    in_flight_steps = {step["topic"]: step for step in data.steps if step["step"] in ("at-app", "fetched")}
-    dead_lettered_topics = {dead_letter["topic"] for dead_letter in data.dead_letters}
-    outcomes = [_outcome_from_dead_letter(data.id, dead_letter) for dead_letter in data.dead_letters]
-    outcomes += [_outcome_from_in_flight_step(step) for step in in_flight_steps.values()]
-    outcomes += [
-        _outcome_from_last_step(step, data)
-        for topic, step in last_steps.items()
-        if topic not in in_flight_steps and topic not in dead_lettered_topics
-    ]
-    return outcomes or [_outcome_without_delivery(data)]
-
-
-def _outcome_from_dead_letter(message_id: str, dead_letter: Mapping[str, Any]) -> _Outcome:
-    cli_arguments = f"{dead_letter['topic'] or LOST_TOPIC} {shorten_id(message_id)}"
-    return _Outcome(
-        "dead",
-        f"dead-lettered ({dead_letter['reason']}); `meshq dead show {cli_arguments}` shows it, "
-        f"`meshq dead replay {cli_arguments}` sends it again",
-    )
-
-
-def _outcome_from_in_flight_step(step: Step) -> _Outcome:
-    if step["step"] == "at-app":
-        return _Outcome("running", f"in flight at {step['by']}, attempt {step['attempt']}")
-    return _Outcome("fetched", f"prefetched by {step['by']}, waiting for its app to have capacity")
-
-
-def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
-    """Derive the outcome at one service from the message's last known step there."""
-    decision = step.get("then")
-    if step["step"] == "left":
-        return _Outcome("done", f"left the mesh: forwarded to {step['detail']}")
-    if step["step"] == "dead" or decision == "dead":
-        return _Outcome("done", f"no longer in the dead-letter queue of {step['topic']}: it was replayed or dropped")
-    if step["step"] == "repeated" or decision in ("done", "responded"):
-        return _Outcome("done", f"{step['by']} has handled it")
-    if decision == "retry" and (step["retryAt"] or 0) > data.now_ms:
-        return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['retryAt'])}")
-    if decision in ("retry", "requeued"):
-        return _Outcome("waiting", _describe_queues(step["topic"], data))
-    return _Outcome("failed", f"{step['topic']} did not handle it, and the caller was notified")
-
-
-def _outcome_without_delivery(data: _TraceData) -> _Outcome:
-    """Derive the outcome of a message that has no recorded delivery to any instance."""
-    record = next((step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None)
-    if record is not None:
-        reason = record["reason"] or f"returned {record['code']}"
-        return _Outcome(
-            "done" if record["status"] == "done" else "failed", f"the request is {record['status']}: {reason}"
-        )
-    sent = data.sent_step
-    if sent is None:
-        topic = next((step["topic"] for step in data.steps if step["step"] == "waited-for"), "")
-        return _Outcome("waiting", _describe_queues(topic, data) if topic else "accepted; no delivery is recorded")
-    if not sent["durable"] or not sent["code"].isdigit():
-        succeeded = sent["code"] < "4" or sent["code"] == "no-subscriber"
-        return _Outcome("done" if succeeded else "failed", _describe_send(sent))
-    if sent["dueAt"] > data.now_ms:
-        return _Outcome("waiting", f"delayed until {format_unix_ms(sent['dueAt'])}, as requested by the sender")
-    return _Outcome("waiting", _describe_queues(sent["topic"], data))
-
-
-def _describe_queues(topic: str, data: _TraceData) -> str:
-    """Describe the queues in which the message may be waiting, with the broker's statistics."""
-    durable = data.sent_step is None or data.sent_step["durable"]
-    kinds = ("work", "key", "event") if durable else ("call",)
-    topic_queues = [row for row in data.queues if row["topic"] == topic and row["kind"] in kinds]
-    summaries = [
-        f"{row['queue']}: {_format_count(row['ready'])} waiting, {_format_count(row['consumers'])} consumers"
-        for row in topic_queues
-    ]
-    return f"in the queue of {topic}" + (f" ({'; '.join(summaries)})" if summaries else "")
-
-
-def _format_count(count: int | None) -> str:
-    return "unknown" if count is None else str(count)

@@ -18,7 +18,7 @@ from meshq.control.api.parameters import (
 )
 from meshq.control.api.routers import changes, error_responses, operators
 from meshq.control.dead_letters.manager import ChangeResult
-from meshq.control.dead_letters.replay import is_external_queue
+from meshq.control.dead_letters.replay_plan import is_external_queue
 from meshq.control.dead_letters.views import DeadLetterFilter, parse_since, short_id_hint
 from meshq.control.mesh import ControlledMesh
 from meshq.core import names

@@ -11,14 +11,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
-from meshq.control.dead_letters.replay import (
-    DeadLetterReplayer,
-    ReplayMessage,
-    ReplaySkipped,
-    outcome_row,
-    plan_replay,
-    plan_return,
-)
+from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped, plan_replay, plan_return
+from meshq.control.dead_letters.replayer import DeadLetterReplayer, outcome_row
 from meshq.control.dead_letters.views import DeadLetterFilter, decode_delivery, detail_row, matches_topic, summary_row
 from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names

@@ -15,8 +15,8 @@ from meshq.control.retire import (
     Retirement,
     ServiceMajor,
     VersionRetirer,
-    find_queue_obstacles,
 )
+from meshq.control.retire_obstacles import find_queue_obstacles
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
     Topology,

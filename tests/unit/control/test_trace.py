@@ -11,7 +11,8 @@ import pytest
 from meshq.adapters.clock import ManualClock
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import UnavailableError
-from meshq.control.trace import TraceCollector, build_trace
+from meshq.control.trace import TraceCollector
+from meshq.control.trace_timeline import build_trace
 from meshq.core.diagnostics.journal import MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_JOURNAL_BYTES, Journal, matches_id
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, json_response
 from meshq.core.names import parse_version

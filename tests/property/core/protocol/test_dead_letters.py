@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.control.dead_letters.replay import ReplayMessage, ReplaySkipped, plan_replay
+from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped, plan_replay
 from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, summary_row
 from meshq.core.http import Headers
 from meshq.core.protocol import topology

@@ -10,7 +10,7 @@ import pytest
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.control.dead_letters import manager as control
-from meshq.control.dead_letters import replay as dead_replay
+from meshq.control.dead_letters import replayer
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.control.errors import UnavailableError
@@ -92,7 +92,7 @@ def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
 
 
 def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_replay, "MAX_UNCONFIRMED_REPLAYS", 2)
+    monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
     publish_outcomes: list[AcceptOutcome | Problem] = [AcceptOutcome.CONFIRMED, Problem(Code.UNAVAILABLE, "it is away")]
 
     async def scenario(harness: ManagerHarness) -> None:
@@ -108,8 +108,8 @@ def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyP
 
 
 def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_replay, "MAX_UNCONFIRMED_REPLAYS", 2)
-    monkeypatch.setattr(dead_replay, "REPLAY_BUDGET_SECONDS", -1.0)
+    monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
+    monkeypatch.setattr(replayer, "REPLAY_BUDGET_SECONDS", -1.0)
 
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, ALL, None)

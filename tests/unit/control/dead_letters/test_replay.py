@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.control.dead_letters.replay import ReplayMessage, ReplaySkipped, plan_replay
+from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped, plan_replay
 from meshq.control.dead_letters.views import detail_row
 from meshq.core.errors import Code
 from meshq.core.protocol import topology

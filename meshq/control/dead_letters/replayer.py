@@ -1,0 +1,179 @@
+"""Publishes the messages that replay_plan.py has planned, and removes their dead letters.
+
+A dead letter is acknowledged only after the broker has confirmed its replay. After a failure between those two steps,
+the dead letter is still in its queue and may be replayed twice.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+from meshq.control.dead_letters.replay_plan import KIND_RETURN, ReplayMessage, ReplaySkipped
+from meshq.control.dead_letters.views import decode_delivery, summary_row
+from meshq.core.errors import Problem
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import DeadLetterEntry
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
+from meshq.interfaces import Broker, Clock, Delivery, Publication, QueueStats
+from meshq.messaging.durable_publisher import AcceptOutcome, OutcomeCallback
+from meshq.tasks import resolve_future
+
+MAX_UNCONFIRMED_REPLAYS = 200
+"""The maximum number of replays that await their publisher confirms concurrently."""
+REPLAY_BUDGET_SECONDS = 60.0
+"""After this time, the remaining dead letters of a queue are skipped."""
+
+
+class _Plan(NamedTuple):
+    dead_letter: DeadLetterEntry
+    delivery: Delivery
+    action: ReplayMessage | ReplaySkipped
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterReplayer:
+    """Executes one request to replay or return dead letters.
+
+    Attributes:
+        publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
+        list_queues: Returns all queues of the broker.
+        decide: `plan_replay` or `plan_return`, bound to the request's options.
+        dry_run: Report the expected outcomes without publishing or deleting anything.
+    """
+
+    broker: Broker
+    clock: Clock
+    publish: Callable[[Publication, OutcomeCallback], None]
+    list_queues: Callable[[], Awaitable[list[QueueStats]]]
+    decide: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
+    dry_run: bool
+
+    async def replay(self, deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
+        """Replay the deliveries in batches of `MAX_UNCONFIRMED_REPLAYS`, and return an `outcome_row` for each.
+
+        Once a publish has failed or `REPLAY_BUDGET_SECONDS` have passed, the remaining batches are skipped.
+        """
+        deadline = self.clock.monotonic() + REPLAY_BUDGET_SECONDS
+        rows: list[dict[str, Any]] = []
+        stop_reason = ""
+        for start in range(0, len(deliveries), MAX_UNCONFIRMED_REPLAYS):
+            group = deliveries[start : start + MAX_UNCONFIRMED_REPLAYS]
+            if stop_reason:
+                rows += [
+                    outcome_row(decode_delivery(delivery), "skipped", f"not attempted: {stop_reason}")
+                    for delivery in group
+                ]
+                continue
+            plans = await self._build_plans(group)
+            async with self._bind_fanout_exchanges(plans):
+                confirms = [self._publish(plan) for plan in plans]
+                for plan, confirm in zip(plans, confirms, strict=True):
+                    publish_outcome = None if confirm is None else await confirm
+                    if isinstance(publish_outcome, Problem):
+                        stop_reason = publish_outcome.detail
+                    rows.append(_settle_replay(plan, publish_outcome))
+            if self.clock.monotonic() > deadline:
+                stop_reason = f"the time limit of {REPLAY_BUDGET_SECONDS:g} s was reached"
+        return rows
+
+    @asynccontextmanager
+    async def _bind_fanout_exchanges(self, plans: Sequence[_Plan]) -> AsyncIterator[None]:
+        returns = [
+            plan.action for plan in plans if isinstance(plan.action, ReplayMessage) and plan.action.kind == KIND_RETURN
+        ]
+        bindings = tuple({Binding(action.exchange, action.queue, "") for action in returns if action.exchange})
+        if self.dry_run or not bindings:
+            yield
+            return
+        fanout = Topology(tuple(ExchangeSpec(binding.source, "fanout") for binding in bindings), (), bindings)
+        try:
+            await self.broker.declare(fanout)
+            yield
+        finally:
+            await self.broker.undeclare(fanout)
+
+    async def _build_plans(self, deliveries: Sequence[Delivery]) -> list[_Plan]:
+        dead_letters = [decode_delivery(delivery) for delivery in deliveries]
+        plans = [
+            _Plan(dead_letter, delivery, self.decide(dead_letter))
+            for dead_letter, delivery in zip(dead_letters, deliveries, strict=True)
+        ]
+        # The broker confirms a delayed message even if its target queue does not exist, and the message would then be
+        # dead-lettered again. So check those targets first.
+        delayed_targets = {
+            p.action.queue
+            for p in plans
+            if isinstance(p.action, ReplayMessage) and p.action.exchange == topology.DELAY_EXCHANGE
+        }
+        missing = (
+            delayed_targets - await self._find_existing_queues(delayed_targets) if delayed_targets else delayed_targets
+        )
+        return [
+            plan._replace(action=ReplaySkipped(f"{plan.action.queue} does not exist: specify an address with --to"))
+            if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing
+            else plan
+            for plan in plans
+        ]
+
+    async def _find_existing_queues(self, queues: set[str]) -> set[str]:
+        """Return a set of queue names that includes every existing queue in `queues`.
+
+        `Broker.stats` misses the exclusive queues of other connections, so the broker's queue list is added.
+        """
+        return {stats.queue for stats in [*await self.broker.stats(sorted(queues)), *await self.list_queues()]}
+
+    def _publish(self, plan: _Plan) -> "asyncio.Future[AcceptOutcome | Problem] | None":
+        """Publish the planned message and return a future for its confirm, or None if nothing is published."""
+        action = plan.action
+        if self.dry_run or isinstance(action, ReplaySkipped):
+            return None
+        confirm: asyncio.Future[AcceptOutcome | Problem] = asyncio.get_running_loop().create_future()
+        publication = Publication(
+            action.exchange, action.routing_key, action.body, plan.dead_letter.id, action.kind, action.reply_to
+        )
+        if action.encoded_properties is not None:
+            publication = publication._replace(native_properties={}, encoded_properties=action.encoded_properties)
+        self.publish(publication, partial(resolve_future, confirm))
+        return confirm
+
+
+def outcome_row(
+    dead_letter: DeadLetterEntry, outcome: str, detail: str = "", queue: str | None = None
+) -> dict[str, Any]:
+    """Return the JSON row that reports the result of an action on one dead letter.
+
+    Args:
+        dead_letter: The dead letter.
+        outcome: `replayed`, `returned`, `dropped` or `skipped`. In a dry run, the expected outcome.
+        detail: The reason for skipping it, or another note; "" if there is none.
+        queue: The destination queue, if any.
+    """
+    return {**summary_row(dead_letter), "outcome": outcome, "queue": queue, "detail": detail}
+
+
+def _settle_replay(plan: _Plan, publish_outcome: AcceptOutcome | Problem | None) -> dict[str, Any]:
+    """Acknowledge the dead letter if its replay was confirmed, and return its outcome row.
+
+    `publish_outcome` is None if nothing was published.
+    """
+    dead_letter, action = plan.dead_letter, plan.action
+    if isinstance(action, ReplaySkipped):
+        return outcome_row(
+            dead_letter, "skipped", f"{action.detail} ({action.reason})" if action.reason else action.detail
+        )
+    outcome = "returned" if action.kind == KIND_RETURN else "replayed"
+    match publish_outcome:
+        case Problem():
+            return outcome_row(dead_letter, "skipped", publish_outcome.detail, action.queue)
+        case AcceptOutcome.UNROUTABLE:
+            return outcome_row(dead_letter, "skipped", f"its queue {action.queue} does not exist", action.queue)
+        case None:
+            return outcome_row(dead_letter, outcome, action.note, action.queue)
+    if not plan.delivery.can_settle:
+        detail = f"{outcome}, but the connection was lost before it could be removed from the dead-letter queue"
+        return outcome_row(dead_letter, "skipped", detail, action.queue)
+    plan.delivery.ack()
+    return outcome_row(dead_letter, outcome, action.note, action.queue)

@@ -1,0 +1,155 @@
+"""Selects the queues of a major version and finds the obstacles to retiring it, without I/O."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from meshq.core.protocol.topology import parse_queue_name, parse_subscription_name, parse_subscription_queue
+from meshq.core.registry.instances import InstanceState, ServiceRecord
+from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.views import format_unix_ms
+from meshq.core.units import pluralize
+from meshq.interfaces import QueueStats
+
+VERSION_QUEUE_KINDS = ("call", "work", "key", "event", "dead")
+"""The kinds of queues that belong to one major version of a service."""
+
+
+class Obstacle(NamedTuple):
+    """A reason why a version cannot be retired."""
+
+    kind: str
+    """One of `instances`, `callers`, `messages`, `deadLetters`, `subscriptions` and `policy`."""
+    name: str
+    """The instance, caller, queue, subscription or route policy key that still uses the version."""
+    detail: str
+    forcible: bool = False
+    """Whether --force overrides it. That loses no data, but may surprise a remaining user of the version."""
+
+
+def select_topic_queues(topic: str, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
+    topic_queues = [
+        stats
+        for stats in all_queues
+        if (name := parse_queue_name(stats.queue)) and name.topic == topic and name.kind in VERSION_QUEUE_KINDS
+    ]
+    return sorted(topic_queues, key=lambda stats: stats.queue)
+
+
+def select_subscription_queues(
+    major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]
+) -> list[QueueStats]:
+    """Return the subscription queues that no other major version of the service declares or could consume."""
+    is_last = service.majors.keys() <= {major}
+    retired_queues, remaining_queues = set[str](), set[str]()
+    for item in service.subscriptions:
+        is_other = item.major != major and item.major in service.majors
+        (remaining_queues if is_other else retired_queues).update(item.queues(service.name))
+    named = ((item, parse_subscription_queue(item.queue)) for item in sorted(all_queues, key=lambda item: item.queue))
+    return [
+        item
+        for item, parsed in named
+        if parsed is not None
+        and parsed.service == service.name
+        and (is_last or (item.queue if parsed.major is None else parsed.base) in retired_queues - remaining_queues)
+    ]
+
+
+def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
+    """Return the per-version subscription queues that have no consumer once `major` is retired.
+
+    These are the version's own queues, or those of all versions if at most one version remains.
+    """
+    named = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
+    majors = {major, *service.majors} if len(service.majors.keys() - {major}) <= 1 else {major}
+    return [stats for stats, parsed in named if parsed and parsed.service == service.name and parsed.major in majors]
+
+
+def find_forwarding_obstacles(
+    listed_stats: Sequence[QueueStats], live_stats: Sequence[QueueStats]
+) -> Iterator[Obstacle]:
+    """Yield an obstacle for each per-version subscription queue that may hold events.
+
+    Consumers are not an obstacle, because they delete the queue once its version is retired.
+    """
+    ready = {stats.queue: stats.ready for stats in live_stats}
+    for stats in listed_stats:
+        if (waiting := ready.get(stats.queue, 0)) is None:
+            yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
+        elif waiting := waiting + (stats.in_flight or 0):
+            yield Obstacle("messages", stats.queue, f"{pluralize(waiting, 'event')} in {stats.queue}")
+
+
+def find_instance_obstacles(major: int, service: ServiceRecord | None) -> Iterator[Obstacle]:
+    for instance in service.get_instances(major) if service is not None else ():
+        if instance.state is not InstanceState.DOWN:
+            yield Obstacle(
+                "instances", instance.id, f"instance {instance.id} ({instance.version}) is {instance.state.value}"
+            )
+
+
+def find_caller_obstacles(major: int, callers: Mapping[tuple[int, str], int], since_ms: int) -> Iterator[Obstacle]:
+    for (called_major, caller), last_ms in sorted(callers.items()):
+        if called_major == major and last_ms > since_ms:
+            yield Obstacle("callers", caller, f"{caller} called it at {format_unix_ms(last_ms)}", forcible=True)
+
+
+def find_policy_obstacles(major: int, policy: Policy | None) -> Iterator[Obstacle]:
+    """Yield an obstacle for each use of `major` in the route policy.
+
+    A weight of 0 and a deprecation are steps towards retirement, so they are not obstacles.
+    """
+    if policy is None:
+        return
+    if policy.current == major:
+        yield Obstacle("policy", "current", "the route policy makes it the current version", forcible=True)
+    if weight := policy.weights.get(major):
+        yield Obstacle("policy", "weights", f"the route policy gives it weight {weight}", forcible=True)
+    if policy.mirror is not None and policy.mirror.to == major:
+        yield Obstacle("policy", "mirror", "the route policy mirrors calls to it", forcible=True)
+    if major in policy.fallback:
+        yield Obstacle("policy", "fallback", "the route policy falls back to it", forcible=True)
+
+
+def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequence[QueueStats]) -> Iterator[Obstacle]:
+    """Yield an obstacle for each queue with messages or consumers, and for each subscription.
+
+    Args:
+        listed_stats: Statistics from the management API, which are a few seconds old.
+        live_stats: Current statistics, which lack the in-flight count.
+    """
+    live_by_queue = {stats.queue: stats for stats in live_stats}
+    subscriptions: dict[str, list[int]] = {}
+    for stats in listed_stats:
+        name = parse_queue_name(stats.queue)
+        if name is None:
+            continue
+        live = live_by_queue.get(stats.queue, QueueStats(stats.queue))
+        ready, consumers = live.ready, live.consumers
+        if ready is None or consumers is None:  # an unknown count must not be treated as 0
+            yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
+            continue
+        # A client that holds an unacknowledged message of a quorum queue counts as one of its consumers.
+        waiting = ready + ((stats.in_flight or 0) if consumers else 0)
+        if (owner_and_name := parse_subscription_name(stats.queue)) is not None:
+            subscriptions.setdefault(owner_and_name[1], []).append(waiting + consumers)
+        if waiting and name.kind == "dead":
+            yield Obstacle("deadLetters", stats.queue, f"{pluralize(waiting, 'dead letter')} in {stats.queue}")
+        elif waiting:
+            yield Obstacle("messages", stats.queue, f"{pluralize(waiting, 'message')} in {stats.queue}")
+        elif consumers:
+            yield Obstacle("instances", stats.queue, f"{pluralize(consumers, 'consumer')} of {stats.queue}")
+    for subscription, usage_counts in subscriptions.items():
+        detail = f"subscription {subscription} exists: unsubscribe, or its events accumulate without a consumer"
+        yield Obstacle("subscriptions", subscription, detail, forcible=not any(usage_counts))
+
+
+def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
+    """Return a warning if any messages are delayed, else "". Delay queues do not reveal their messages' targets."""
+    named = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
+    waiting = sum(stats.ready or 0 for stats, name in named if name is not None and name.kind == "delay")
+    if not waiting:
+        return ""
+    return (
+        f"{pluralize(waiting, 'message')} in the mesh {'is' if waiting == 1 else 'are'} delayed or awaiting a retry; "
+        "any that are addressed to this version will end up in meshq.lost (`meshq dead list lost`)"
+    )
