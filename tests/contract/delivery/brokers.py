@@ -16,4 +16,4 @@ all_brokers_in_gate = pytest.mark.parametrize("harness", ["embedded", _ALWAYS, _
 rabbitmq_only = pytest.mark.parametrize("harness", [_ALWAYS, _CONTAINER], indirect=True)
 """For features that the embedded broker lacks."""
 rabbitmq_only_extended = pytest.mark.parametrize("harness", [_EXTENDED, _CONTAINER], indirect=True)
-"""The same for slow tests, which run only in `make test-all`."""
+"""Like `rabbitmq_only`, for slow tests that run only in `make test-all`."""

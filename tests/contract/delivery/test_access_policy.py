@@ -1,4 +1,4 @@
-"""`meshq policy` on real servers: what `apply` gives, `diff` finds again, and a service with its Secret can do its work and no more."""
+"""`meshq policy` on real servers: `diff` agrees with `apply`, and a service has exactly the permissions it needs."""
 
 import json
 import threading
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
 class PolicyFile(NamedTuple):
-    """A file of its own mesh on servers that others use too."""
+    """An access policy file for a separate mesh on shared servers."""
 
     file: Path
     mesh: str
@@ -39,7 +39,7 @@ class PolicyFile(NamedTuple):
     redis_url: str
 
     def write(self, **services: dict[str, Any]) -> None:
-        """Each named with the mesh, because users of RabbitMQ belong to the whole broker."""
+        """Write the file. Service names include the mesh's name, because RabbitMQ users are global to the broker."""
         named = {f"{name}-{self.mesh}": fields for name, fields in services.items()}
         for fields in named.values():
             if "calls" in fields:
@@ -62,7 +62,7 @@ class PolicyFile(NamedTuple):
         return CliResult(result.exit_code, result.stdout, result.stderr)
 
     def settings(self, service: str, secret: str = SECRET) -> dict[str, str]:
-        """What the service's Secret tells its sidecar."""
+        """Return the sidecar settings from the service's Secret."""
         for manifest in yaml.safe_load_all(self.run("render", secret=secret).out):
             if manifest["metadata"]["name"] == f"meshq-{service}-{self.mesh}":
                 settings: dict[str, str] = yaml.safe_load(manifest["stringData"]["sidecar.yaml"])
@@ -136,7 +136,7 @@ def test_service_credentials_grant_only_the_permissions_in_the_policy(policy_fil
     ) as connection:
         channel = connection.channel()
         channel.confirm_delivery()
-        with pytest.raises(pika.exceptions.UnroutableError):  # it may, but nobody listens yet
+        with pytest.raises(pika.exceptions.UnroutableError):  # permitted, but there is no subscriber yet
             channel.basic_publish(CALLS_EXCHANGE, f"orders-{policy_file.mesh}.v1.call", b"", mandatory=True)
         with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="ACCESS_REFUSED"):
             channel.basic_publish(CALLS_EXCHANGE, f"ledger-{policy_file.mesh}.v1.call", b"", mandatory=True)
@@ -148,7 +148,7 @@ def test_service_credentials_grant_only_the_permissions_in_the_policy(policy_fil
 
 @pytest.mark.long  # tests/unit/test_composition.py covers rotation without load
 def test_password_rotation_under_load_loses_no_call(policy_file: PolicyFile, tmp_path: Path) -> None:
-    """As docs/deploying.md has it: first each Secret, which a kubelet replaces in the pod, then the servers."""
+    """Follows docs/deploying.md: first update each Secret, which the kubelet replaces in the pod, then the servers."""
     policy_file.write(shop={"calls": ["orders"]}, orders={})
     assert policy_file.run("apply").code == 0
     put_policies(
@@ -206,12 +206,12 @@ def test_password_rotation_under_load_loses_no_call(policy_file: PolicyFile, tmp
 
 
 def close_connections(policy_file: PolicyFile) -> None:
-    """As servers that restart do. The management API knows of a connection some seconds after it was made."""
+    """Close the connections, as a server restart would. The management API lists a connection only after a delay."""
     management = policy_file.cluster.management
 
     def listed() -> list[dict[str, Any]]:
         connections: list[dict[str, Any]] = management.request("GET", f"vhosts/{policy_file.mesh}/connections")
-        return connections if len(connections) >= 4 else []  # two of each sidecar
+        return connections if len(connections) >= 4 else []  # two per sidecar
 
     wait_for(lambda: bool(listed()), WAIT_TIMEOUT_SECONDS, "the management API to know the connections")
     for connection in listed():
@@ -222,7 +222,7 @@ def close_connections(policy_file: PolicyFile) -> None:
 
 
 def test_apply_does_not_lock_out_administrator_named_like_a_service_user(policy_file: PolicyFile) -> None:
-    """As the chart's RabbitMQ has it, whose administrator is the user of the control API."""
+    """In the chart's bundled RabbitMQ, the administrator is also the control API's user."""
     policy_file.write(orders={})
     name, management = f"orders-{policy_file.mesh}", policy_file.cluster.management
     management.request("PUT", f"users/{name}", {"password": "x", "tags": "administrator"})

@@ -136,7 +136,7 @@ async def test_dead_letter_is_shown_with_its_whole_body(harness: Harness) -> Non
 @all_brokers
 async def test_large_dead_letters_are_listed_in_part_and_the_rest_is_counted(harness: Harness) -> None:
     await start_orders(harness)
-    for start in range(0, 200, 10):  # more at once would fill the publisher's buffer
+    for start in range(0, 200, 10):  # larger batches would fill the publisher's buffer
         await publish(harness, *(make_dead_letter(start + number, body=b"x" * 400_000) for number in range(10)))
 
     response = await harness.control("GET /v1/dead/orders.v1?limit=200")
@@ -290,7 +290,7 @@ async def test_connection_lost_during_a_replay_loses_no_dead_letter(
     await harness.until(is_complete)
 
 
-# --- messages that the broker itself gives up -------------------------------------------------------------------------
+# --- messages that the broker itself dead-letters ---------------------------------------------------------------------
 
 
 @all_brokers

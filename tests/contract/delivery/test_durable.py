@@ -1,4 +1,4 @@
-"""Calls, as far as the broker takes part in them: confirms, delays, redelivery, dead-lettering and ordering."""
+"""The broker's part in durable calls: confirms, delays, redelivery, dead-lettering and ordering."""
 
 import asyncio
 from collections import defaultdict
@@ -268,7 +268,7 @@ async def test_dead_letters_and_results_wait_for_capacity_if_a_policy_limits_all
 
 @all_brokers_in_gate
 async def test_each_key_stays_in_order_when_the_active_consumer_changes(harness: Harness) -> None:
-    """Every hand-over requeues the prefetched messages. Each is still processed once, in its place."""
+    """Every change of consumer requeues the prefetched messages. Each is still processed once, in order."""
     active, standby = pods = await start_ordered_pair(harness)
     await send_ordered(await harness.start_client("checkout"), 4)
 

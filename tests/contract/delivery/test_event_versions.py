@@ -76,7 +76,7 @@ async def test_events_are_processed_once_through_canary_upgrade_rollback_and_sca
             await asyncio.sleep(0.2 if harness.virtual else 0.002)
 
     async def share_of_v2() -> float:
-        """Let the handover finish, then measure over the next events."""
+        """Wait for the new split to take effect, then measure it over the next events."""
         await asyncio.sleep(0.1 if harness.virtual else 2)
         sample = set(range(len(published) + 1, len(published) + 1 + phase_size))
         await harness.until(lambda: sample <= set(get_numbers(*pods[1], *pods[2])))

@@ -26,7 +26,7 @@ from tests.support.harness import Harness, Pod
 URL = "/v1/subscriptions/settled"
 QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
 ORPHAN_REMOVAL_SECONDS = 41
-"""Seconds: a subscription is an orphan 30 s after its last report, and sidecars check every 10 s."""
+"""A subscription becomes an orphan 30 s after its last report, and sidecars check every 10 s."""
 
 
 async def rename_subscription(harness: Harness) -> Pod:

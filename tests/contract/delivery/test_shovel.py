@@ -1,4 +1,4 @@
-"""Unversioned messages move from the queues of a major version that has ended to the current one."""
+"""Unversioned messages move from the queues of a stopped major version to those of the current one."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The command line beside a running dev mesh, which it finds by itself."""
+"""The CLI against a running dev mesh, which it discovers automatically."""
 
 import json
 import signal
@@ -39,7 +39,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevProcess]:
 
 
 def sidecar_port(mesh: DevProcess) -> int:
-    """Of the first app."""
+    """Return the sidecar port of the first app."""
     port: int = json.loads((mesh.folder / "mesh.yaml").read_text())["apps"][0]["sidecarPort"]
     return port
 

@@ -1,4 +1,4 @@
-"""The `meshq control` program on RabbitMQ and Redis."""
+"""The `meshq control` process on RabbitMQ and Redis."""
 
 import json
 import signal

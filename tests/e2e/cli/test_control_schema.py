@@ -24,7 +24,7 @@ def test_control_api_matches_its_openapi_document(tmp_path: Path) -> None:
             "--phases": "examples,coverage,fuzzing",
             "--max-examples": "40",
             "--header": "Meshq-Api: 1",
-            # The responses of these are the app's own. tests/unit/control/test_forwarding.py covers them.
+            # These routes return the app's own responses. tests/unit/control/test_forwarding.py covers them.
             "--exclude-path-regex": "^/v1/call/",
         }
         command = [sys.executable, "-m", "schemathesis.cli", "run", f"{dev.control_url}/openapi.json", "--no-color"]

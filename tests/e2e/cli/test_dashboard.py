@@ -1,5 +1,4 @@
-"""The dashboard in a real browser: with the keyboard alone from the picture of the mesh to the replay of a dead letter, a route policy, an
-outage."""
+"""The dashboard in a real browser: replaying a dead letter by keyboard, editing a route policy, and outages."""
 
 import re
 from collections.abc import Iterator
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.browser
 
 MAX_TAB_PRESSES = 80
-"""More than there is on any page to go to."""
+"""More than the number of focusable elements on any page."""
 
 BODY = '{"id": 12345678901234567890, "of": [{"a": "b, {c: \\"d\\""}, { }], "note":""}'
 INDENTED = r"""{
@@ -51,7 +50,7 @@ def page() -> Iterator["Page"]:
 
 
 def tab_to(page: "Page", selector: str) -> None:
-    """Press Tab until what `selector` finds has the focus."""
+    """Press Tab until an element that matches `selector` has the focus."""
     page.wait_for_selector(selector)
     for _ in range(MAX_TAB_PRESSES):
         page.keyboard.press("Tab")
@@ -78,7 +77,7 @@ def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page",
         page.keyboard.press("Enter")
         assert page.wait_for_selector("pre").inner_text() == "<b>ink</b>"
         indent = "async ([module, text]) => (await import(module)).indentJson(text)"
-        for body, expected in ((BODY, INDENTED), (BODY[:-1], BODY[:-1])):  # the second was cut off
+        for body, expected in ((BODY, INDENTED), (BODY[:-1], BODY[:-1])):  # the second body is truncated
             assert page.evaluate(indent, [f"{dev.control_url}/dashboard/message.js", body]) == expected
         tab_to(page, "button.primary")
         page.keyboard.press("Enter")
@@ -142,4 +141,4 @@ def test_dashboard_shows_broker_and_registry_outages(
             page.wait_for_selector("text=backlog unknown")
             to_registry.close()
             page.wait_for_selector("text=The registry is unavailable.")
-            page.wait_for_selector('main a[href="#/service/orders"]')  # what was known of the mesh
+            page.wait_for_selector('main a[href="#/service/orders"]')  # the last known state is still shown

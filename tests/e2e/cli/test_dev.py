@@ -1,4 +1,4 @@
-"""`meshq dev` as a user has it: real apps, real signals, on ports of this test alone."""
+"""`meshq dev` as users run it, with real apps and real signals, on ports reserved for each test."""
 
 import json
 import re
@@ -72,8 +72,7 @@ def test_unavailable_broker_is_reported_as_a_sidecar_error_not_an_app_error(tmp_
 
 @pytest.mark.needs_program("node")
 def test_node_client_calls_a_service_through_its_url_variable(tmp_path: Path) -> None:
-    """Node's fetch reads no HTTP_PROXY and resolves no name under localhost; and it joins URLs, which a path before the app's would not
-    outlive."""
+    """Node's fetch ignores HTTP_PROXY, cannot resolve `*.localhost`, and drops a base URL's path when joining URLs."""
     first = free_port_block()
     script = "fetch(new URL('/x', process.env.ORDER_ITEMS_URL)).then(async a => console.log('said', a.status, await a.text()))"
     (tmp_path / "caller.mjs").write_text(script)
@@ -181,7 +180,7 @@ def test_killed_run_terminates_its_apps_and_keeps_state_for_the_next_run(tmp_pat
         app = dev.pids()["alpha"]
         CliDriver(dev.folder).run_ok("call", "alpha", "/missing", "--async")
         dead_letters = CliDriver(dev.folder).until(bool, "dead", "list", "alpha.v1")
-        # Its confirm follows the commit of everything before it.
+        # The broker confirms this message only after committing everything before it.
         CliDriver(dev.folder).run_ok("call", "alpha", "/later", "--async", "-H", "Meshq-Delay: 1h")
         dev.process.kill()
         dev.process.wait()
@@ -193,7 +192,7 @@ def test_killed_run_terminates_its_apps_and_keeps_state_for_the_next_run(tmp_pat
         again.wait_for("the app is ready")
         wait_for_exit([app])
         assert http_request(f"http://127.0.0.1:{first}", "GET", "/v1/call/alpha@2/x").status == 200
-        # Versions and queues outlast a run.
+        # Versions and queues survive a restart.
         versions = http_request(again.control_url, "GET", "/v1/services/alpha").body["versions"]
         assert {version["topic"] for version in versions} == {"alpha.v1", "alpha.v2"}
         assert [row["id"] for row in CliDriver(again.folder).json("dead", "list", "alpha.v1")] == [

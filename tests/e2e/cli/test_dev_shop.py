@@ -31,7 +31,7 @@ SUMMARY = r"(\d+) calls, (\d+) responses, 0 failed, 0 unexpected"
 
 
 def copy_shop(folder: Path) -> tuple[Path, dict[str, int]]:
-    """The shop on ports of its own. Returns the folder and the ports by what they are for."""
+    """Copy the example shop and assign it free ports. Return the folder and the ports by name."""
     require_program("node")
     shutil.copytree(SHOP, folder, ignore=shutil.ignore_patterns(".meshq", "__pycache__"))
     first = free_port_block()
@@ -74,7 +74,7 @@ def test_every_call_in_the_example_shop_gets_a_response(tmp_path: Path) -> None:
     with running_dev(folder, "--control-port", "0", "--for", "10m") as dev:
         dev.wait_for("all 6 apps are ready")
         pids = [dev.process.pid, *dev.pids().values()]
-        dev.wait_for(r"^shopper .* /buy +400 ")  # the last of its kinds of calls
+        dev.wait_for(r"^shopper .* /buy +400 ")  # the last kind of call that the shopper makes
         assert dev.stop() == 0, dev.output
     summary = re.search(SUMMARY, dev.output)
     assert summary is not None, dev.output

@@ -23,24 +23,24 @@ SETTLED = {"subscribe": [{"name": "settled", "event": "payments.settled@1", "pat
 
 
 class Shop(NamedTuple):
-    """A mesh that runs orders 1 and 2 and somebody who calls them, and the command line at it."""
+    """A mesh with versions 1 and 2 of `orders` and a caller, and a CLI that is connected to it."""
 
     dev: DevProcess
     cli: CliDriver
     sidecar: str
-    """URL of the caller's."""
+    """The URL of the caller's sidecar."""
 
     def call(self, address: str = "orders", path: str = "/x", **headers: str) -> TextResponse:
         return http_request(self.sidecar, "GET", f"/v1/call/{address}{path}", **headers)
 
     def served_by(self, count: int, address: str = "orders") -> list[str]:
-        """The majors that served so many calls."""
+        """Make `count` calls, and return the major version that served each."""
         responses = [self.call(address) for _ in range(count)]
         assert {response.status for response in responses} == {200}
         return [response.headers["Meshq-Served-By"].split("/")[1].partition(".")[0] for response in responses]
 
     def get_json(self, path: str) -> Any:
-        """What the control API of the dev mesh says."""
+        """Return the JSON response of the dev mesh's control API."""
         return http_request(self.dev.control_url, "GET", path).body
 
     def instance(self, version: str) -> dict[str, Any]:
@@ -51,7 +51,7 @@ class Shop(NamedTuple):
         return str(self.instance(version)["state"])
 
     def retire_obstacles(self) -> set[str]:
-        """Why orders 1 cannot be retired."""
+        """Return the obstacles to retiring version 1 of `orders`."""
         return {item["kind"] for item in self.get_json("/v1/retire/orders@1")["reasons"]}
 
 
@@ -64,7 +64,7 @@ def app_configs(first: int, *, with_old: bool = True) -> list[dict[str, Any]]:
 def start_shop_on_real_servers(
     folder: Path, rabbitmq: Cluster, broker_url: str, redis_url: str, first: int, **options: Any
 ) -> Iterator[Shop]:
-    """The same with sidecars that are processes of their own, and a command line that needs no control API."""
+    """Yield a `Shop` whose sidecars are separate processes, with a CLI that connects without a control API."""
     write_mesh(folder, *app_configs(first, **options), mesh="trial", broker=broker_url, registry=redis_url)
     direct = {
         "MESHQ_BROKER_URL": broker_url,
@@ -82,7 +82,8 @@ def start_shop_on_real_servers(
 
 def check_live_weight_changes(shop: Shop) -> None:
     cli = shop.cli
-    until(lambda: set(shop.served_by(5)) == {"2"})  # the latest, without a policy, once the caller's sidecar sees it
+    # without a policy, the latest version, once the caller's sidecar has discovered it
+    until(lambda: set(shop.served_by(5)) == {"2"})
     assert cli.run_ok("route", "set", "orders", "--current", "1") == "current: not set -> 1\n"
     until(lambda: set(shop.served_by(1)) == {"1"})
     assert {service["name"]: service.get("current") for service in cli.json("services")} == {"orders": 1, "shop": None}
@@ -133,7 +134,7 @@ def check_pause_resume_and_drain(shop: Shop) -> None:
 
 
 def check_retire_is_blocked(shop: Shop) -> None:
-    """While it runs there is everything that stands in the way, and each thing is named."""
+    """Check that every obstacle is reported while the version is running."""
     cli = shop.cli
     instance_id = shop.instance("1.4.0")["id"]
     assert shop.call("orders@1").status == 200
@@ -161,7 +162,7 @@ def check_retire_is_blocked(shop: Shop) -> None:
 
 
 def check_retire_succeeds(shop: Shop) -> None:
-    """Its instances are gone; of what is left one thing after the other goes, and then it does."""
+    """Remove the remaining obstacles of the stopped version one by one, and check that it can then be retired."""
     cli = shop.cli
     until(lambda: "instances" not in shop.retire_obstacles())
     assert {"deadLetters", "subscriptions", "policy"} <= shop.retire_obstacles()
@@ -174,7 +175,7 @@ def check_retire_succeeds(shop: Shop) -> None:
     assert [item["topic"] for item in shop.get_json("/v1/services/orders")["versions"]] == ["orders.v2"]
     until(lambda: not any(row["topic"] == "orders.v1" for row in shop.get_json("/v1/queues?all=true")))
     assert cli.run("retire", "orders@1").stderr == "meshq: orders has no v1; it has v2\n"
-    until(lambda: shop.call("orders").status == 200)  # once the caller's sidecar has heard of it
+    until(lambda: shop.call("orders").status == 200)  # once the caller's sidecar has the new snapshot
 
 
 # --- over RabbitMQ and Redis --------------------------------------------------------------------------------------------------

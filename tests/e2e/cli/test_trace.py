@@ -1,4 +1,4 @@
-"""The way of a message: as `meshq trace` tells it, and as spans at a collector."""
+"""Tracing a message, with `meshq trace` and with spans at an OpenTelemetry collector."""
 
 import json
 import threading
@@ -26,7 +26,7 @@ from tests.support.servers.rabbitmq import Cluster
 
 
 def write_two_service_mesh(folder: Path, **mesh_options: Any) -> int:
-    """A mesh of two services. Returns the port of the shop's sidecar."""
+    """Write a mesh file with two services, and return the port of the shop's sidecar."""
     first = free_port_block()
     write_mesh(folder, echo_app("orders", first, version="2.1.0"), echo_app("shop", first + 10), **mesh_options)
     return first + 10
@@ -35,7 +35,7 @@ def write_two_service_mesh(folder: Path, **mesh_options: Any) -> int:
 class TracedDevMesh(NamedTuple):
     dev: DevProcess
     shop: str
-    """URL of its sidecar."""
+    """The URL of the shop's sidecar."""
     collector: Collector
 
 
@@ -50,7 +50,7 @@ def traced_mesh(folder: Path, env: dict[str, str], **mesh_options: Any) -> Itera
 
 
 def send(shop: str, path: str, **headers: str) -> str:
-    """Through the shop's sidecar. Returns the message's id."""
+    """Send a message through the shop's sidecar, and return its id."""
     return http_request(shop, "POST", path, "x", **headers).headers["Meshq-Message-Id"]
 
 
@@ -58,7 +58,7 @@ def check_trace(dev: DevProcess, shop: str) -> None:
     control, never = dev.control_url, threading.Event()
 
     def wait_for_trace(message_id: str, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """What is told of it, once that is good."""
+        """Poll the message's trace until it satisfies `predicate`, and return it."""
         until = time.monotonic() + 2 * WAIT_TIMEOUT_SECONDS
         while (trace := http_request(control, "GET", f"/v1/trace/{message_id}").body).get(
             "unresponsive"
@@ -94,7 +94,7 @@ def check_spans(mesh: TracedDevMesh) -> None:
     shop, collector = mesh.shop, mesh.collector
 
     def wait_for_spans(number: int, *names: str) -> dict[str, CollectedSpan]:
-        """The spans of that trace, once there are all of these."""
+        """Wait until the trace has a span for each of `names`, and return its spans."""
         spans = collector.wait_for_spans(f"{number:032x}", lambda spans: {span.name for span in spans} >= set(names))
         assert {span.trace_id for span in spans} == {f"{number:032x}"}
         return {span.name: span for span in spans}
@@ -151,7 +151,7 @@ def test_sidecars_export_the_spans_of_sampled_messages(tmp_path: Path) -> None:
 
 def check_tap(mesh: TracedDevMesh) -> None:
     def wait_for_tapped_message(path: str, **query: str) -> dict[str, Any]:
-        """What is told of a message to `path` that passes while somebody taps."""
+        """Send messages to `path` until a tap observes one, and return it."""
         target = f"/v1/tap?{urlencode({'tap': 'a', **query})}"
 
         def poll() -> dict[str, Any] | None:

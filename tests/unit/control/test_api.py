@@ -1,4 +1,4 @@
-"""The control API over an embedded mesh of this process: its views, its rules, its answers when a part is away."""
+"""The control API on an in-process embedded mesh: its views, its rules, and its responses during outages."""
 
 import asyncio
 import json
@@ -114,7 +114,7 @@ class ApiResponse(NamedTuple):
 
 
 class UnavailableRegistry:
-    """A registry that does not answer."""
+    """A registry that is always unavailable."""
 
     async def open(self) -> None:
         """Nothing to open."""

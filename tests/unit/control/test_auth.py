@@ -1,4 +1,4 @@
-"""Who may ask a control API what: on loopback, beyond it, with and without the operators' token."""
+"""Authorisation in the control API: on loopback and remotely, with and without the operator token."""
 
 import re
 
@@ -48,7 +48,7 @@ async def test_reads_need_no_token(harness: Harness, access: ApiAccessRules) -> 
 
 
 async def test_cross_site_request_may_only_read(harness: Harness) -> None:
-    """An image of it asks without an Origin."""
+    """An <img> on another site sends its request without an Origin header."""
     harness.control_options["access"] = ApiAccessRules("mesh")
     response = await harness.control(
         "GET /v1/call/orders/unsubscribe?all=1", headers={"Sec-Fetch-Site": "cross-site"}, csrf=False

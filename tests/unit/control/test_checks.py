@@ -1,4 +1,4 @@
-"""`meshq check`: what RabbitMQ, Redis and a mesh say of themselves, in sentences."""
+"""`meshq check`: the findings that follow from the statistics of RabbitMQ, Redis and the mesh."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta

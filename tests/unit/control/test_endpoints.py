@@ -1,4 +1,4 @@
-"""Where an instance is, out of what it told."""
+"""Parsing the endpoints that an instance registers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""`meshq gc`: only empty, unused queues of services that the registry does not know go."""
+"""`meshq gc` deletes only the empty, unused queues of services that are not in the registry."""
 
 import json
 
@@ -50,7 +50,7 @@ async def test_gc_fails_if_the_broker_cannot_list_queues(harness: Harness) -> No
 
 
 async def test_gc_keeps_results_queues_of_client_only_apps(harness: Harness) -> None:
-    """Of one that has stopped the registry knows nothing, and results may still come for it."""
+    """A stopped client-only app is not in the registry, but results of its calls may still arrive."""
     await register(harness, "orders", "host-a", "2.0.0")
     await harness.registry.register(Instance("shop", "host-s", Version(1, 0, 0), (), InstanceState.READY))
     queues = shared_topology()
@@ -75,7 +75,7 @@ async def test_gc_deletes_nothing_if_the_registry_is_missing_running_services(
 
 
 async def test_gc_deletes_a_subscription_queue_only_with_force(harness: Harness) -> None:
-    """Its service may sleep, and a registry that lost everything does not know that."""
+    """The service may be scaled to zero, and a registry that has lost its data cannot detect that."""
     queue = topology.subscription_queue("billing", "settled", "payments.settled.v1")
     await register(harness, "orders", "host-a")
     settled = subscription_topology("billing", "settled", "payments.settled.v1")
@@ -115,6 +115,6 @@ async def test_gc_confirmation_prompt_is_kept_out_of_the_json_output(
     assert (cli_result.code, "delete 1 queue?" in cli_result.err) == (1, True)
     assert await existing_queues(harness, "meshq.billing.v1.dead") == ["meshq.billing.v1.dead"]
     cli_result = await harness.cli("gc", "-o", "json", stdin="y\n")
-    typed, _, result = cli_result.out.partition("\n")  # the runner repeats the answer on standard output
+    typed, _, result = cli_result.out.partition("\n")  # the test runner echoes the typed input to standard output
     assert (typed.strip(), [row["outcome"] for row in json.loads(result)]) == ("y", ["deleted"])
     assert "meshq.billing.v1.dead" in cli_result.err

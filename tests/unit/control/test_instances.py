@@ -1,4 +1,4 @@
-"""What operators want of instances, and reads that wait for a change: control API and command line."""
+"""Operator commands to instances, and blocking queries, through the control API and the CLI."""
 
 import pytest
 
@@ -140,7 +140,7 @@ async def test_drain_waits_until_nothing_is_in_flight(harness: Harness) -> None:
     while not (await get_instance(harness, "orders", "host-a")).commands.drain:
         await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
     await harness.registry.set_state("orders", "host-a", generation, InstanceState.DRAINING)
-    while not waiting.done():  # as a sidecar does, in its own time
+    while not waiting.done():  # poll for the command, as a sidecar would
         await harness.registry.heartbeat("orders", "host-a", generation, InstanceLoad(0, 16))
         await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
     assert waiting.result().out == "orders/host-a is drained\n"
@@ -155,7 +155,7 @@ async def test_drain_wait_ends_when_the_instance_deregisters(harness: Harness) -
     assert (await with_timeout(waiting)).out == "orders/host-a is drained\n"
 
 
-# --- reads that wait ----------------------------------------------------------------------------------------------------------
+# --- blocking queries -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("path", ["/v1/services", "/v1/instances", "/v1/routes", "/v1/services/orders"])

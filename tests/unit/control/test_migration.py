@@ -1,4 +1,4 @@
-"""`meshq migrate`: from what RabbitMQ's management API says of a queue to sentences, settings and shares."""
+"""`meshq migrate`: findings, sidecar settings and traffic shares from the management API's data on a queue."""
 
 from typing import Any
 
@@ -116,7 +116,7 @@ def test_shares_report_consume_and_failure_rates_of_old_consumers_and_sidecars()
 
 
 def test_shares_tolerate_consumers_without_channel_details() -> None:
-    """An old consumer goes while the sidecar comes: this is when people watch."""
+    """Operators watch the shares just when an old consumer is disconnecting and a sidecar is connecting."""
     unknown: dict[str, Any] = {"channel_details": []}
     stats = {"ack_details": {"rate": 2.0}}
     found = queue(consumer("old") | unknown, consumer("new", "meshq") | unknown, message_stats=stats)

@@ -1,4 +1,4 @@
-"""The state of the mesh for who watches it: what is wrong in words, rates out of counters, and the stream over HTTP."""
+"""The mesh overview: problem detection, rates from counters, and the event stream."""
 
 import asyncio
 import json
@@ -46,7 +46,7 @@ def test_rate_is_known_from_the_second_report_and_covers_the_last_30_seconds() -
     rates.on_reports([_report(5, 150, 5, 150, 10.0)])
     assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(10.0, 1.0, 1)}
     assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(20.0, 2.0, 1.0)}
-    for at in range(10, 65, 5):  # from here on it is idle
+    for at in range(10, 65, 5):  # the instance is idle from here on
         rates.on_reports([_report(at, 150, 5, 150, 10.0)])
     assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(0.0, 0.0, 1)}
 
@@ -256,7 +256,7 @@ async def test_not_ready_reason_and_start_time_appear_in_api_and_cli(harness: Ha
 
 async def test_event_stream_sends_the_full_overview_and_then_changes(harness: Harness) -> None:
     async with connected(await harness.control_port()) as peer:
-        # As nginx asks unless it is told otherwise.
+        # nginx sends its upstream requests like this by default.
         peer.send(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
         _, headers = await peer.read_head()
         assert dict(headers)[b"content-type"] == b"text/event-stream"
@@ -293,7 +293,7 @@ async def test_first_overview_has_rates(harness: Harness) -> None:
 async def test_failed_refresh_ends_event_streams_and_the_next_refresh_recovers(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody sees an old state as the present one."""
+    """Otherwise a client would mistake an outdated overview for the current one."""
 
     def fail(_: object) -> Any:
         raise LookupError("a fault in meshq")

@@ -1,4 +1,4 @@
-"""Containers without a sidecar: registered, renewed and gone by requests to the control API, with a token of their service."""
+"""Registration, heartbeats and deregistration of containers without a sidecar, using their service's token."""
 
 from typing import Any
 
@@ -185,7 +185,7 @@ async def test_service_token_is_accepted_in_meshq_token_or_as_bearer(harness: Ha
     assert (await harness.control(f"PUT {PATH}", json=RECORD, headers=headers, csrf=False)).status == 201
 
 
-# --- what it says of itself ---------------------------------------------------------------------------------------------------
+# --- the registration body --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

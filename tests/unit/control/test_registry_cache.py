@@ -163,7 +163,7 @@ def writes(calls: list[str]) -> list[str]:
 
 
 def register_again_before(harness: Harness, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    """Let another control replica register the container just before the next such registry operation."""
+    """Make another control API replica re-register the container just before the next call of `method`."""
     operation = getattr(harness.registry, method)
 
     async def overtaken(*args: Any) -> Any:

@@ -1,4 +1,4 @@
-"""`meshq retire`: refused for each thing that uses the version, and done when nothing does."""
+"""`meshq retire` is rejected while anything uses the version, and succeeds otherwise."""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -48,7 +48,7 @@ VERSION_QUEUES = [topology.version_queue(SETTLED_QUEUE, major) for major in (1, 
 
 
 async def set_up_stopped_version(harness: Harness) -> None:
-    """A service with a version of which nothing is left but queues, and one that lives."""
+    """Create a service with one stopped version, whose queues remain, and one running version."""
     generation = await register(harness, "orders", "host-a", "1.4.2")
     await register(harness, "orders", "host-b", "2.0.0")
     await harness.registry.deregister("orders", "host-a", generation)
@@ -56,7 +56,7 @@ async def set_up_stopped_version(harness: Harness) -> None:
 
 
 async def assert_retire_blocked(harness: Harness, *expected: tuple[str, str, bool]) -> None:
-    """For these kinds and names, forcible or not; and nothing happened."""
+    """Assert that retiring fails with the `expected` (kind, name, forcible) obstacles, and changes nothing."""
     before = await harness.registry.snapshot()
     queues_before = await existing_queues(harness, *QUEUES)
     for method in ("GET", "POST"):
@@ -246,7 +246,7 @@ async def test_retire_fails_if_queue_statistics_are_unavailable(harness: Harness
 
 
 class UndeletingBroker:
-    """A broker that deletes nothing; `silent`: of these queues it says nothing, as after a time-out."""
+    """A broker that deletes nothing. It returns no counts for the `silent` queues, as after a timeout."""
 
     def __init__(self, silent: Collection[str]) -> None:
         self.state = BrokerState(can_publish=True, can_consume=True, error="")
@@ -263,7 +263,7 @@ class UndeletingBroker:
 def retire_with_undeleting_broker(
     silent: Collection[str], lists: list[list[str] | None]
 ) -> tuple[Retirement, list[list[str] | None]]:
-    """What becomes of a version of one queue where the broker lists these, one after the other; and what nobody asked for."""
+    """Retire a version with one queue, given successive queue lists. Return the result and the unused lists."""
 
     async def listed() -> list[QueueStats] | None:
         names = lists.pop(0) if len(lists) > 1 else lists[0]

@@ -1,4 +1,4 @@
-"""Who gets which event, as an operator sees it, and subscriptions taken off that nobody consumes."""
+"""Listing subscriptions with each version's share of the events, and removing unused subscriptions."""
 
 import asyncio
 from dataclasses import replace
@@ -25,7 +25,7 @@ EVENT = "payments.settled.v1"
 
 
 async def set_up_renamed_subscription(harness: Harness) -> None:
-    """`settled` is now `paid`, and two events came since."""
+    """Rename the subscription `settled` to `paid`, and then publish two events."""
     await register(harness, "orders", "a")
     for each in (SETTLED, PAID):
         await subscribe(harness, "orders", each, 1)

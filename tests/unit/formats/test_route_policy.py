@@ -1,4 +1,4 @@
-"""Route policies as people write them: read, shown, and refused with everything that is wrong."""
+"""User-written route policies: parsing, normalising, and reporting every error."""
 
 import json
 from datetime import UTC, date, datetime

@@ -1,4 +1,4 @@
-"""Dead letters in the control API: its paths, what it takes, what it refuses."""
+"""The control API's dead-letter endpoints: paths, accepted requests and rejected requests."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""Dead letters when something goes wrong in the middle: what was done is told, what was not done is still there."""
+"""Failures during a dead-letter operation: finished work is reported, and the other dead letters remain."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -29,7 +29,7 @@ ALL = DeadLetterFilter()
 
 
 class ManagerHarness:
-    """Five dead letters of orders.v2; `publish` is what the test makes of it."""
+    """A manager with five dead letters of orders.v2, and a `publish` function that the test controls."""
 
     def __init__(self, client: EmbeddedBroker, publish: Callable[[Publication, OutcomeCallback], None]) -> None:
         self.client = client

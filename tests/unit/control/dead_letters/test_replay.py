@@ -1,4 +1,4 @@
-"""Where a dead letter goes that is brought back, what changes in it, and what stays dead."""
+"""Planning a replay: its destination, the changes to the message, and the reasons for skipping it."""
 
 import pytest
 
@@ -163,7 +163,7 @@ def test_replay_limit_applies_unless_forced() -> None:
     ],
 )
 def test_replay_to_a_queue_of_another_topic_requires_force(queue: str) -> None:
-    """Who may write to its own dead letters only would otherwise reach everybody's queues through us."""
+    """Otherwise a service that may publish only to its own dead-letter queue could reach any queue via the operator."""
     foreign = dead_letter_with(REQUEST, queue)
     assert queue in expect_skip(foreign).detail
     assert expect_replay(foreign, force=True).queue == queue
@@ -221,7 +221,7 @@ def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
 def test_authenticated_caller_is_kept_only_for_the_service_that_owns_the_dead_letter(
     lies_in: str, queue: str, to: Route | None, sender: str
 ) -> None:
-    """Others could have put the letter where it lies."""
+    """Another service could have published the dead letter to the queue that holds it."""
     dead_letter = dead_letter_with(REQUEST._replace(verified_caller="forged"), queue)._replace(
         stored_in=lies_in, sender="shop"
     )

@@ -1,4 +1,4 @@
-"""Dead letters as they are shown, and which of them are asked for."""
+"""The JSON views of dead letters, and the filters that select them."""
 
 import base64
 from datetime import UTC, datetime
@@ -126,7 +126,7 @@ def test_dead_lettered_reply_is_shown_with_its_body() -> None:
     assert (details["body"], details["size"], details["path"]) == ("done", 4, None)
 
 
-# --- which ------------------------------------------------------------------------------------------------------------------
+# --- filters ----------------------------------------------------------------------------------------------------------
 
 
 def test_empty_filter_matches_all_dead_letters() -> None:
