@@ -1,13 +1,13 @@
-"""`make bench`: the mesh beside plain pika (the floor) in one run and, with --peers, beside the other frameworks by their own
+"""`make bench`: the mesh beside plain pika (the baseline) in one run and, with --peers, beside the other frameworks by their own
 harness. On a three-node RabbitMQ cluster and Redis of its own.
 
 Groups of cases: `calls` (waited calls through two sidecars, HTTP on both ends), `tracing` (the same without traces, with one call
 in a hundred traced, and with all of them), `gateway` (waited calls through `meshq gateway`, beside a sidecar and nginx), `durable`
 (accepting durable calls), `batch` (accepting events in batches), `drain` (a backlog of events into an app), `results` (a backlog of
-durable calls, each with a result), `spool` (beside raw files). `--only durable,drain/mesh` chooses by parts of `group/case`; floors
+durable calls, each with a result), `spool` (beside raw files). `--only durable,drain/mesh` chooses by parts of `group/case`; baselines
 come with their groups.
 
-Rates mean something only beside the floor of their own round: rounds are shuffled, medians are of ratios. Prints tables and
+Rates mean something only beside the baseline of their own round: rounds are shuffled, medians are of ratios. Prints tables and
 writes JSON to benchmarks/results/.
 """
 
@@ -40,7 +40,7 @@ RESULTS_DIR = Path(__file__).parent / "results"
 CONCURRENCIES = (1, 32)
 SPOOL_GROUP = "spool"
 GATEWAY_REPETITIONS = 3
-"""The gateway and its floor take short turns within a round, of which the middle rate counts: they differ by less than a machine
+"""The gateway and its baseline take short turns within a round, of which the middle rate counts: they differ by less than a machine
 drifts in some seconds."""
 
 
@@ -78,7 +78,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--count", type=int, default=20_000, help="messages of a drain, a multiple of 100")
     parser.add_argument("--peers", type=Path, help="the folder of the peers' harness")
     parser.add_argument("--no-peers", action="store_true", help="without them all the same")
-    parser.add_argument("--only", default="", help="parts of `group/case`, with commas; floors come with their groups")
+    parser.add_argument("--only", default="", help="parts of `group/case`, with commas; baselines come with their groups")
     parser.add_argument("--spool-folder", type=Path, help="on the disk to spool to; default: where temporary files go")
     parser.add_argument("--seed", type=int, default=7)
     arguments = parser.parse_args()
@@ -130,7 +130,7 @@ def _measure_call_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
     ):
         for concurrency in CONCURRENCIES:
             yield run_client(
-                "floor", ["benchmarks.baseline", "call", url], concurrency, bench.seconds, {"server": server.pid}
+                "baseline", ["benchmarks.baseline", "call", url], concurrency, bench.seconds, {"server": server.pid}
             )
 
 
@@ -173,10 +173,10 @@ def _measure_sdk_calls(bench: BenchEnvironment) -> Iterator[Sample]:
 
 
 def _measure_traced_calls(bench: BenchEnvironment) -> Iterator[Sample]:
-    """The floor is the mesh without traces. All pairs are there at the same time, and get the load one after the other."""
+    """The baseline is the mesh without traces. All pairs are there at the same time, and get the load one after the other."""
     with ExitStack() as stack:
         factories: dict[str, Callable[[str, str], AbstractContextManager[mesh.SidecarPair]]] = {
-            "floor": mesh.start_pair
+            "baseline": mesh.start_pair
         }
         collectors = []
         for case, sample_ratio in report.TRACE_SAMPLE_RATIOS.items():
@@ -193,12 +193,12 @@ def _measure_traced_calls(bench: BenchEnvironment) -> Iterator[Sample]:
 
 
 def _measure_gateway_calls(bench: BenchEnvironment) -> Iterator[Sample]:
-    """The floor is a sidecar that is called in the same way, beside the gateway."""
+    """The baseline is a sidecar that is called in the same way, beside the gateway."""
     with ExitStack() as stack:
         (pair,) = _start_pairs(stack, bench, mesh.start_pair_with_gateway)
         gateway_command = ["benchmarks.http_load", str(pair.gateway_port), "/echo"]
         commands = {
-            "floor": _call_load_command(pair),
+            "baseline": _call_load_command(pair),
             report.HTTP1: gateway_command,
             report.HTTP2: [*gateway_command, "--http2"],
         }
@@ -236,11 +236,11 @@ def _tracing_settings(port: int, sample_ratio: str) -> dict[str, str]:
 
 
 CALL_CASES = (
-    Case("calls", "floor", _measure_call_baseline),
+    Case("calls", "baseline", _measure_call_baseline),
     Case("calls", report.MESH_CASE, _measure_calls),
     Case("calls", report.SDK_CASE, _measure_sdk_calls),
-    Case("tracing", "floor", _measure_traced_calls),
-    Case("gateway", "floor", _measure_gateway_calls),
+    Case("tracing", "baseline", _measure_traced_calls),
+    Case("gateway", "baseline", _measure_gateway_calls),
     Case("gateway", "nginx", _measure_nginx_calls),
 )
 

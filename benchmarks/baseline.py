@@ -1,4 +1,4 @@
-"""The floor: request and reply on plain pika, its asyncio connection on uvloop, a quorum queue for the requests, direct
+"""The baseline: request and reply on plain pika, its asyncio connection on uvloop, a quorum queue for the requests, direct
 reply-to for the replies, deliveries acknowledged one by one. What a careful user of pika writes, and no more."""
 
 import argparse
@@ -13,7 +13,7 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 
 from benchmarks.measure import BODY, run_closed_loop
 
-QUEUE = "bench.floor"
+QUEUE = "bench.baseline"
 DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
 PREFETCH = 100
 

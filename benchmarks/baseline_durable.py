@@ -1,4 +1,4 @@
-"""The floors of durable messages, on plain pika as a careful user writes it: its asyncio connection on uvloop.
+"""The baselines of durable messages, on plain pika as a careful user writes it: its asyncio connection on uvloop.
 
 - `publish`: persistent, mandatory and confirmed, to the default exchange; `--concurrency` is the confirm window, kept full: each
   confirm lets the next message go. With `--batch` it is how many publish so many messages at a time, and wait for all their

@@ -1,8 +1,8 @@
 """Durable messages beside plain pika on the same three-member quorum queues: accepting them, in ones and in batches, and draining
 a queue of them into an app.
 
-All cases use one virtual host, whose queues are purged after each, so floor and mesh write to and read from the very same
-queues with the same arguments. What the floor publishes is BODY alone: the envelope is the mesh's own cost.
+All cases use one virtual host, whose queues are purged after each, so baseline and mesh write to and read from the very same
+queues with the same arguments. What the baseline publishes is BODY alone: the envelope is the mesh's own cost.
 """
 
 import json
@@ -50,8 +50,8 @@ PUBLISHER_COUNTS = (1, 4)
 ACK_EVERY = 50
 SDK_CONCURRENCY = "400"
 """Handlers at once: what one event loop has room for, as its app would say."""
-BATCHED_ACKS_CASE = f"floor, {ACK_EVERY} to an ack"
-FULL_WINDOW_CASE = "floor, its window kept full"
+BATCHED_ACKS_CASE = f"baseline, {ACK_EVERY} to an ack"
+FULL_WINDOW_CASE = "baseline, its window kept full"
 BASELINE_MODULE = "benchmarks.baseline_durable"
 
 
@@ -79,7 +79,7 @@ def _are_queues_ready(cluster: Cluster, vhost: str) -> bool:
 def _measure_durable_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
     with _purge_afterwards(bench):
         yield run_client(
-            "floor", [BASELINE_MODULE, "publish", bench.url, WORK_QUEUE], CONCURRENCY, bench.seconds, {}, "durable"
+            "baseline", [BASELINE_MODULE, "publish", bench.url, WORK_QUEUE], CONCURRENCY, bench.seconds, {}, "durable"
         )
 
 
@@ -93,7 +93,7 @@ def _measure_batch_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
     for publishers in PUBLISHER_COUNTS:
         with _purge_afterwards(bench):
             command = [BASELINE_MODULE, "publish", bench.url, SUBSCRIPTION_QUEUE, "--batch", str(BATCH_SIZE)]
-            sample = run_client("floor", command, publishers, bench.seconds, {}, "batch")
+            sample = run_client("baseline", command, publishers, bench.seconds, {}, "batch")
             sample.concurrency = publishers * BATCH_SIZE
             yield sample
 
@@ -250,12 +250,12 @@ def _open_channel(bench: BenchEnvironment) -> Iterator["pika.adapters.blocking_c
 
 
 CASES = (
-    Case("durable", "floor", _measure_durable_baseline),
+    Case("durable", "baseline", _measure_durable_baseline),
     Case("durable", "mesh", _measure_durable_calls),
-    Case("batch", "floor", _measure_batch_baseline),
+    Case("batch", "baseline", _measure_batch_baseline),
     Case("batch", FULL_WINDOW_CASE, _measure_full_window),
     Case("batch", "mesh", _measure_batches),
-    Case("drain", "floor", partial(_measure_drain_baseline, "drain", "floor", SUBSCRIPTION_QUEUE, ())),
+    Case("drain", "baseline", partial(_measure_drain_baseline, "drain", "baseline", SUBSCRIPTION_QUEUE, ())),
     Case(
         "drain",
         BATCHED_ACKS_CASE,
@@ -271,8 +271,8 @@ CASES = (
     Case("drain", report.EXTERNAL_QUEUE_CASE, _measure_external_drain),
     Case(
         "results",
-        "floor",
-        partial(_measure_drain_baseline, "results", "floor", WORK_QUEUE, ("--results", RESULTS_QUEUE)),
+        "baseline",
+        partial(_measure_drain_baseline, "results", "baseline", WORK_QUEUE, ("--results", RESULTS_QUEUE)),
     ),
     Case(
         "results",

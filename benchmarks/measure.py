@@ -41,7 +41,7 @@ class Sample:
     steal_percent: float
     """Of the machine's time taken by others on its host: distrust a round with much of it."""
     group: str = "calls"
-    """Which floor it is beside: the case `floor` of the same group, concurrency and round."""
+    """Which baseline it is beside: the case `baseline` of the same group, concurrency and round."""
     round: int = 0
     extra: dict[str, Any] = field(default_factory=dict)
 

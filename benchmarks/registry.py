@@ -188,7 +188,7 @@ def _measure_phase(
         percentile(loop_lags, 50),
         percentile(loop_lags, 99),
         sum(stats["snapshots"] for stats in all_stats) / elapsed,
-        dict(sum((Counter(stats["away"]) for stats in all_stats), Counter[str]())),
+        dict(sum((Counter(stats["errors"]) for stats in all_stats), Counter[str]())),
         100 * stolen / (total or 1),
         [
             _propagation_delays(change, following, observations)

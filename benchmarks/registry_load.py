@@ -82,7 +82,7 @@ class LoadStats:
             "renewMs": [round(ms, 3) for ms in self.heartbeat_ms],
             "lateMs": [round(ms, 3) for ms in self.loop_lag_ms],
             "seen": self.observations,
-            "away": self.errors,
+            "errors": self.errors,
             "snapshots": self.snapshots,
             "cpu": time.process_time() - self._cpu,
             "rssMb": Host.rss_mb(os.getpid()),

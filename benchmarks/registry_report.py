@@ -49,7 +49,7 @@ class Phase:
     """How late the simulating processes were with what was due in themselves."""
     snapshots: float
     """Pictures taken, a second."""
-    away: dict[str, int]
+    errors: dict[str, int]
     """How many calls failed, by what the adapter said."""
     steal_percent: float
     """Of the machine's time taken by others on its host: distrust a phase with much of it."""
@@ -84,7 +84,7 @@ class Result:
 
 def format_table(result: Result) -> str:
     parts = [TITLE.format(**vars(result)), _format_phases(result.phases)]
-    parts += [f"{phase.name}: {count} times: {error}" for phase in result.phases for error, count in phase.away.items()]
+    parts += [f"{phase.name}: {count} times: {error}" for phase in result.phases for error, count in phase.errors.items()]
     changes = [times for phase in result.phases for times in phase.propagation_ms]
     if changes:
         parts.append(_format_propagation(changes, result.instances))
@@ -104,7 +104,7 @@ def _format_phases(phases: Sequence[Phase]) -> str:
     rows = [
         f"| {phase.name} | {_format_with_budget(phase.redis_cores, REDIS_CORES_BUDGET, '.2f')} | {phase.renewals:,.0f} | {phase.renew_p50_ms:.1f} "
         f"| {_format_with_budget(phase.renew_p99_ms, HEARTBEAT_P99_BUDGET_MS, '.1f')} | {phase.load_cores:.2f} "
-        f"| {phase.late_p50_ms:.1f}, {phase.late_p99_ms:.1f} | {phase.snapshots:,.0f} | {phase.commands:,.0f} | {phase.sent_mb:.1f} | {sum(phase.away.values())} "
+        f"| {phase.late_p50_ms:.1f}, {phase.late_p99_ms:.1f} | {phase.snapshots:,.0f} | {phase.commands:,.0f} | {phase.sent_mb:.1f} | {sum(phase.errors.values())} "
         f"| {phase.steal_percent:.1f} |"
         for phase in phases
     ]

@@ -1,4 +1,4 @@
-"""The tables: medians over rounds, each rate and p99 as a ratio to the floor of its own round."""
+"""The tables: medians over rounds, each rate and p99 as a ratio to the baseline of its own round."""
 
 from collections.abc import Iterable
 from statistics import median
@@ -6,23 +6,23 @@ from statistics import median
 from benchmarks.measure import Sample
 
 HEADER = (
-    "| case | at once | messages/s | × floor (range) | goal | p50 ms | p99 ms | p99 × floor | CPU ms a message | RSS MB |\n"
+    "| case | at once | messages/s | × baseline (range) | goal | p50 ms | p99 ms | p99 × baseline | CPU ms a message | RSS MB |\n"
     "|---|---|---|---|---|---|---|---|---|---|"
 )
 TITLES = {
-    "calls": "Waited calls: two sidecars, an echo app, HTTP at both ends or the SDK's link. Floor: request and reply on plain pika.",
-    "tracing": "Waited calls with traces. Floor: the same mesh without them.",
-    "gateway": "Waited calls through the gateway, over HTTP/1.1 and HTTP/2. Floor: the same calls through a sidecar. "
+    "calls": "Waited calls: two sidecars, an echo app, HTTP at both ends or the SDK's link. Baseline: request and reply on plain pika.",
+    "tracing": "Waited calls with traces. Baseline: the same mesh without them.",
+    "gateway": "Waited calls through the gateway, over HTTP/1.1 and HTTP/2. Baseline: the same calls through a sidecar. "
     "nginx passes them straight to the app, without a broker.",
-    "durable": "Durable calls accepted: one POST each, confirmed, nobody consumes. Floor: plain pika, the same confirm window.",
-    "batch": "Events in batches of 100, one or four batches at once; p50 and p99 are a batch's. Floor: plain pika, which also "
+    "durable": "Durable calls accepted: one POST each, confirmed, nobody consumes. Baseline: plain pika, the same confirm window.",
+    "batch": "Events in batches of 100, one or four batches at once; p50 and p99 are a batch's. Baseline: plain pika, which also "
     "publishes 100 at a time and waits for all their confirms.",
-    "drain": "Waiting events into a do-nothing app, over HTTP or into a handler on the SDK. Floor: plain pika, prefetch 500, each acknowledged.",
-    "results": "Waiting durable calls into a do-nothing HTTP app, each with a result. Floor: plain pika as for the drain, that "
+    "drain": "Waiting events into a do-nothing app, over HTTP or into a handler on the SDK. Baseline: plain pika, prefetch 500, each acknowledged.",
+    "results": "Waiting durable calls into a do-nothing HTTP app, each with a result. Baseline: plain pika as for the drain, that "
     "publishes a message for each, confirmed before the acknowledgement.",
 }
 GOALS = {"calls": 1.2, "durable": 0.9, "batch": 1.1, "drain": 0.4}
-"""Of the mesh's rate to the floor's; for waited calls at 32 at once."""
+"""Of the mesh's rate to the baseline's; for waited calls at 32 at once."""
 SPOOL_GOAL = 0.5
 MESH_CASE, SDK_CASE, EXTERNAL_QUEUE_CASE = "mesh", "mesh, SDK", "mesh, existing queue"
 SDK_GOALS = {"calls": 1.2, "batch": 1.2, "drain": 0.6}
@@ -62,8 +62,8 @@ def _select_group(samples: list[Sample], name: str) -> list[Sample]:
 
 def format_table(samples: list[Sample]) -> str:
     """Of one group."""
-    baselines = {(s.round, s.concurrency): s for s in samples if s.case == "floor"}
-    keys = sorted({(s.concurrency, s.case != "floor", s.case) for s in samples}, reverse=True)
+    baselines = {(s.round, s.concurrency): s for s in samples if s.case == "baseline"}
+    keys = sorted({(s.concurrency, s.case != "baseline", s.case) for s in samples}, reverse=True)
     rows = [HEADER]
     for concurrency, _, case in keys:
         group = [s for s in samples if (s.case, s.concurrency) == (case, concurrency)]
@@ -105,24 +105,24 @@ def _format_tracing_cpu(samples: list[Sample]) -> str:
         for s in _select_group(samples, "tracing")
     }
     ratios = {
-        case: [ms / cpu_ms["floor", n] for (entry, n), ms in cpu_ms.items() if entry == case]
+        case: [ms / cpu_ms["baseline", n] for (entry, n), ms in cpu_ms.items() if entry == case]
         for case in TRACE_SAMPLE_RATIOS
     }
     notes = ", ".join(
         f"{_format_spread(entry)} with {case} of the calls traced" for case, entry in ratios.items() if entry
     )
-    return f"CPU of both sidecars × the floor: {notes}" if notes else ""
+    return f"CPU of both sidecars × the baseline: {notes}" if notes else ""
 
 
 def _format_batch_vs_single(samples: list[Sample]) -> str:
-    """Batches beside the floor that publishes with the window of single messages, where both were measured."""
-    baselines = {s.round: s.rate for s in _select_group(samples, "durable") if s.case == "floor"}
+    """Batches beside the baseline that publishes with the window of single messages, where both were measured."""
+    baselines = {s.round: s.rate for s in _select_group(samples, "durable") if s.case == "baseline"}
     mesh_samples = [s for s in _select_group(samples, "batch") if s.case == MESH_CASE and s.round in baselines]
     notes = []
     for concurrency in sorted({s.concurrency for s in mesh_samples}):
         ratios = [s.rate / baselines[s.round] for s in mesh_samples if s.concurrency == concurrency]
         notes.append(f"{_format_spread(ratios)} with {concurrency} messages at once")
-    return f"batches × the floor of single messages, window 32: {', '.join(notes)}" if notes else ""
+    return f"batches × the baseline of single messages, window 32: {', '.join(notes)}" if notes else ""
 
 
 def _format_external_vs_mesh_queue(samples: list[Sample]) -> str:

@@ -1,4 +1,4 @@
-"""Rounds of cases, each round in another order, the floor of a group in every round in which one of its cases is."""
+"""Rounds of cases, each round in another order, the baseline of a group in every round in which one of its cases is."""
 
 import random
 import sys
@@ -37,11 +37,11 @@ class Case(NamedTuple):
 
 
 def select_cases(cases: Sequence[Case], only: str) -> list[Case]:
-    """Those that one of the words in `only`, separated by commas, is a part of (all without a word), and their floors."""
+    """Those that one of the words in `only`, separated by commas, is a part of (all without a word), and their baselines."""
     patterns = [pattern.strip() for pattern in only.split(",")]
     matches = [case for case in cases if any(pattern in str(case) for pattern in patterns)]
     groups = {case.group for case in matches}
-    return [case for case in cases if case in matches or (case.group in groups and case.name == "floor")]
+    return [case for case in cases if case in matches or (case.group in groups and case.name == "baseline")]
 
 
 def run_rounds(cases: Sequence[Case], bench: BenchEnvironment, rounds: int, seed: int) -> list[Sample]:

@@ -205,11 +205,11 @@ async def run_benchmark(url: str, topics: int, evaluations: int, profile: bool) 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--topics", type=int, default=1000)
-    parser.add_argument("--looks", type=int, default=9)
+    parser.add_argument("--evaluations", type=int, default=9)
     parser.add_argument("--profile", action="store_true")
     options = parser.parse_args(arguments)
     with dedicated_redis() as redis:
-        timings = uvloop.run(run_benchmark(redis.new_database(), options.topics, options.looks, options.profile))
+        timings = uvloop.run(run_benchmark(redis.new_database(), options.topics, options.evaluations, options.profile))
     seconds = [timing.seconds for timing in timings]
     print(
         f"{options.topics} topics: {median(seconds):.2f} s a look (median of {len(timings)}; {min(seconds):.2f} to {max(seconds):.2f}), "

@@ -41,7 +41,7 @@ PUBLICATION = Publication(
 @dataclass
 class Sample:
     case: str
-    at_once: int
+    concurrency: int
     rate: float
     """Records a second."""
     group: float
@@ -146,7 +146,7 @@ def run_rounds(round_count: int, seconds: float, folder: Path | None, seed: int 
                 sample = case(Path(directory), concurrency if case is measure_spool else groups[concurrency], seconds)
             if case is measure_spool:
                 groups[concurrency] = round(sample.group)
-            sample.at_once, sample.round = concurrency, round_index
+            sample.concurrency, sample.round = concurrency, round_index
             samples.append(sample)
             print(
                 f"round {round_index + 1}/{round_count}  {sample.case} at {concurrency}: {sample.rate:,.0f}/s",
@@ -156,17 +156,17 @@ def run_rounds(round_count: int, seconds: float, folder: Path | None, seed: int 
 
 
 def format_table(samples: list[Sample]) -> str:
-    baseline_rates = {(s.case, s.round, s.at_once): s.rate for s in samples}
+    baseline_rates = {(s.case, s.round, s.concurrency): s.rate for s in samples}
     rows = [
         "| at once | spool /s | × raw (range) | × joined | records a sync | raw /s | joined /s | CPU us: spool, raw |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for concurrency in CONCURRENCIES:
-        spool_samples = [s for s in samples if (s.case, s.at_once) == ("spool", concurrency)]
+        spool_samples = [s for s in samples if (s.case, s.concurrency) == ("spool", concurrency)]
         ratios = [s.rate / baseline_rates["raw", s.round, concurrency] for s in spool_samples]
         joined_ratios = [s.rate / baseline_rates["joined", s.round, concurrency] for s in spool_samples]
-        rates = {case: median(s.rate for s in samples if (s.case, s.at_once) == (case, concurrency)) for case in CASES}
-        cpu = {case: median(s.cpu_us for s in samples if (s.case, s.at_once) == (case, concurrency)) for case in CASES}
+        rates = {case: median(s.rate for s in samples if (s.case, s.concurrency) == (case, concurrency)) for case in CASES}
+        cpu = {case: median(s.cpu_us for s in samples if (s.case, s.concurrency) == (case, concurrency)) for case in CASES}
         rows.append(
             f"| {concurrency} | {rates['spool']:,.0f} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) "
             f"| {median(joined_ratios):.2f} | {median(s.group for s in spool_samples):.0f} | {rates['raw']:,.0f} | {rates['joined']:,.0f} "

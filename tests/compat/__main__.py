@@ -35,7 +35,7 @@ Milliseconds that the mesh added to a small call, in the median of {rounds}, on 
 zero the server writes head and body apart, and whoever calls it directly waits 40 ms for the kernel's acknowledgement of the head.
 """
 RABBITMQ_TEXT = """
-The same over three nodes of RabbitMQ on these cores, above a round trip of plain pika, which took {floor:.1f} ms between those calls.
+The same over three nodes of RabbitMQ on these cores, above a round trip of plain pika, which took {baseline:.1f} ms between those calls.
 """
 FOOTER_TEXT = """
 `make compat ARGS=--write` makes this page anew; with `--rabbitmq` it measures over a cluster too, beside plain pika.
@@ -105,7 +105,7 @@ def _render_page(cells: Mapping[str, Sequence[PairResult]], rounds: int) -> str:
     ]
     if rabbitmq_cells := cells.get("rabbitmq"):
         page += [
-            RABBITMQ_TEXT.format(floor=sum(cell.baseline_ms for cell in rabbitmq_cells) / len(rabbitmq_cells)),
+            RABBITMQ_TEXT.format(baseline=sum(cell.baseline_ms for cell in rabbitmq_cells) / len(rabbitmq_cells)),
             *_render_table(rabbitmq_cells),
         ]
     return "\n".join([*page, FOOTER_TEXT])

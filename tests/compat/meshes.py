@@ -46,4 +46,4 @@ def rabbitmq_sidecars(
             stack.callback(process.stop)
         _, pika_url = stack.enter_context(new_vhost(cluster))
         stack.enter_context(Host.start_process("benchmarks.baseline", "serve", pika_url, ready_line="ready"))
-        yield lambda: run_client("floor", ["benchmarks.baseline", "call", pika_url], 1, 1.0, {}).p50_ms or 0.0
+        yield lambda: run_client("baseline", ["benchmarks.baseline", "call", pika_url], 1, 1.0, {}).p50_ms or 0.0
