@@ -1,14 +1,24 @@
-"""`make bench`: the mesh beside plain pika (the baseline) in one run and, with --peers, beside the other frameworks by their own
-harness. On a three-node RabbitMQ cluster and Redis of its own.
+"""`make bench`: compare meshq with a plain pika client (the baseline) in one run.
 
-Groups of cases: `calls` (waited calls through two sidecars, HTTP on both ends), `tracing` (the same without traces, with one call
-in a hundred traced, and with all of them), `gateway` (waited calls through `meshq gateway`, beside a sidecar and nginx), `durable`
-(accepting durable calls), `batch` (accepting events in batches), `drain` (a backlog of events into an app), `results` (a backlog of
-durable calls, each with a result), `spool` (beside raw files). `--only durable,drain/mesh` chooses by parts of `group/case`; baselines
-come with their groups.
+With --peers, other frameworks are measured too, using their own harness. The benchmark starts a dedicated three-node
+RabbitMQ cluster and a Redis server.
 
-Rates mean something only beside the baseline of their own round: rounds are shuffled, medians are of ratios. Prints tables and
-writes JSON to benchmarks/results/.
+Case groups:
+
+- `calls`: request-reply calls through two sidecars, with HTTP at both ends
+- `tracing`: the same calls with tracing off, with 1 % sampled, and with all sampled
+- `gateway`: request-reply calls through `meshq gateway`, compared with a sidecar and nginx
+- `durable`: accepting durable calls
+- `batch`: accepting batches of events
+- `drain`: delivering a backlog of events to an app
+- `results`: delivering a backlog of durable calls, each of which produces a result
+- `spool`: spool writes, compared with raw file writes
+
+`--only durable,drain/mesh` selects cases by substrings of `group/case`. The baseline of each selected group always
+runs.
+
+A rate is only meaningful relative to the baseline of the same round, so the case order is shuffled in each round and
+the report shows medians of ratios. Prints tables and writes JSON to benchmarks/results/.
 """
 
 import argparse
@@ -40,17 +50,20 @@ RESULTS_DIR = Path(__file__).parent / "results"
 CONCURRENCIES = (1, 32)
 SPOOL_GROUP = "spool"
 GATEWAY_REPETITIONS = 3
-"""The gateway and its baseline take short turns within a round, of which the middle rate counts: they differ by less than a machine
-drifts in some seconds."""
+"""Number of short runs per round in which the gateway and its baseline alternate. The median rate is reported.
+
+The two differ by less than the machine's speed drifts within a few seconds.
+"""
 
 
 def main() -> int:
     arguments = _parse_arguments()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that what it started is ended, and its folders removed
+    # Exit normally, to stop child processes and remove temporary directories.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     spool_samples = _measure_spool(arguments)
     samples = _measure(arguments)
     if not samples and not spool_samples:
-        print(f"no case has {arguments.only!r} in its name", file=sys.stderr)
+        print(f"no case matches --only {arguments.only!r}", file=sys.stderr)
         return 2
     RESULTS_DIR.mkdir(exist_ok=True)
     file = RESULTS_DIR / f"bench-{time.strftime('%Y%m%d-%H%M%S')}.json"
@@ -63,7 +76,7 @@ def main() -> int:
         print(f"\n{routes.format_result()}")
     if spool_samples:
         print(
-            f"\n### The spool beside raw append and fsync (goal {report.SPOOL_GOAL} of raw)\n\n{spool.format_table(spool_samples)}"
+            f"\n### Spool compared with raw append and fsync (goal: {report.SPOOL_GOAL} × raw)\n\n{spool.format_table(spool_samples)}"
         )
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
     return 0
@@ -74,12 +87,16 @@ def _parse_arguments() -> argparse.Namespace:
         prog="python -m benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=5.0, help="measured, after one second of warming up")
-    parser.add_argument("--count", type=int, default=20_000, help="messages of a drain, a multiple of 100")
-    parser.add_argument("--peers", type=Path, help="the folder of the peers' harness")
-    parser.add_argument("--no-peers", action="store_true", help="without them all the same")
-    parser.add_argument("--only", default="", help="parts of `group/case`, with commas; baselines come with their groups")
-    parser.add_argument("--spool-folder", type=Path, help="on the disk to spool to; default: where temporary files go")
+    parser.add_argument("--seconds", type=float, default=5.0, help="measurement time, after a one-second warm-up")
+    parser.add_argument("--count", type=int, default=20_000, help="number of messages to drain; a multiple of 100")
+    parser.add_argument("--peers", type=Path, help="directory of the harness that measures other frameworks")
+    parser.add_argument("--no-peers", action="store_true", help="skip other frameworks even if --peers is given")
+    parser.add_argument(
+        "--only", default="", help="comma-separated substrings of `group/case`; each selected group's baseline runs too"
+    )
+    parser.add_argument(
+        "--spool-folder", type=Path, help="a directory on the disk to measure (default: the temporary directory)"
+    )
     parser.add_argument("--seed", type=int, default=7)
     arguments = parser.parse_args()
     if arguments.count < 1 or arguments.count % durable.BATCH_SIZE:
@@ -88,7 +105,7 @@ def _parse_arguments() -> argparse.Namespace:
 
 
 def _measure_spool(arguments: argparse.Namespace) -> list[spool.Sample]:
-    """Before there are servers that write to the same disk."""
+    """Run the spool benchmark. Call this before starting the servers, which write to the same disk."""
     if not select_cases([Case(SPOOL_GROUP, report.MESH_CASE, lambda bench: iter(()))], arguments.only):
         return []
     return spool.run_rounds(arguments.rounds, min(arguments.seconds, 1.0), arguments.spool_folder, arguments.seed)
@@ -108,7 +125,7 @@ def _start_environment(arguments: argparse.Namespace, cases: Sequence[Case]) -> 
     script, redis_binary = rabbitmq.find_installed(), redis.find_installed()
     if script is None or redis_binary is None:
         raise ServerUnavailableError(
-            "the benchmarks need an installed RabbitMQ and Redis, to start nodes of their own: `make test` installs them"
+            "the benchmarks need an installed RabbitMQ and Redis, to start dedicated servers: run `make test` to install them"
         )
     with ExitStack() as stack:
         cluster = stack.enter_context(rabbitmq.local_cluster(script))
@@ -139,14 +156,15 @@ def _start_pairs(
     bench: BenchEnvironment,
     *factories: Callable[[str, str], AbstractContextManager[mesh.SidecarPair]],
 ) -> list[mesh.SidecarPair]:
-    """Each in a virtual host and a registry of its own."""
+    """Start one sidecar pair per factory, each with its own virtual host and registry."""
     pairs = []
     for factory in factories:
         vhost, url = stack.enter_context(new_vhost(bench.cluster))
-        # As broker-config/ has it: the first sidecar of a mesh without it declares all the delay levels before it is ready.
+        # Import the shared topology from broker-config/. Otherwise the first sidecar has to declare all delay levels
+        # before it becomes ready.
         bench.cluster.management.import_definitions(vhost, topology_definitions(shared_topology(), vhost))
         pairs.append(stack.enter_context(factory(url, bench.registry.new_database())))
-    # For its first seconds a connection has calls confirmed (STABILIZATION_SECONDS); what is measured is what follows.
+    # A new connection uses publisher confirms for calls during its first seconds. Measure the steady state after that.
     threading.Event().wait(STABILIZATION_SECONDS)
     return pairs
 
@@ -160,7 +178,7 @@ def _measure_calls(bench: BenchEnvironment) -> Iterator[Sample]:
         (pair,) = _start_pairs(stack, bench, mesh.start_pair)
         for concurrency in CONCURRENCIES:
             sample = run_client("mesh", _call_load_command(pair), concurrency, bench.seconds, pair.pids)
-            sample.extra |= {"readyAfter": pair.startup_seconds}
+            sample.extra |= {"startupSeconds": pair.startup_seconds}
             yield sample
 
 
@@ -173,7 +191,10 @@ def _measure_sdk_calls(bench: BenchEnvironment) -> Iterator[Sample]:
 
 
 def _measure_traced_calls(bench: BenchEnvironment) -> Iterator[Sample]:
-    """The baseline is the mesh without traces. All pairs are there at the same time, and get the load one after the other."""
+    """Measure calls with tracing. The baseline is the mesh with tracing off.
+
+    All pairs run at the same time and receive the load one after another.
+    """
     with ExitStack() as stack:
         factories: dict[str, Callable[[str, str], AbstractContextManager[mesh.SidecarPair]]] = {
             "baseline": mesh.start_pair
@@ -189,11 +210,11 @@ def _measure_traced_calls(bench: BenchEnvironment) -> Iterator[Sample]:
         for case, pair in random.sample(pairs, len(pairs)):
             yield run_client(case, _call_load_command(pair), max(CONCURRENCIES), bench.seconds, pair.pids, "tracing")
         for collector in collectors:
-            expect_line(collector, "measuring")  # spans came
+            expect_line(collector, "measuring")  # the collector has received spans
 
 
 def _measure_gateway_calls(bench: BenchEnvironment) -> Iterator[Sample]:
-    """The baseline is a sidecar that is called in the same way, beside the gateway."""
+    """Measure calls through the gateway. The baseline is the same load on a sidecar that runs alongside it."""
     with ExitStack() as stack:
         (pair,) = _start_pairs(stack, bench, mesh.start_pair_with_gateway)
         gateway_command = ["benchmarks.http_load", str(pair.gateway_port), "/echo"]

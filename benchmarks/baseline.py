@@ -1,5 +1,8 @@
-"""The baseline: request and reply on plain pika, its asyncio connection on uvloop, a quorum queue for the requests, direct
-reply-to for the replies, deliveries acknowledged one by one. What a careful user of pika writes, and no more."""
+"""The request-reply baseline: a minimal, careful implementation on plain pika.
+
+It uses pika's asyncio connection on uvloop, a quorum queue for requests and direct reply-to for replies, and
+acknowledges each delivery separately.
+"""
 
 import argparse
 import asyncio
@@ -19,7 +22,7 @@ PREFETCH = 100
 
 
 async def open_channel(url: str) -> Any:
-    """A channel of pika's on a connection of its own."""
+    """Open a new pika connection and return a channel on it."""
     loop = asyncio.get_running_loop()
     opened: asyncio.Future[Any] = loop.create_future()
     AsyncioConnection(pika.URLParameters(url), on_open_callback=opened.set_result, custom_ioloop=loop)
@@ -29,7 +32,7 @@ async def open_channel(url: str) -> Any:
 async def await_callback(
     operation: Callable[..., Any], callback_parameter: str = "callback", *args: Any, **kwargs: Any
 ) -> Any:
-    """What pika calls back with."""
+    """Call a callback-style pika operation and return the value that it passes to its callback."""
     result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     operation(*args, **kwargs, **{callback_parameter: result.set_result})
     return await result

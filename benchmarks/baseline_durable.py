@@ -1,11 +1,11 @@
-"""The baselines of durable messages, on plain pika as a careful user writes it: its asyncio connection on uvloop.
+"""The baselines for durable messages: careful implementations on plain pika's asyncio connection and uvloop.
 
-- `publish`: persistent, mandatory and confirmed, to the default exchange; `--concurrency` is the confirm window, kept full: each
-  confirm lets the next message go. With `--batch` it is how many publish so many messages at a time, and wait for all their
-  confirms before the next.
-- `fill`: so many messages into a queue, as fast as it goes.
-- `drain`: a consumer with prefetch 500, which acknowledges each message, or every `--ack-every`-th and with it those before; with
-  `--results` it publishes a message there for each, and acknowledges once that is confirmed.
+- `publish`: publishes persistent, mandatory messages with confirms to the default exchange. `--concurrency` is the
+  confirm window, which is kept full: each confirm releases the next message. With `--batch`, it is the number of
+  publishers, each of which publishes a batch and waits for all its confirms before the next.
+- `fill`: publishes `--count` messages to a queue as fast as possible.
+- `drain`: consumes with prefetch 500 and acknowledges each message, or `--ack-every` messages with one ack. With
+  `--results`, it publishes one message to that queue per delivery and acknowledges after the confirm.
 """
 
 import argparse
@@ -23,25 +23,24 @@ from benchmarks.measure import BODY, DrainMeter, run_closed_loop
 PREFETCH = 500
 FILL_WINDOW = 1000
 DRAIN_TIMEOUT_SECONDS = 300.0
-"""Seconds for a drain."""
 PERSISTENT = pika.BasicProperties(delivery_mode=2, content_type="application/json")
 
 
 class ConfirmingPublisher:
-    """Publishes to one queue with confirms. Whatever is not a confirm ends the process: there is no figure then."""
+    """Publishes to one queue with confirms. A nack, return or closed channel ends the process without a result."""
 
     def __init__(self, channel: Any, queue: str) -> None:
         self._channel = channel
         self._queue = queue
         self._tag = 0
         self._unconfirmed: dict[int, Callable[[], None]] = {}
-        """By delivery tag."""
+        """Confirm callbacks by delivery tag."""
         self._oldest_unconfirmed = 1
-        """No delivery tag below this one is open."""
+        """All delivery tags below this one are confirmed."""
 
     async def open(self) -> "ConfirmingPublisher":
-        self._channel.add_on_return_callback(partial(_abort, "came back"))
-        self._channel.add_on_close_callback(lambda channel, reason: _abort("met a closed channel", reason))
+        self._channel.add_on_return_callback(partial(_abort, "was returned as unroutable"))
+        self._channel.add_on_close_callback(lambda channel, reason: _abort("failed because the channel closed", reason))
         await await_callback(self._channel.confirm_delivery, "callback", self._on_confirm)
         return self
 
@@ -52,7 +51,7 @@ class ConfirmingPublisher:
 
     def _on_confirm(self, frame: Any) -> None:
         if not isinstance(frame.method, pika.spec.Basic.Ack):
-            _abort("was refused", frame.method)
+            _abort("was rejected by the broker", frame.method)
         tag = frame.method.delivery_tag
         if not frame.method.multiple:
             self._unconfirmed.pop(tag)()
@@ -145,7 +144,7 @@ async def drain(url: str, queue: str, count: int, ack_every: int, results: str) 
 
 
 async def _close(channel: Any) -> None:
-    """Once all it acknowledged is written."""
+    """Close the connection and wait until all acknowledgements have been written."""
     closed = asyncio.Event()
     channel.connection.add_on_close_callback(lambda *_: closed.set())
     channel.connection.close()

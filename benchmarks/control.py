@@ -1,9 +1,9 @@
-"""`make bench-control`: how long the control API takes for each answer about a mesh of 1,000 topics and 5,000 instances, and how much
-of the processor `meshq top` takes there.
+"""`make bench-control`: measure control API latency and the CPU usage of `meshq top` in a large mesh.
 
-The real control API on Redis, in a process that does nothing else; a small HTTP server answers like RabbitMQ's management API.
+The mesh has 1,000 topics and 5,000 instances. The real control API runs on Redis in an otherwise idle process. A small
+HTTP server simulates RabbitMQ's management API.
 
---profile /v1/overview prints the functions that this answer spends most in.
+`--profile /v1/overview` prints the functions in which that request spends the most time.
 """
 
 import argparse
@@ -36,9 +36,8 @@ from tests.support.servers.find import dedicated_redis
 from tests.support.servers.processes import LOOPBACK
 
 GOAL_SECONDS = 1.0
-"""Seconds."""
 MAX_SECONDS_PER_TARGET = 10.0
-"""Seconds. After so many in all, the same is not asked again."""
+"""A target is not requested again once its requests have taken this long in total."""
 TOP_GOAL_CPU_PERCENT = 20.0
 """Percent of one core."""
 CPU_SAMPLE_SECONDS = 20
@@ -49,16 +48,20 @@ TARGETS = (
     "/openapi.json",
 )  # fmt: skip
 POLLING_TARGETS = ("/v1/overview", "/v1/scale", "/v1/scale/service-7")
-"""Their first answer has the control API look at the whole mesh every few seconds, so they come last."""
+"""Measured last, because the first request makes the control API poll the whole mesh every few seconds."""
 
 
 async def run_benchmark(url: str, topics: int, repetitions: int, profile: str) -> tuple[float, float]:
-    """Prints the seconds of each answer as soon as they are known. Returns those of the slowest, and the percent of `meshq top`."""
+    """Measure each target and print its latency immediately.
+
+    Returns:
+        The median latency of the slowest target in seconds, and the CPU usage of `meshq top` in percent of one core.
+    """
     clock, services = SystemClock(), [f"service-{number}" for number in range(topics)]
     registry, started_at = RedisRegistry(url, "bench"), time.perf_counter()
     mesh = await register_mesh(registry, services, INSTANCES_PER_SERVICE)
     await mesh.send_heartbeats(RATE)
-    print(f"{len(mesh.generations):,} instances are there after {time.perf_counter() - started_at:.0f} s", flush=True)
+    print(f"{len(mesh.generations):,} instances registered in {time.perf_counter() - started_at:.0f} s", flush=True)
     queues = ScriptedResponse(build_queue_listing(services, RATE))
     with scripted_http_server(lambda _: queues) as (port, _):
         list_queues = build_queue_lister("amqp://guest:guest@localhost/", f"http://{LOOPBACK}:{port}", clock)
@@ -73,7 +76,7 @@ async def run_benchmark(url: str, topics: int, repetitions: int, profile: str) -
             async with connected(port) as peer:
                 slowest = 0.0
                 for targets in (TARGETS, POLLING_TARGETS):
-                    for target in targets:  # the first answers wait for connections and figures
+                    for target in targets:  # warm up: the first requests wait for connections and statistics
                         await _time_request(peer, target)
                     durations = [
                         await _measure_target(peer, target, repetitions, target == profile) for target in targets
@@ -82,7 +85,7 @@ async def run_benchmark(url: str, topics: int, repetitions: int, profile: str) -
             cpu = time.process_time()
             await asyncio.sleep(CPU_SAMPLE_SECONDS)
             polling_cpu_percent = 100 * (time.process_time() - cpu) / CPU_SAMPLE_SECONDS
-            print(f"{polling_cpu_percent:5.1f} % of a core  its looks at the mesh", flush=True)
+            print(f"{polling_cpu_percent:5.1f} % of a core  background polling by the control API", flush=True)
             return slowest, await _measure_top_cpu(port, len(mesh.generations))
         finally:
             await control.close()
@@ -98,7 +101,7 @@ async def _measure_target(peer: RawPeer, target: str, repetitions: int, profile:
     if profile:
         with profiled(True):
             await _time_request(peer, target)
-    print(f"{median(durations):7.3f} s  (to {max(durations):.3f}; {cpu:.3f} of the processor)  {target}", flush=True)
+    print(f"{median(durations):7.3f} s  (max {max(durations):.3f} s; CPU {cpu:.3f} s)  {target}", flush=True)
     return median(durations)
 
 
@@ -111,7 +114,7 @@ async def _time_request(peer: RawPeer, target: str) -> float:
 
 
 async def _measure_top_cpu(port: int, instances: int) -> float:
-    """Percent of one core while somebody goes down the list of all instances, two rows a second."""
+    """Return the CPU usage of `meshq top` (percent of one core) while scrolling the instance list at 2 rows/s."""
     master_fd, slave_fd = os.openpty()
     termios.tcsetwinsize(slave_fd, (24, 80))
     process = await asyncio.create_subprocess_exec(
@@ -135,13 +138,13 @@ async def _measure_top_cpu(port: int, instances: int) -> float:
 
 @contextmanager
 def _watch_terminal(terminal: int, text: str) -> Iterator[asyncio.Event]:
-    """Takes what the program on this terminal writes. The event is set once `text` stood there."""
+    """Read the terminal's output in the background, and yield an event that is set once `text` has appeared."""
     output, text_seen, loop = bytearray(), asyncio.Event(), asyncio.get_running_loop()
 
     def read() -> None:
         try:
             output.extend(os.read(terminal, 2**16))
-        except OSError:  # the program has ended
+        except OSError:  # the process has exited
             loop.remove_reader(terminal)
         if not text_seen.is_set() and text.encode() in output:
             text_seen.set()
@@ -157,15 +160,13 @@ def _watch_terminal(terminal: int, text: str) -> Iterator[asyncio.Event]:
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--topics", type=int, default=1000)
-    parser.add_argument("--times", type=int, default=5, help="at the most")
-    parser.add_argument(
-        "--profile", metavar="TARGET", default="", help="print where one more answer to it spends its time"
-    )
+    parser.add_argument("--times", type=int, default=5, help="maximum number of requests per target")
+    parser.add_argument("--profile", metavar="TARGET", default="", help="profile one extra request to this path")
     options = parser.parse_args(arguments)
     with dedicated_redis() as redis:
         slowest, top = uvloop.run(run_benchmark(redis.new_database(), options.topics, options.times, options.profile))
     print(
-        f"the slowest: {slowest:.2f} s; to reach: {GOAL_SECONDS:g} s. meshq top: {top:.0f} %; to reach: {TOP_GOAL_CPU_PERCENT:g} %"
+        f"slowest request: {slowest:.2f} s (goal {GOAL_SECONDS:g} s); meshq top: {top:.0f} % CPU (goal {TOP_GOAL_CPU_PERCENT:g} %)"
     )
     return 0 if slowest < GOAL_SECONDS and top < TOP_GOAL_CPU_PERCENT else 1
 

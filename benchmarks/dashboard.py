@@ -1,6 +1,7 @@
-"""`make bench-dashboard`: the memory of the dashboard, each minute, while it stays open in Chromium over the busy example shop.
+"""`make bench-dashboard`: print the dashboard's memory usage in Chromium once a minute.
 
-The page keeps what it was told of the last ten minutes. So its memory may grow for that long, and has to stay as it is from then on.
+The dashboard stays open on the example shop under load. The page retains ten minutes of history, so its memory usage
+may grow for that long and must stay flat afterwards.
 """
 
 import argparse
@@ -20,13 +21,15 @@ if TYPE_CHECKING:
     from playwright.sync_api import Page
 
 DEFAULT_RATE, BUSY_RATE = "RATE: 8", "RATE: 50"
-"""Calls a second, in the shop's mesh.yaml."""
+"""The request rate setting in the shop's mesh.yaml, in calls per second."""
 
 
 def main(arguments: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--minutes", type=int, default=30)
-    parser.add_argument("--page", default="", help="another page than the first: queues, services, topic/orders.v1")
+    parser.add_argument(
+        "--page", default="", help="page to open instead of the overview: queues, services, topic/orders.v1"
+    )
     options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as folder:
         shop = Path(folder) / "shop"
@@ -44,7 +47,7 @@ def main(arguments: Sequence[str]) -> None:
 
 
 def _format_memory_usage(page: "Page") -> str:
-    """What is left after a collection of garbage, and what the processes that draw pages take."""
+    """Format the heap size and DOM node count after a garbage collection, and the renderer processes' RSS."""
     session = page.context.new_cdp_session(page)
     session.send("HeapProfiler.collectGarbage")
     heap = session.send("Runtime.getHeapUsage")["usedSize"] / 2**20
@@ -55,7 +58,7 @@ def _format_memory_usage(page: "Page") -> str:
     processes = session.send("SystemInfo.getProcessInfo")["processInfo"]
     session.detach()
     renderer_mb = sum(Host.rss_mb(process["id"]) for process in processes if process["type"] == "renderer")
-    return f"{heap:6.1f} MB in JavaScript  {nodes:6,} nodes  {renderer_mb:5.0f} MB in all"
+    return f"{heap:6.1f} MB JS heap  {nodes:6,} DOM nodes  {renderer_mb:5.0f} MB RSS"
 
 
 if __name__ == "__main__":

@@ -1,10 +1,12 @@
-"""Mesh DNS beside a bare asyncio UDP echo of the same sizes, in one run: `python -m benchmarks.dns`.
+"""`python -m benchmarks.dns`: compare mesh DNS with a bare asyncio UDP echo server at the same packet sizes.
 
-Every server is a process of its own on uvloop, asked over one socket with so many questions under way. `echo` sends back as many
-bytes as mesh DNS would and reads nothing. `a`, `txt`, `absent` ask for names again and again, as apps do; `cookie` with an EDNS
-option that is new each time, as dig does; `new` spells each name as it never was, so that every answer is made anew.
+Each server is a separate process on uvloop. The client uses one socket and keeps 32 queries in flight. The echo server
+returns as many bytes as mesh DNS would, without parsing the query. The cases `a`, `txt` and `absent` repeat the same
+queries, as apps do. `cookie` adds a different EDNS cookie to each query, as dig does. `new` varies the capitalisation
+of each name, so that no answer comes from the cache.
 
-Rates mean something only beside the echo of their own round: rounds are shuffled, medians are of ratios.
+A rate is only meaningful relative to the echo server in the same round, so the case order is shuffled in each round and
+the report shows medians of ratios.
 """
 
 import argparse
@@ -47,15 +49,15 @@ QUERY_TYPES = {"a": 1, "txt": 16, "absent": 1, "cookie": 1, "new": 1}
 class Sample:
     case: str
     rate: float
-    """Answers a second."""
+    """Answers per second."""
     cpu_us: float
-    """Microseconds of the server's process an answer."""
+    """Server CPU time per answer, in microseconds."""
     size: int
-    """Bytes of an answer, the mean."""
+    """Mean answer size, in bytes."""
     round: int = 0
 
 
-# --- the servers --------------------------------------------------------------------------------------------------------------------
+# --- the servers ------------------------------------------------------------------------------------------------------
 
 
 class Echo(asyncio.DatagramProtocol):
@@ -71,7 +73,10 @@ class Echo(asyncio.DatagramProtocol):
 
 
 async def serve(size: int) -> None:
-    """`size` 0: mesh DNS; else an echo that answers with so many bytes. Prints its port, and at the end of its input its CPU time."""
+    """Run mesh DNS if `size` is 0, and otherwise an echo server whose responses have `size` bytes.
+
+    Prints the port, and then the process's CPU time for each line read from standard input.
+    """
     loop = asyncio.get_running_loop()
     if size:
         transport, _ = await loop.create_datagram_endpoint(lambda: Echo(size), local_addr=(LOOPBACK, 0))
@@ -103,7 +108,7 @@ class ServerProcess:
         self.port = int(process.stdout.readline())
 
     def cpu_seconds(self) -> float:
-        """Seconds so far."""
+        """Return the CPU time that the server has used so far."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write("\n")
@@ -121,11 +126,11 @@ def start_server(size: int) -> Iterator[ServerProcess]:
             process.kill()
 
 
-# --- the client ---------------------------------------------------------------------------------------------------------------------
+# --- the client -------------------------------------------------------------------------------------------------------
 
 
 def generate_queries(case: str) -> Iterator[bytes]:
-    """Without an end."""
+    """Return an endless iterator over the query packets of a case."""
     queries = [_build_query(case, number) for number in range(SERVICE_COUNT)]
     if case not in ("cookie", "new"):
         return itertools.cycle(queries)
@@ -139,12 +144,15 @@ def _build_query(case: str, number: int) -> bytes:
 
 
 def _with_cookie(packet: bytes, number: int) -> bytes:
-    """RFC 7873: its code is 10, it has eight bytes. It is the last record's, whose length is the message's end."""
+    """Append an EDNS cookie (RFC 7873: option code 10, eight bytes).
+
+    The OPT record is the last record, so the packet ends with its length field.
+    """
     return packet[:-2] + b"\0\x0c\0\x0a\0\x08" + number.to_bytes(8, "big")
 
 
 def _vary_case(packet: bytes, number: int) -> bytes:
-    """Letters in capitals where the round through the services has a one; 38,400 in all, then it begins again."""
+    """Capitalise the letters of "service" according to the bits of the pass number; repeats after 38,400 queries."""
     changed = bytearray(packet)
     for bit in range(len("service")):
         changed[HEADER_BYTES + 1 + bit] ^= 0x20 * (number // SERVICE_COUNT >> bit & 1)
@@ -152,7 +160,11 @@ def _vary_case(packet: bytes, number: int) -> bytes:
 
 
 def send_queries(port: int, queries: Iterator[bytes], seconds: float) -> tuple[int, float, int]:
-    """Answers, seconds, bytes of all answers. A datagram that is lost is asked again after a second without any."""
+    """Send queries in a closed loop. After a second without any answer, send one more to replace a lost datagram.
+
+    Returns:
+        The number of answers, the elapsed seconds and the total size of the answers in bytes.
+    """
     responses = size = 0
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.connect((LOOPBACK, port))
@@ -183,11 +195,11 @@ def measure(case: str, query_case: str, size: int, seconds: float) -> Sample:
     return Sample(case, responses / elapsed, cpu * 1e6 / responses, round(total / responses))
 
 
-# --- the run ------------------------------------------------------------------------------------------------------------------------
+# --- the run ----------------------------------------------------------------------------------------------------------
 
 
 def run_rounds(round_count: int, seconds: float, seed: int) -> list[Sample]:
-    """Each case next to the echo of its sizes, which of the two comes first by chance."""
+    """Run each case back to back with an echo server of the same packet size, in random order."""
     samples: list[Sample] = []
     sizes = {case: measure(case, case, 0, 0.1).size for case in QUERY_TYPES}
     for round_index in range(round_count):
@@ -208,7 +220,7 @@ def run_rounds(round_count: int, seconds: float, seed: int) -> list[Sample]:
 def format_table(samples: Sequence[Sample]) -> str:
     by_case_and_round = {(s.case, s.round): s for s in samples}
     rows = [
-        "| asked | answers /s | × echo (range) | echo /s | bytes | CPU us an answer: ours, echo |",
+        "| query | answers/s | × echo (range) | echo/s | bytes | CPU µs per answer: meshq, echo |",
         "|---|---|---|---|---|---|",
     ]
     for case in QUERY_TYPES:
@@ -237,7 +249,7 @@ def main() -> None:
     RESULTS_DIR.mkdir(exist_ok=True)
     file = RESULTS_DIR / f"dns-{time.strftime('%Y%m%d-%H%M%S')}.json"
     file.write_text(json.dumps([asdict(sample) for sample in samples], indent=1))
-    print(f"### Mesh DNS beside a bare UDP echo of the same sizes (goal {GOAL_RATIO} of it)\n\n{format_table(samples)}")
+    print(f"### Mesh DNS compared with a bare UDP echo (goal: {GOAL_RATIO} × echo)\n\n{format_table(samples)}")
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
 
 

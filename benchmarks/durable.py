@@ -1,8 +1,8 @@
-"""Durable messages beside plain pika on the same three-member quorum queues: accepting them, in ones and in batches, and draining
-a queue of them into an app.
+"""Benchmarks of durable messages: accepting them singly and in batches, and draining a backlog into an app.
 
-All cases use one virtual host, whose queues are purged after each, so baseline and mesh write to and read from the very same
-queues with the same arguments. What the baseline publishes is BODY alone: the envelope is the mesh's own cost.
+All cases use one virtual host whose queues are purged after each case, so the baseline (plain pika) and the mesh use
+the same three-member quorum queues with the same arguments. The baseline publishes only `BODY`: the envelope counts as
+overhead of the mesh.
 """
 
 import json
@@ -38,7 +38,7 @@ WORK_QUEUE = topology.work_queue(TOPIC)
 SUBSCRIPTION_QUEUE = topology.subscription_queue(mesh.SERVICE, "bench", topic_name(EVENT, 1))
 RESULTS_QUEUE = topology.results_queue(mesh.CALLER)
 EXTERNAL_QUEUE = "bench"
-"""A queue that the mesh has not made."""
+"""A queue that is not managed by the mesh."""
 QUEUES = (WORK_QUEUE, SUBSCRIPTION_QUEUE, RESULTS_QUEUE, EXTERNAL_QUEUE)
 
 CALL_PATH = f"/v1/call/{mesh.SERVICE}@1/work"
@@ -46,17 +46,17 @@ EVENT_PATH = f"/v1/publish/{EVENT}"
 CONCURRENCY = 32
 BATCH_SIZE = 100
 PUBLISHER_COUNTS = (1, 4)
-"""Who publish batches, each one at a time: it posts, or publishes on plain pika, the next when all of one is confirmed."""
+"""Numbers of concurrent batch publishers. Each sends its next batch when the previous one is fully confirmed."""
 ACK_EVERY = 50
 SDK_CONCURRENCY = "400"
-"""Handlers at once: what one event loop has room for, as its app would say."""
-BATCHED_ACKS_CASE = f"baseline, {ACK_EVERY} to an ack"
-FULL_WINDOW_CASE = "baseline, its window kept full"
+"""Number of concurrent handlers that an app would configure for one event loop."""
+BATCHED_ACKS_CASE = f"baseline, {ACK_EVERY} messages per ack"
+FULL_WINDOW_CASE = "baseline, full confirm window"
 BASELINE_MODULE = "benchmarks.baseline_durable"
 
 
 def declare_queues(cluster: Cluster, vhost: str) -> None:
-    """Every queue, with three members each."""
+    """Declare all benchmark queues, and wait until each has three members."""
     declared = shared_topology() + service_topology(TOPIC) + results_topology(mesh.CALLER)
     declared += subscription_topology(SUBSCRIPTION_QUEUE, event_bindings(SUBSCRIPTION_QUEUE, topic_name(EVENT, 1)))
     declared += Topology(queues=(Queue(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
@@ -65,15 +65,18 @@ def declare_queues(cluster: Cluster, vhost: str) -> None:
 
 
 def _are_queues_ready(cluster: Cluster, vhost: str) -> bool:
-    """RabbitMQ 3.10 can start a queue with a member short, which would then have less to do. Everybody connects to the first
-    node, so that one is to lead them."""
+    """Return whether every queue has all its members and is led by the first node.
+
+    RabbitMQ 3.10 can start a queue with one member missing, which would reduce the replication work. All clients
+    connect to the first node, so it should be the leader.
+    """
     queues = {queue["name"]: queue for queue in cluster.management.queues(vhost)}
     benchmark_queues = [queues.get(name, {}) for name in QUEUES]
     online = all(len(queue.get("online", ())) == len(cluster.nodes) for queue in benchmark_queues)
     return online and all(queue["leader"] == cluster.nodes[0].name for queue in benchmark_queues)
 
 
-# --- accepting --------------------------------------------------------------------------------------------------------------
+# --- accepting --------------------------------------------------------------------------------------------------------
 
 
 def _measure_durable_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
@@ -99,7 +102,7 @@ def _measure_batch_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
 
 
 def _measure_full_window(bench: BenchEnvironment) -> Iterator[Sample]:
-    """No goal of ours, but what pika can do: nobody waits for a whole batch."""
+    """Measure pika with a sliding confirm window instead of batches. For reference only: no goal depends on it."""
     for publishers in PUBLISHER_COUNTS:
         with _purge_afterwards(bench):
             command = [BASELINE_MODULE, "publish", bench.url, SUBSCRIPTION_QUEUE]
@@ -125,19 +128,19 @@ def _measure_sdk_batches(bench: BenchEnvironment) -> Iterator[Sample]:
 
 
 def _build_settings(bench: BenchEnvironment) -> dict[str, str]:
-    """With an empty registry and store."""
+    """Return sidecar settings with an empty registry and store."""
     return mesh.mesh_settings(bench.url, bench.registry.new_database())
 
 
 @contextmanager
 def _start_sender(settings: Mapping[str, str]) -> Iterator[mesh.SidecarProcess]:
-    """A ready sidecar of an app that only sends; nobody consumes what it sends."""
+    """Start a sidecar that only sends, and wait until it is ready. Its messages have no consumer."""
     with mesh.start_sidecar({**settings, "MESHQ_SERVICE": mesh.CALLER}) as sidecar:
         sidecar.wait_ready()
         yield sidecar
 
 
-# --- draining ---------------------------------------------------------------------------------------------------------------
+# --- draining ---------------------------------------------------------------------------------------------------------
 
 
 def _measure_drain_baseline(
@@ -153,7 +156,7 @@ def _measure_drain_baseline(
 
 
 def _fill_queue(common: Mapping[str, str], load: Sequence[str], bench: BenchEnvironment) -> None:
-    """Messages that a sidecar took from HTTP. It is gone then: results stay in its queue."""
+    """Fill a queue by sending HTTP requests to a sidecar. The sidecar then stops, so results stay in its queue."""
     with _start_sender(common) as sender:
         _run_to_completion(["benchmarks.http_load", str(sender.port), *load, "--durable", "--count", str(bench.count)])
 
@@ -175,7 +178,7 @@ def _measure_sdk_drain(bench: BenchEnvironment) -> Iterator[Sample]:
 
 
 def _measure_drain(group: str, queue: str, load: Sequence[str], bench: BenchEnvironment) -> Iterator[Sample]:
-    """Through another sidecar into the app."""
+    """Fill a queue through one sidecar, and measure draining it into the app through another."""
     common = _build_settings(bench)
     with _purge_afterwards(bench):
         _fill_queue(common, load, bench)
@@ -186,7 +189,7 @@ def _measure_drain(group: str, queue: str, load: Sequence[str], bench: BenchEnvi
 
 
 def _measure_external_drain(bench: BenchEnvironment) -> Iterator[Sample]:
-    """Messages of plain pika, from a queue that the sidecar only takes from."""
+    """Measure draining native AMQP messages, published with plain pika, from an external queue."""
     subscriptions = json.dumps([{"from": {"queue": EXTERNAL_QUEUE}, "path": "/on/event"}])
     with _purge_afterwards(bench):
         _run_to_completion([BASELINE_MODULE, "fill", bench.url, EXTERNAL_QUEUE, "--count", str(bench.count)])
@@ -217,12 +220,12 @@ def _run_to_completion(command: Sequence[str]) -> None:
     run([executable, "-m", *command], check=True, timeout=300)
 
 
-# --- the queues -------------------------------------------------------------------------------------------------------------
+# --- the queues -------------------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def _purge_afterwards(bench: BenchEnvironment) -> Iterator[None]:
-    """Empty afterwards."""
+    """Purge all benchmark queues on exit."""
     try:
         yield
     finally:
@@ -232,7 +235,7 @@ def _purge_afterwards(bench: BenchEnvironment) -> Iterator[None]:
 
 
 def _check_empty(bench: BenchEnvironment, queue: str) -> None:
-    """All was acknowledged: what a consumer that is gone had not settled would be waiting again."""
+    """Wait until the queue is empty. Messages that a stopped consumer had not acknowledged would be requeued."""
     with _open_channel(bench) as channel:
         wait_until(
             lambda: channel.queue_declare(queue, passive=True).method.message_count == 0,

@@ -1,5 +1,4 @@
-"""The app behind the second sidecar: answers with what it was sent, and does as little besides as Python can, so that what is
-measured is the mesh."""
+"""The echo app behind the second sidecar. It does as little as possible, so that the benchmark measures the mesh."""
 
 import asyncio
 import sys

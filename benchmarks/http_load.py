@@ -1,5 +1,7 @@
-"""POSTs over kept-alive connections, one a caller, by as little code as Python needs for it: a closed loop for some seconds, or
-so many messages with `--count`, which fills a queue and prints nothing."""
+"""A minimal HTTP load generator that sends POST requests over one keep-alive connection per caller.
+
+It runs a closed loop for `--seconds`. With `--count`, it sends that many messages to fill a queue and prints nothing.
+"""
 
 import argparse
 import asyncio
@@ -18,7 +20,7 @@ from meshq.adapters.http.connection import HTTP2_PREFACE
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
 END_STREAM, END_HEADERS = 1, 4
 HPACK_STATUS_200 = b"\x88"
-"""`:status: 200` in a compressed header, at its beginning."""
+"""The HPACK encoding of `:status: 200`, found at the start of a header block."""
 
 
 class Http1Caller(asyncio.Protocol):
@@ -51,7 +53,7 @@ class Http1Caller(asyncio.Protocol):
 
 
 class Http2Caller(Http1Caller):
-    """The same in HTTP/2. What it sends is as short as a browser's second request: the server knows the fields already."""
+    """An HTTP/2 caller. After the first request, headers are sent as HPACK table indexes, as a browser does."""
 
     def __init__(self, path: str, port: int) -> None:
         encoder = Encoder()
@@ -69,7 +71,7 @@ class Http2Caller(Http1Caller):
         )
 
     def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
-        """`request` is the body."""
+        """Send a request. Unlike in the base class, `request` is only the body."""
         header = self._first_header_block if self._stream == 1 else self._indexed_header_block
         frames = _encode_frame(HEADERS, header, self._stream, END_HEADERS) + _encode_frame(
             DATA, request, self._stream, END_STREAM
@@ -102,12 +104,12 @@ def _is_echoed(status: int, body: bytes) -> bool:
 
 
 def _is_accepted(status: int, body: bytes) -> bool:
-    """Every one of them, and each has a queue."""
+    """Return whether every message was accepted and routed to a queue."""
     return status == 202 and b'"refused"' not in body and b'"subscribers": 0' not in body
 
 
 def build_batch(size: int) -> bytes:
-    """So many CloudEvents, each with BODY for its data."""
+    """Return a batch of `size` CloudEvents, each with `BODY` as its data."""
     data = json.loads(BODY)
     common = {"specversion": "1.0", "source": "/bench", "type": "bench.happened", "datacontenttype": "application/json"}
     return json.dumps([{**common, "id": str(number), "data": data} for number in range(size)]).encode()
@@ -150,7 +152,7 @@ async def generate_load(arguments: argparse.Namespace) -> None:
         status, body = await caller.call(request)
         idle_callers.append(caller)
         if not is_expected(status, body):
-            raise RuntimeError(f"not the answer: {status} {body[:300]!r}")
+            raise RuntimeError(f"unexpected response: {status} {body[:300]!r}")
 
     messages = size or 1
     if arguments.count:
@@ -166,11 +168,13 @@ def main() -> None:
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument(
-        "--durable", action="store_true", help="expect 202; for what is not a batch, with respond-async"
+        "--durable", action="store_true", help="expect 202; single messages are sent with Prefer: respond-async"
     )
-    parser.add_argument("--http2", action="store_true", help="only for waited calls")
-    parser.add_argument("--batch", type=int, default=0, help="so many events in each POST")
-    parser.add_argument("--count", type=int, default=0, help="end after so many messages, a whole number of batches")
+    parser.add_argument("--http2", action="store_true", help="use HTTP/2 (request-reply calls only)")
+    parser.add_argument("--batch", type=int, default=0, help="number of events per request")
+    parser.add_argument(
+        "--count", type=int, default=0, help="stop after this many messages, rounded up to whole batches"
+    )
     uvloop.run(generate_load(parser.parse_args()))
 
 

@@ -1,7 +1,7 @@
-"""How long the commands of docs/deploying.md take, from an empty cluster on: `make bench-kubernetes`.
+"""`make bench-kubernetes`: time the commands in docs/deploying.md, starting from an empty cluster.
 
-With a real Kubernetes API server, RabbitMQ and Redis. Nothing runs in the cluster, so the time in which it would fetch images and start
-pods is not in the figures. Each command runs as a program of its own, as from a shell.
+Uses a real Kubernetes API server, RabbitMQ and Redis. No pods run in the cluster, so the results exclude image pulls
+and pod startup. Each command runs as a separate process, as it would from a shell.
 """
 
 import json
@@ -39,7 +39,7 @@ spec:
 
 
 def read_documented_commands() -> list[str]:
-    """Those of the page, and one before and after them."""
+    """Return the commands in docs/deploying.md, preceded by a preflight check and followed by a large injection."""
     texts = (block.text for block in code_blocks(ROOT / "docs" / "deploying.md"))
     (script,) = (text for text in texts if text.startswith("meshq policy apply policy.yaml"))
     return ["meshq check --pre", *re.sub(" +#.*", "", script).splitlines(), "meshq inject many.yaml"]
@@ -89,7 +89,7 @@ def main() -> None:
                 ["bash", "-o", "pipefail", "-c", command], cwd=folder, env=env, capture_output=True, check=False
             )
             print(f"{time.perf_counter() - started_at:5.1f} s  {command}", flush=True)
-            if result.returncode and "check" not in command:  # which may find fault with these servers
+            if result.returncode and "check" not in command:  # `meshq check` may report problems with the test servers
                 sys.exit(result.stderr.decode())
 
 

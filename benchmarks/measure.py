@@ -1,7 +1,8 @@
-"""Processes, their CPU time and memory, and one client's run over them.
+"""Runs benchmark clients and measures the CPU time and memory of the processes involved.
 
-A client is a process that prints `measuring` when what counts begins, and then its figures as one line of JSON:
-`{"calls","seconds","cpu","p50_ms","p99_ms"}`, calls being messages, cpu its own seconds; no percentiles where nothing waits.
+A client is a process that prints `measuring` when the measurement starts, and then its result as one line of JSON with
+the keys `calls` (number of messages), `seconds`, `cpu` (its own CPU seconds), `p50_ms` and `p99_ms`. The percentiles
+are null for a client that measures no latency.
 """
 
 import asyncio
@@ -25,23 +26,23 @@ _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 @dataclass
 class Sample:
-    """One case at one concurrency in one round."""
+    """The result of one case at one concurrency in one round."""
 
     case: str
     concurrency: int
-    """Messages under way at once."""
+    """Number of messages in flight."""
     rate: float
-    """Messages a second."""
+    """Messages per second."""
     p50_ms: float | None
     p99_ms: float | None
-    """Of what the client waits for: one message, or one batch. None where nobody waits."""
+    """Latency of one message or one batch. None if the case measures no latency."""
     cpu_ms: dict[str, float]
-    """CPU milliseconds a message, by process."""
+    """CPU milliseconds per message, by process name."""
     rss_mb: dict[str, float]
     steal_percent: float
-    """Of the machine's time taken by others on its host: distrust a round with much of it."""
+    """CPU steal time: the share taken by other guests of the host. A round with a high value is unreliable."""
     group: str = "calls"
-    """Which baseline it is beside: the case `baseline` of the same group, concurrency and round."""
+    """The sample is compared with the `baseline` case of the same group, concurrency and round."""
     round: int = 0
     extra: dict[str, Any] = field(default_factory=dict)
 
@@ -57,14 +58,14 @@ class Sample:
 
 
 class Host:
-    """What /proc says."""
+    """Starts processes and reads their statistics from /proc."""
 
     @staticmethod
     @contextmanager
     def start_process(
         *module: str, ready_line: str = "", env: Mapping[str, str] | None = None
     ) -> Iterator["subprocess.Popen[str]"]:
-        """`python -m <module>`, once it has printed `ready_line`."""
+        """Start `python -m <module>`, and yield the process once it has printed `ready_line`."""
         process = subprocess.Popen(
             [sys.executable, "-m", *module], stdout=subprocess.PIPE, text=True, env={**os.environ, **(env or {})}
         )
@@ -73,7 +74,7 @@ class Host:
                 assert process.stdout is not None
                 line = process.stdout.readline().strip()
                 if line != ready_line:
-                    raise RuntimeError(f"{' '.join(module)} said {line!r}, not {ready_line!r}")
+                    raise RuntimeError(f"{' '.join(module)} printed {line!r}, expected {ready_line!r}")
             yield process
         finally:
             process.terminate()
@@ -95,14 +96,14 @@ class Host:
 
     @staticmethod
     def cpu_ticks() -> tuple[int, int]:
-        """(all, stolen) in ticks."""
+        """Return the machine's total and stolen CPU time, in clock ticks."""
         with open("/proc/stat") as stat:
             fields = [int(x) for x in stat.readline().split()[1:9]]
         return sum(fields), fields[7]
 
     @staticmethod
     def broker_pids() -> list[int]:
-        """The broker's processes: those of Erlang that this process started."""
+        """Return the PIDs of the broker nodes: the Erlang VMs that descend from this process."""
         pids = []
         for entry in os.listdir("/proc"):
             try:
@@ -129,14 +130,14 @@ class Host:
 def run_client(
     case: str, command: Sequence[str], concurrency: int, seconds: float, pids: Mapping[str, int], group: str = "calls"
 ) -> Sample:
-    """Run a closed-loop client process; CPU of `pids` and of the broker over its measured time."""
+    """Run a closed-loop client, and measure the CPU time of `pids` and of the broker during its run."""
     with start_client(*command, "--concurrency", str(concurrency), "--seconds", str(seconds)) as process:
         return collect_sample(process, case, concurrency, pids, group)
 
 
 @contextmanager
 def start_client(*module: str) -> Iterator["subprocess.Popen[str]"]:
-    """`python -m <module>`, which ends by itself unless the body raises."""
+    """Start `python -m <module>`. Wait for it to exit afterwards, or kill it if the `with` block raises."""
     process = subprocess.Popen([sys.executable, "-m", *module], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     try:
@@ -157,7 +158,10 @@ def collect_sample(
     group: str,
     role: str = "client",
 ) -> Sample:
-    """What a client process (`role` is its name among the CPU figures) says, and the CPU of `pids` and of the broker meanwhile."""
+    """Read a client's result, and measure the CPU time of `pids` and of the broker during its run.
+
+    `role` is the client's key in `Sample.cpu_ms`.
+    """
     assert process.stdout is not None
     expect_line(process, "measuring")
     before = {name: Host.cpu_seconds(pid) for name, pid in pids.items()}
@@ -165,10 +169,10 @@ def collect_sample(
     host_before = Host.cpu_ticks()
     line = process.stdout.readline()
     if not line:
-        raise RuntimeError(f"{group}/{case}: the client ended without figures")
+        raise RuntimeError(f"{group}/{case}: the client exited without printing a result")
     result = json.loads(line)
     after = {name: Host.cpu_seconds(pid) for name, pid in pids.items()}
-    # A node starts short-lived helpers of its own; one that ended meanwhile used nothing worth counting.
+    # A broker node starts short-lived helper processes. The CPU time of those that have exited is negligible.
     broker_cpu = sum(Host.cpu_seconds(pid) - broker_before[pid] for pid in Host.broker_pids() if pid in broker_before)
     total, stolen = (b - a for a, b in zip(host_before, Host.cpu_ticks(), strict=True))
     calls = result["calls"]
@@ -188,15 +192,15 @@ def collect_sample(
 
 
 def expect_line(process: "subprocess.Popen[str]", expected: str) -> None:
-    """Raises RuntimeError when the next line it prints is another."""
+    """Read one line from the process, and raise RuntimeError if it is not `expected`."""
     assert process.stdout is not None
     line = process.stdout.readline().strip()
     if line != expected:
-        raise RuntimeError(f"the client said {line!r}, not {expected!r}")
+        raise RuntimeError(f"the client printed {line!r}, expected {expected!r}")
 
 
 class DrainMeter:
-    """The figures of a client that drains: from the first message to the `count`-th."""
+    """Measures and prints a draining client's result, from the first message to the `count`-th."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -221,8 +225,10 @@ def _build_result(calls: int, seconds: float, cpu: float, p50_ms: float | None, 
 async def run_closed_loop(
     call: Callable[[], Awaitable[None]], concurrency: int, seconds: float, messages: int = 1
 ) -> None:
-    """`concurrency` callers, each with one call at a time; prints `measuring` after warming up, then the figures. `messages` is
-    how many there are in a call."""
+    """Run `concurrency` callers that each make one call at a time.
+
+    Prints `measuring` after the warm-up, and then the result. `messages` is the number of messages per call.
+    """
     clock = time.perf_counter
 
     async def caller(deadline: float, latencies: list[float]) -> None:
@@ -245,7 +251,7 @@ async def run_closed_loop(
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:
-    """Seconds until it held."""
+    """Wait until `predicate` is true, and return the elapsed seconds."""
     started_at = time.perf_counter()
     wait_for(predicate, 30, description, poll=0.01)
     return time.perf_counter() - started_at

@@ -1,4 +1,4 @@
-"""Sidecars as processes of their own, as a pod each would have them, and the pair of them that waited calls go through."""
+"""Starts sidecars as separate processes, as in pods, singly or as a pair for request-reply calls."""
 
 import json
 import os
@@ -22,17 +22,17 @@ CALLER = "caller"
 @dataclass(frozen=True)
 class SidecarPair:
     port: int
-    """Of the calling side's sidecar."""
+    """Port of the calling sidecar."""
     pids: Mapping[str, int]
     startup_seconds: Mapping[str, float]
-    """Seconds from the start of each process to its /readyz saying so."""
+    """Seconds from the start of each process until its /readyz succeeded."""
     gateway_port: int = 0
-    """It takes HTTP/1.1 and HTTP/2. 0: there is no gateway."""
+    """The gateway's port for HTTP/1.1 and HTTP/2, or 0 if there is no gateway."""
 
 
 @contextmanager
 def start_pair(broker_url: str, registry_url: str, **settings: str) -> Iterator[SidecarPair]:
-    """`settings`: more variables of both sidecars."""
+    """Start two sidecars and an echo app. `settings` are extra environment variables for both sidecars."""
     app_port = free_port()
     common = mesh_settings(broker_url, registry_url) | settings
     with ExitStack() as stack:
@@ -47,7 +47,7 @@ def start_pair(broker_url: str, registry_url: str, **settings: str) -> Iterator[
 
 @contextmanager
 def start_sdk_pair(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
-    """The same with an app on the SDK behind it, over the link."""
+    """Start two sidecars and an SDK app that is connected over the link."""
     common = mesh_settings(broker_url, registry_url)
     with ExitStack() as stack:
         callee = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": SERVICE, "MESHQ_APP_CONCURRENCY": "64"}))
@@ -62,7 +62,7 @@ def start_sdk_pair(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
 
 @contextmanager
 def start_pair_with_gateway(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
-    """The gateway calls the same service as sidecar A."""
+    """Start a sidecar pair and a gateway that calls the same service as sidecar A."""
     with ExitStack() as stack:
         sidecars = stack.enter_context(start_pair(broker_url, registry_url))
         port, file = free_port(), Path(stack.enter_context(TemporaryDirectory())) / "gateway.yaml"
@@ -86,7 +86,7 @@ def app_settings(app_port: int) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class SidecarProcess:
-    """A sidecar's process, begun and perhaps not ready yet."""
+    """A sidecar process that has been started but may not be ready yet."""
 
     process: "subprocess.Popen[bytes]"
     port: int
@@ -101,18 +101,18 @@ class SidecarProcess:
         return f"http://127.0.0.1:{self.port}"
 
     def is_consuming(self) -> bool:
-        """Whether it takes messages."""
+        """Return whether the sidecar is consuming messages."""
         with urllib.request.urlopen(f"{self.url}/v1/self", timeout=1) as response:
             return bool(json.load(response)["consuming"])
 
     def wait_ready(self) -> float:
-        """Seconds that it took."""
+        """Wait until the sidecar is ready, and return the elapsed seconds."""
         return wait_until(lambda: _is_ready(self.process, self.admin_port), "a ready sidecar")
 
 
 @contextmanager
 def start_sidecar(settings: Mapping[str, str], *module: str) -> Iterator[SidecarProcess]:
-    """`module`: another program with the settings of a sidecar, and its arguments."""
+    """Start a sidecar. `module` names another module to run with the sidecar's settings, and its arguments."""
     port, admin = free_port(), free_port()
     env = {
         **os.environ,
@@ -136,7 +136,7 @@ def start_sidecar(settings: Mapping[str, str], *module: str) -> Iterator[Sidecar
 
 def _is_ready(process: "subprocess.Popen[bytes]", admin_port: int) -> bool:
     if process.poll() is not None:
-        raise RuntimeError(f"the sidecar ended with {process.returncode}")
+        raise RuntimeError(f"the sidecar exited with status {process.returncode}")
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{admin_port}/readyz", timeout=1) as response:
             return bool(response.status == 200)

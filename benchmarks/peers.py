@@ -1,5 +1,7 @@
-"""The other frameworks, by their own harness: a folder with `run_peers.py`, which is copied to a scratch place and run there
-against our cluster, one round at a time between ours."""
+"""Measures other frameworks (peers) with their own harness, a directory that contains `run_peers.py`.
+
+The harness is copied to a temporary directory and run against the benchmark's cluster, interleaved with meshq's cases.
+"""
 
 import json
 import os
@@ -17,20 +19,21 @@ from tests.support.servers.rabbitmq import Cluster
 
 QUEUE_TYPE = "quorum"
 VHOST = "/"
-"""The only one that the harness knows."""
+"""The only virtual host that the harness supports."""
 
 
 class Workload(NamedTuple):
-    """One of the harness's, and which of its cases stands beside a group of ours."""
+    """The workload and case of the peer harness that correspond to one of meshq's case groups."""
 
     name: str
     peers: tuple[str, ...]
     case: str = ""
     concurrency: int | None = None
-    """Messages under way at once; None: as its result says."""
+    """Number of messages in flight, or None to take it from the harness's result."""
 
 
-# Moleculer neither publishes with confirms nor drains durably: the library under it stands in.
+# Moleculer supports neither publisher confirms nor durable consumption, so its underlying library (amqplib) is measured
+# instead.
 WORKLOADS = {
     "calls": Workload("w1", ("aiopika_plain", "nameko_rpc", "faststream_rabbit", "moleculer")),
     "durable": Workload("w2", ("aiopika_plain", "nameko_rpc", "faststream_rabbit", "amqplib"), "c32", 32),
@@ -51,7 +54,7 @@ class PeerHarness:
         self._rounds = 0
 
     def run(self, group: str, peer: str, seconds: float, count: int) -> Iterator[Sample]:
-        """`count` messages are drained, where that is what is done."""
+        """Run one round of a peer's workload. `count` is the number of messages for drain workloads."""
         workload = WORKLOADS[group]
         self._rounds += 1
         run_name = f"{peer}-{self._rounds}"
@@ -73,11 +76,11 @@ class PeerHarness:
         results = self._folder / "results" / f"{run_name}.jsonl"
         for line in results.read_text().splitlines() if results.exists() else ():
             row = json.loads(line)
-            # It asks the management API at a port of its own choosing and notes "? ..." when nobody is there.
+            # The harness queries the management API on a port of its own choosing, and records "? ..." if that fails.
             degraded_queues = [queue for queue in row.get("degraded", ()) if not queue.startswith("?")]
             if "rate" not in row or degraded_queues:
                 print(
-                    f"{peer}: no figure ({row.get('error') or f'members missing in {degraded_queues}'})",
+                    f"{peer}: no result ({row.get('error') or f'members missing in {degraded_queues}'})",
                     file=sys.stderr,
                 )
                 continue
@@ -97,7 +100,7 @@ class PeerHarness:
 
 @contextmanager
 def prepare_harness(source: Path, cluster: Cluster) -> Iterator[PeerHarness]:
-    """A scratch copy of the harness with what it needs installed."""
+    """Copy the harness to a temporary directory and install its dependencies."""
     folder = Path(tempfile.mkdtemp(prefix="meshq-peers-"))
     try:
         shutil.copytree(source, folder, dirs_exist_ok=True, copy_function=shutil.copyfile)

@@ -1,15 +1,16 @@
-"""`make bench-registry`: a mesh of simulated sidecars on one Redis of its own, by the commands of the registry's own adapter.
+"""`make bench-registry`: load a dedicated Redis server with simulated sidecars that use the real registry adapter.
 
-In three phases all of them renew every 5 s (+-10 %) with their load: alone; with all of them watching too, while nothing changes;
-and while somebody's state changes every few seconds. What is measured: CPU of Redis, how long a renewal takes, how long after a
-change each watcher has the new picture, memory of Redis.
+All sidecars send a heartbeat with their load every 5 s (+-10 %). There are three phases: heartbeats only; all sidecars
+also watch the registry while nothing changes; and one instance changes state every few seconds. The benchmark measures
+Redis CPU and memory, heartbeat latency, and the delay until each watcher has the new snapshot.
 
-The sidecars are simulated in a few processes beside Redis, on the same cores, and what they measure contains what they cost: a
-reply waits until its process comes to it. How late they are themselves is therefore measured too, and said beside. To keep that
-down, those of one process have a decoder in common, and connections that cost less than the library's (registry_light.py; --library
-goes without): every command is sent, and every reply read.
+The sidecars are simulated in a few processes that share the cores with Redis, so the latencies include the simulators'
+own event-loop lag. That lag is measured and reported too. To keep it low, the sidecars of a process share a decoder and
+use cheaper connections than redis-py's (see registry_light.py; --library uses redis-py's). Every command is still sent
+and every reply read.
 
-Redis runs on broker-config/redis.conf, with its log of writes on, and with room for all the connections.
+Redis runs with broker-config/redis.conf, the append-only file enabled, and a `maxclients` high enough for all
+connections.
 """
 
 import argparse
@@ -43,10 +44,10 @@ from tests.support.servers.processes import ServerUnavailableError
 
 RESULTS_DIR = Path(__file__).parent / "results"
 CONNECTIONS_PER_SIDECAR = 2
-"""Of one sidecar: one for calls, one that waits for a change."""
+"""One connection for commands, and one that blocks waiting for changes."""
 SPARE_CONNECTIONS = 500
 SETTLE_SECONDS = 6.0
-"""Seconds before a phase is measured: longer than between two renewals."""
+"""Pause before a phase is measured. Longer than the heartbeat interval."""
 
 
 class SimulatorProcess:
@@ -64,12 +65,12 @@ class SimulatorProcess:
         assert self._process.stdout is not None
         line = self._process.stdout.readline().strip()
         if not line:
-            raise RuntimeError("a simulating process ended before it was told to")
+            raise RuntimeError("a simulator process exited unexpectedly")
         return line
 
 
 def send_to_all(simulations: Sequence[SimulatorProcess], command: str) -> list[str]:
-    """Returns when all of them answered."""
+    """Send a command to all simulators, and return their responses."""
     for simulation in simulations:
         simulation.send_command(command)
     return [simulation.read_response() for simulation in simulations]
@@ -87,7 +88,7 @@ def start_simulator(url: str, first: int, count: int, services: int, use_redis_p
     simulation = SimulatorProcess(process)
     try:
         if simulation.read_response() != "ready":
-            raise RuntimeError("a simulating process did not start")
+            raise RuntimeError("a simulator process did not start")
         yield simulation
         simulation.send_command("stop")
         process.wait(60)
@@ -96,14 +97,14 @@ def start_simulator(url: str, first: int, count: int, services: int, use_redis_p
         process.communicate()
 
 
-# --- measuring --------------------------------------------------------------------------------------------------------------
+# --- measuring --------------------------------------------------------------------------------------------------------
 
 
 def measure(arguments: argparse.Namespace) -> Result:
     redis_binary = servers.find_installed()
     if redis_binary is None:
         raise ServerUnavailableError(
-            "the benchmark needs an installed Redis, to start one of its own: `make test` installs it"
+            "the benchmark needs an installed Redis, to start a dedicated server: run `make test` to install it"
         )
     with ExitStack() as stack:
         server = stack.enter_context(servers.local_redis(redis_binary))
@@ -126,7 +127,7 @@ def measure(arguments: argparse.Namespace) -> Result:
             print_progress(str(result))
             return result
 
-        phases = [run_phase("renewing")]
+        phases = [run_phase("heartbeats")]
         memory_registered = client.info("memory")
         send_to_all(simulations, "watch")
         phases.append(run_phase("watching"))
@@ -165,16 +166,16 @@ def _measure_phase(
     during: Callable[[], list[StateChange]],
 ) -> Phase:
     time.sleep(SETTLE_SECONDS)
-    send_to_all(simulations, "figures")
+    send_to_all(simulations, "stats")
     before, host_before, started_at = client.info(), Host.cpu_ticks(), time.monotonic()
     changes = during()
     time.sleep(max(0.0, seconds - (time.monotonic() - started_at)))
     elapsed, after, host_after = time.monotonic() - started_at, client.info(), Host.cpu_ticks()
-    all_stats: list[dict[str, Any]] = [json.loads(line) for line in send_to_all(simulations, "figures")]
+    all_stats: list[dict[str, Any]] = [json.loads(line) for line in send_to_all(simulations, "stats")]
     total, stolen = (b - a for a, b in zip(host_before, host_after, strict=True))
-    heartbeat_latencies = sorted(ms for stats in all_stats for ms in stats["renewMs"])
-    loop_lags = sorted(ms for stats in all_stats for ms in stats["lateMs"])
-    observations = [(revision, at) for stats in all_stats for revision, at in stats["seen"]]
+    heartbeat_latencies = sorted(ms for stats in all_stats for ms in stats["heartbeatMs"])
+    loop_lags = sorted(ms for stats in all_stats for ms in stats["loopLagMs"])
+    observations = [(revision, at) for stats in all_stats for revision, at in stats["observations"]]
     return Phase(
         name,
         elapsed,
@@ -201,7 +202,10 @@ def _measure_phase(
 def _propagation_delays(
     change: StateChange, following: StateChange | None, observations: Sequence[tuple[int, float]]
 ) -> list[float]:
-    """Milliseconds until each watcher had a picture with this change, sorted; of those that had one before the next change."""
+    """Return the sorted delays, in milliseconds, until each watcher had a snapshot with this change.
+
+    Watchers that first received it together with the following change are omitted.
+    """
     return sorted(
         (at - change.started_at) * 1000
         for revision, at in observations
@@ -210,7 +214,7 @@ def _propagation_delays(
 
 
 async def _make_changes(url: str, services: int, count: int, interval: float) -> list[StateChange]:
-    """The state of one more instance changes. One that Redis does not answer in time is left out, and tried again as the next."""
+    """Change the state of an extra instance `count` times. A change that times out is omitted from the result."""
     registry = RedisRegistry(url, MESH)
     instance = build_instance(1000 * services, services)
     changes: list[StateChange] = []
@@ -242,7 +246,7 @@ async def _make_changes(url: str, services: int, count: int, interval: float) ->
         await registry.close()
 
 
-# --- the command ------------------------------------------------------------------------------------------------------------
+# --- the command ------------------------------------------------------------------------------------------------------
 
 
 def main() -> None:
@@ -262,19 +266,19 @@ def _parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--instances", type=int, default=5000)
     parser.add_argument("--services", type=int, default=100)
-    parser.add_argument("--processes", type=int, default=2, help="that simulate them")
-    parser.add_argument("--library", action="store_true", help="simulate over connections of the Redis library")
-    parser.add_argument("--seconds", type=float, default=30.0, help="of each phase, at the least")
+    parser.add_argument("--processes", type=int, default=2, help="number of simulator processes")
+    parser.add_argument("--library", action="store_true", help="use redis-py connections in the simulators")
+    parser.add_argument("--seconds", type=float, default=30.0, help="minimum duration of each phase")
     parser.add_argument("--changes", type=int, default=8)
     parser.add_argument("--every", type=float, default=8.0, help="seconds between two changes")
     arguments = parser.parse_args()
     if not 1 <= arguments.processes <= arguments.instances:
-        parser.error("--processes: each is to simulate one instance at the least")
+        parser.error("--processes must be between 1 and --instances")
     return arguments
 
 
 def _raise_open_file_limit(instances: int) -> None:
-    """For Redis, which this process starts."""
+    """Raise this process's open file limit, which the Redis server inherits."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = CONNECTIONS_PER_SIDECAR * instances + 2 * SPARE_CONNECTIONS
     if soft < needed:

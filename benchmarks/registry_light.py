@@ -1,9 +1,10 @@
-"""What makes thousands of the registry's adapters affordable in one process: the adapter itself is not changed, and Redis gets the same
-commands and gives the same replies, but
+"""Optimisations that let one process run thousands of registry adapters.
 
-- a connection is a few lines here and not the library's, which costs a few times as much CPU;
-- what several readers read of a service is decoded once for all of a process, because real sidecars decode on machines of
-  their own.
+The adapter itself is unchanged, and Redis receives the same commands and returns the same replies. There are two
+differences:
+
+- Connections are a minimal RESP client, because redis-py's use several times as much CPU.
+- A service's data is decoded once per process and shared, because real sidecars decode on their own machines.
 """
 
 import asyncio
@@ -25,20 +26,30 @@ from meshq.adapters.redis.snapshot import ServiceDecoder, ServiceSnapshot
 from meshq.core.registry.instances import Snapshot
 
 DECODE_CACHE_TTL_SECONDS = 30.0
-"""Seconds for which what was decoded is used for every reader. Loads and renewals are as old as that; what a picture is measured by,
-its revision, is not decoded here."""
+"""How long decoded data is shared between readers.
+
+Load reports and heartbeat times can be this stale. The measurement is unaffected: it uses the snapshot's revision,
+which is not cached here.
+"""
 MAX_DECODE_CACHE_ENTRIES = 10_000
 
 
-# --- a connection -----------------------------------------------------------------------------------------------------------
+# --- a connection -----------------------------------------------------------------------------------------------------
 
 
 class IncompleteReplyError(Exception):
-    """The rest is still on its way."""
+    """The rest of the reply has not arrived yet."""
 
 
 def parse_reply(data: bytes, offset: int) -> tuple[Any, int]:
-    """The reply (RESP 2) at this place, and where the next one begins. An error is returned as its exception. Raises IncompleteReplyError."""
+    """Parse the RESP2 reply at `offset`.
+
+    Returns:
+        The reply and the offset of the next one. An error reply is returned as a `ResponseError`.
+
+    Raises:
+        IncompleteReplyError: `data` ends before the reply does.
+    """
     end = data.find(b"\r\n", offset)
     if end < 0:
         raise IncompleteReplyError
@@ -78,7 +89,7 @@ def encode_command(args: Sequence[Any]) -> bytes:
 
 @lru_cache(maxsize=50_000)
 def _encode_text(arg: str) -> bytes:
-    """Keys, digests and names come again and again."""
+    """Encode a string argument. Cached, because keys, script digests and names recur."""
     return _encode_bulk_string(arg.encode())
 
 
@@ -87,13 +98,13 @@ def _encode_bulk_string(arg: bytes) -> bytes:
 
 
 class RespConnection(asyncio.Protocol):
-    """Everything is sent at once and answered in turn."""
+    """A pipelined Redis connection: commands are sent immediately, and replies arrive in order."""
 
     def __init__(self) -> None:
         self.is_open = True
         self._received = b""
         self._pending: deque[tuple[int, list[Any], asyncio.Future[list[Any]]]] = deque()
-        """How many answers, those that came, and who waits for them."""
+        """For each pending pipeline: the expected reply count, the replies so far, and the caller's future."""
 
     @property
     def is_idle(self) -> bool:
@@ -136,7 +147,7 @@ class RespConnection(asyncio.Protocol):
 
 
 class LightLink:
-    """`connecting.Link`: one connection."""
+    """Replaces the adapter's Redis connection with a single `RespConnection`."""
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
@@ -166,18 +177,18 @@ class LightLink:
         await self.close_idle()
 
 
-# --- a decoder in common ----------------------------------------------------------------------------------------------------
+# --- shared decoder ---
 
 
 class CachingServiceReader(ServiceDecoder):
-    """Decodes for every reader of this process what it decodes for one."""
+    """A decoder that shares its results between all snapshot readers in this process."""
 
     def __init__(self) -> None:
         super().__init__()
         self._decoded: dict[
             tuple[str, int, tuple[str, ...] | None], tuple[float, ServiceSnapshot | None, ServiceSnapshot]
         ] = {}
-        """Service, what was known of it before, the instances that were read -> when, what was known, what it is."""
+        """Maps (service, id of the previous state, instances read) to (decode time, previous state, result)."""
 
     def decode(
         self, name: str, packed: bytes, old: ServiceSnapshot | None, instance_ids: Sequence[str] | None
@@ -197,7 +208,7 @@ class CachingServiceReader(ServiceDecoder):
 
 
 def cache_last_snapshot(join: Callable[..., Snapshot]) -> Callable[..., Snapshot]:
-    """Puts a picture together once for all of a process."""
+    """Wrap `join` so that each snapshot is assembled only once per process."""
     cache: dict[str, Snapshot] = {}
 
     def cached_join(position: MeshState, parts: Mapping[str, ServiceSnapshot]) -> Snapshot:
@@ -210,7 +221,7 @@ def cache_last_snapshot(join: Callable[..., Snapshot]) -> Callable[..., Snapshot
 
 
 class RegistryFactory:
-    """Of the registries of one process. `light`: over connections of this file."""
+    """Creates the registry adapters of one process. With `light`, they use `LightLink` connections."""
 
     def __init__(self, url: str, mesh: str, light: bool) -> None:
         self._url = url
@@ -231,11 +242,11 @@ class RegistryFactory:
         return registry
 
     async def load_snapshot(self) -> None:
-        """One for all of them, so that not each needs its first one now."""
+        """Read one snapshot for all adapters, so that they do not each need an initial full read."""
         self._snapshot: Snapshot = await self._template.snapshot()
 
     def seed_snapshot(self, registry: RedisRegistry) -> int:
-        """As if it had taken one some time ago, all at different times. Returns the revision."""
+        """Give an adapter the shared snapshot, as if it had read it at a random earlier time. Return the revision."""
         source, target = self._template._snapshot_reader, registry._snapshot_reader
         target._last_state, target._services, target.instance_count = (
             source._last_state,

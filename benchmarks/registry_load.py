@@ -1,8 +1,10 @@
-"""So many simulated sidecars in one process, for benchmarks/registry.py: each registers, renews and follows the picture by an adapter
-of its own, over connections of its own (see registry_light.py), as often as meshq_sidecar.membership.registration and .pictures do.
+"""A simulator process for benchmarks/registry.py that runs many simulated sidecars.
 
-Takes its orders from standard input, a line each, and answers each with a line: `register` and `watch` with their own word when
-that is done, `stats` with what happened since they were asked for last, as JSON; `stop` ends it.
+Each sidecar registers, sends heartbeats and watches the registry snapshot with its own adapter and connections (see
+registry_light.py), at the same intervals as meshq_sidecar.membership.registration and meshq_sidecar.membership.watcher.
+
+Reads one command per line from standard input and prints one line in response. `register` and `watch` are echoed when
+they are done. `stats` prints the statistics since the previous `stats`, as JSON. `stop` ends the process.
 """
 
 import argparse
@@ -40,20 +42,19 @@ T = TypeVar("T")
 
 MESH = "bench"
 MAX_CONCURRENT_REGISTRATIONS = 50
-"""Registrations of this process under way at once."""
 LAG_SAMPLE_INTERVAL_SECONDS = 0.05
-"""Seconds between two looks at how late this process itself is."""
+"""Interval between samples of this process's event-loop lag."""
 
 
 def _build_report(service: str) -> LoadReport:
-    """As of an app that is called and calls two others."""
+    """Return the load report of an app that receives calls and calls two other services."""
     handled = random.randrange(1_000_000)
     calls = {f"other-{n}.v1": OutboundStats(handled, 1, 2, 0.04) for n in range(2)}
     return LoadReport({f"{service}.v1": InboundStats(handled * 0.013, handled * 0.0004, handled, 7)}, calls, {}, 16)
 
 
 class LoadStats:
-    """Since they were asked for last."""
+    """Statistics collected since the last `flush`."""
 
     def __init__(self) -> None:
         self._reset()
@@ -61,15 +62,15 @@ class LoadStats:
     def _reset(self) -> None:
         self.heartbeat_ms: list[float] = []
         self.loop_lag_ms: list[float] = []
-        """How late this process was with something that was due: all that it measures is too long by as much."""
+        """Event-loop lag of this process. It inflates every latency that the process measures."""
         self.observations: list[tuple[int, float]] = []
-        """Each time that a watcher had a new picture: its revision, and when, on the clock that all processes share."""
+        """The revision and arrival time of each new snapshot, on the monotonic clock that all processes share."""
         self.errors: Counter[str] = Counter()
         self.snapshots = 0
         self._cpu = time.process_time()
 
     async def retry_forever(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Again, until it is answered."""
+        """Retry `call` until the registry responds, counting the errors."""
         while True:
             try:
                 return await call()
@@ -79,9 +80,9 @@ class LoadStats:
 
     def flush(self) -> dict[str, Any]:
         result = {
-            "renewMs": [round(ms, 3) for ms in self.heartbeat_ms],
-            "lateMs": [round(ms, 3) for ms in self.loop_lag_ms],
-            "seen": self.observations,
+            "heartbeatMs": [round(ms, 3) for ms in self.heartbeat_ms],
+            "loopLagMs": [round(ms, 3) for ms in self.loop_lag_ms],
+            "observations": self.observations,
             "errors": self.errors,
             "snapshots": self.snapshots,
             "cpu": time.process_time() - self._cpu,
@@ -125,7 +126,8 @@ class SimulatedSidecar:
         backoff = MIN_BACKOFF_SECONDS
         await asyncio.sleep(random.uniform(0, HEARTBEAT_INTERVAL_SECONDS))
         revision = self._factory.seed_snapshot(self._registry)
-        refresh_interval = random.uniform(0, RESYNC_INTERVAL_SECONDS)  # the first one is not the first of its life
+        # simulate a sidecar that is partway through a resync interval
+        refresh_interval = random.uniform(0, RESYNC_INTERVAL_SECONDS)
         while True:
             try:
                 await self._wait_for_change(revision, refresh_interval)
@@ -142,7 +144,7 @@ class SimulatedSidecar:
             refresh_interval = RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2)
 
     async def _wait_for_change(self, revision: int, seconds: float) -> None:
-        """Until there is one, or it is time for a picture anyway."""
+        """Wait until the registry changes or `seconds` have passed, when a resync is due."""
         deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
             if await self._registry.wait_for_change(revision, min(LONG_POLL_TIMEOUT_SECONDS, remaining)) != revision:
@@ -153,7 +155,7 @@ class SimulatedSidecar:
 
 
 def build_instance(number: int, services: int) -> Instance:
-    """As a sidecar in a pod describes itself."""
+    """Return an instance record like that of a sidecar in a pod."""
     version = Version(2, number % 3, 0)
     service = f"service-{number % services}"
     return Instance(
@@ -192,7 +194,8 @@ class Simulation:
         await self.stats.retry_forever(self._factory.load_snapshot)
         for sidecar in self._sidecars:
             self._start(sidecar.watch_snapshots())
-        # Half a million objects that stay: looking through them for garbage stops this process for a good part of a second.
+        # Half a million objects are long-lived. Without the freeze, each full garbage collection pauses this process
+        # for a good part of a second.
         gc.collect()
         gc.freeze()
 
@@ -210,7 +213,7 @@ class Simulation:
             due = clock() + LAG_SAMPLE_INTERVAL_SECONDS
             await asyncio.sleep(LAG_SAMPLE_INTERVAL_SECONDS)
             lag = clock() - due
-            while lag > 0:  # whoever is late misses looks that would have been late too
+            while lag > 0:  # also record the samples missed during the delay (coordinated omission)
                 self.stats.loop_lag_ms.append(lag * 1000)
                 lag -= LAG_SAMPLE_INTERVAL_SECONDS
 
@@ -222,7 +225,7 @@ class Simulation:
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            asyncio.get_running_loop().call_exception_handler({"message": "ended", "exception": task.exception()})
+            asyncio.get_running_loop().call_exception_handler({"message": "task failed", "exception": task.exception()})
             os._exit(1)
 
 
@@ -232,7 +235,7 @@ async def main() -> None:
     parser.add_argument("--first", type=int, required=True)
     parser.add_argument("--count", type=int, required=True)
     parser.add_argument("--services", type=int, required=True)
-    parser.add_argument("--library", action="store_true", help="over connections of the Redis library")
+    parser.add_argument("--library", action="store_true", help="use redis-py connections")
     arguments = parser.parse_args()
     numbers = range(arguments.first, arguments.first + arguments.count)
     simulation = Simulation(arguments.url, numbers, arguments.services, not arguments.library)
@@ -246,7 +249,7 @@ async def main() -> None:
             await simulation.watch()
         elif command == "stop":
             break
-        print(json.dumps(simulation.stats.flush()) if command == "figures" else command, flush=True)
+        print(json.dumps(simulation.stats.flush()) if command == "stats" else command, flush=True)
     await simulation.stop()
 
 

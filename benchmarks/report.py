@@ -1,4 +1,4 @@
-"""The tables: medians over rounds, each rate and p99 as a ratio to the baseline of its own round."""
+"""Formats the result tables: medians over rounds, with rate and p99 relative to the same round's baseline."""
 
 from collections.abc import Iterable
 from statistics import median
@@ -6,31 +6,35 @@ from statistics import median
 from benchmarks.measure import Sample
 
 HEADER = (
-    "| case | at once | messages/s | × baseline (range) | goal | p50 ms | p99 ms | p99 × baseline | CPU ms a message | RSS MB |\n"
+    "| case | concurrency | messages/s | × baseline (range) | goal | p50 ms | p99 ms | p99 × baseline "
+    "| CPU ms per message | RSS MB |\n"
     "|---|---|---|---|---|---|---|---|---|---|"
 )
 TITLES = {
-    "calls": "Waited calls: two sidecars, an echo app, HTTP at both ends or the SDK's link. Baseline: request and reply on plain pika.",
-    "tracing": "Waited calls with traces. Baseline: the same mesh without them.",
-    "gateway": "Waited calls through the gateway, over HTTP/1.1 and HTTP/2. Baseline: the same calls through a sidecar. "
-    "nginx passes them straight to the app, without a broker.",
-    "durable": "Durable calls accepted: one POST each, confirmed, nobody consumes. Baseline: plain pika, the same confirm window.",
-    "batch": "Events in batches of 100, one or four batches at once; p50 and p99 are a batch's. Baseline: plain pika, which also "
-    "publishes 100 at a time and waits for all their confirms.",
-    "drain": "Waiting events into a do-nothing app, over HTTP or into a handler on the SDK. Baseline: plain pika, prefetch 500, each acknowledged.",
-    "results": "Waiting durable calls into a do-nothing HTTP app, each with a result. Baseline: plain pika as for the drain, that "
-    "publishes a message for each, confirmed before the acknowledgement.",
+    "calls": "Request-reply calls through two sidecars to an echo app, over HTTP or the SDK's link. "
+    "Baseline: request-reply on plain pika.",
+    "tracing": "Request-reply calls with tracing. Baseline: the same mesh with tracing off.",
+    "gateway": "Request-reply calls through the gateway, over HTTP/1.1 and HTTP/2. Baseline: the same calls through a "
+    "sidecar. nginx proxies them directly to the app, without a broker.",
+    "durable": "Accepting durable calls: one POST each, confirmed by the broker, no consumer. "
+    "Baseline: plain pika with the same confirm window.",
+    "batch": "Publishing events in batches of 100, with one or four concurrent batches; p50 and p99 are per batch. "
+    "Baseline: plain pika, which also publishes 100 at a time and waits for all their confirms.",
+    "drain": "Draining a backlog of events into a no-op app, over HTTP or into an SDK handler. "
+    "Baseline: plain pika with prefetch 500 and one ack per message.",
+    "results": "Draining a backlog of durable calls into a no-op HTTP app, with one result per call. Baseline: plain "
+    "pika as above, which publishes one message per delivery and waits for its confirm before the ack.",
 }
 GOALS = {"calls": 1.2, "durable": 0.9, "batch": 1.1, "drain": 0.4}
-"""Of the mesh's rate to the baseline's; for waited calls at 32 at once."""
+"""Target ratio of the mesh's rate to the baseline's, by group. For `calls` it applies at a concurrency of 32."""
 SPOOL_GOAL = 0.5
 MESH_CASE, SDK_CASE, EXTERNAL_QUEUE_CASE = "mesh", "mesh, SDK", "mesh, existing queue"
 SDK_GOALS = {"calls": 1.2, "batch": 1.2, "drain": 0.6}
 SAMPLED_CASE = "1 %"
 TRACE_SAMPLE_RATIOS = {SAMPLED_CASE: "0.01", "all": "1"}
-"""Case -> the share of calls that is traced."""
+"""The share of calls that is traced, by case name."""
 TRACED_GOALS = {"tracing": 0.95}
-"""With SOME."""
+"""Goals for `SAMPLED_CASE`."""
 
 HTTP1, HTTP2 = "HTTP/1.1", "HTTP/2"
 GATEWAY_GOALS = {"gateway": 0.9}
@@ -45,14 +49,14 @@ def format_tables(samples: list[Sample]) -> str:
     parts += filter(
         None, (_format_tracing_cpu(samples), _format_batch_vs_single(samples), _format_external_vs_mesh_queue(samples))
     )
-    startup_times = [seconds for s in samples for seconds in s.extra.get("readyAfter", {}).values()]
+    startup_times = [seconds for s in samples for seconds in s.extra.get("startupSeconds", {}).values()]
     if startup_times:
         parts.append(
-            f"sidecars ready after {median(startup_times):.2f} s (most {max(startup_times):.2f}), {len(startup_times)} starts"
+            f"sidecars ready after {median(startup_times):.2f} s (max {max(startup_times):.2f}), {len(startup_times)} starts"
         )
     if samples:
         steal = [s.steal_percent for s in samples]
-        parts.append(f"steal: median {median(steal):.1f} %, most {max(steal):.1f} %")
+        parts.append(f"steal: median {median(steal):.1f} %, max {max(steal):.1f} %")
     return "\n\n".join(parts)
 
 
@@ -61,7 +65,7 @@ def _select_group(samples: list[Sample], name: str) -> list[Sample]:
 
 
 def format_table(samples: list[Sample]) -> str:
-    """Of one group."""
+    """Format the samples of one group as a Markdown table."""
     baselines = {(s.round, s.concurrency): s for s in samples if s.case == "baseline"}
     keys = sorted({(s.concurrency, s.case != "baseline", s.case) for s in samples}, reverse=True)
     rows = [HEADER]
@@ -99,7 +103,7 @@ def _format_spread(ratios: list[float]) -> str:
 
 
 def _format_tracing_cpu(samples: list[Sample]) -> str:
-    """CPU time of both sidecars for a call with traces, beside that without them."""
+    """Format the CPU time per call of both sidecars with tracing, relative to that without."""
     cpu_ms = {
         (s.case, s.round): sum(ms for name, ms in s.cpu_ms.items() if name.startswith("sidecar"))
         for s in _select_group(samples, "tracing")
@@ -111,22 +115,22 @@ def _format_tracing_cpu(samples: list[Sample]) -> str:
     notes = ", ".join(
         f"{_format_spread(entry)} with {case} of the calls traced" for case, entry in ratios.items() if entry
     )
-    return f"CPU of both sidecars × the baseline: {notes}" if notes else ""
+    return f"CPU time of both sidecars × baseline: {notes}" if notes else ""
 
 
 def _format_batch_vs_single(samples: list[Sample]) -> str:
-    """Batches beside the baseline that publishes with the window of single messages, where both were measured."""
+    """Format the batch rate relative to the single-message baseline, if both were measured."""
     baselines = {s.round: s.rate for s in _select_group(samples, "durable") if s.case == "baseline"}
     mesh_samples = [s for s in _select_group(samples, "batch") if s.case == MESH_CASE and s.round in baselines]
     notes = []
     for concurrency in sorted({s.concurrency for s in mesh_samples}):
         ratios = [s.rate / baselines[s.round] for s in mesh_samples if s.concurrency == concurrency]
-        notes.append(f"{_format_spread(ratios)} with {concurrency} messages at once")
-    return f"batches × the baseline of single messages, window 32: {', '.join(notes)}" if notes else ""
+        notes.append(f"{_format_spread(ratios)} with {concurrency} messages in flight")
+    return f"batch rate × single-message baseline (confirm window 32): {', '.join(notes)}" if notes else ""
 
 
 def _format_external_vs_mesh_queue(samples: list[Sample]) -> str:
-    """Draining a queue of others beside draining one of the mesh, in the same round."""
+    """Format the drain rate of an external queue relative to that of a mesh queue in the same round."""
     mesh_rates = {s.round: s.rate for s in _select_group(samples, "drain") if s.case == MESH_CASE}
     ratios = [s.rate / mesh_rates[s.round] for s in samples if s.case == EXTERNAL_QUEUE_CASE and s.round in mesh_rates]
-    return f"an existing queue × one of the mesh: {_format_spread(ratios)} (goal 1)" if ratios else ""
+    return f"drain rate of an external queue × mesh queue: {_format_spread(ratios)} (goal 1)" if ratios else ""

@@ -1,4 +1,4 @@
-"""Rounds of cases, each round in another order, the baseline of a group in every round in which one of its cases is."""
+"""Runs benchmark cases in rounds. Each round has a different order and includes the baseline of every group."""
 
 import random
 import sys
@@ -14,17 +14,17 @@ from tests.support.servers.redis import RedisServer
 
 @dataclass(frozen=True)
 class BenchEnvironment:
-    """What the cases run on."""
+    """The servers and parameters that all cases share."""
 
     cluster: Cluster
     registry: RedisServer
     url: str
-    """Of the virtual host of durable.py; "" where none of its cases runs."""
+    """URL of the virtual host for the cases in durable.py, or "" if none of them is selected."""
     harness: PeerHarness | None
     seconds: float
-    """Measured by a closed loop."""
+    """Measurement time of a closed-loop case."""
     count: int
-    """Messages of a drain."""
+    """Number of messages in a drain case."""
 
 
 class Case(NamedTuple):
@@ -37,7 +37,10 @@ class Case(NamedTuple):
 
 
 def select_cases(cases: Sequence[Case], only: str) -> list[Case]:
-    """Those that one of the words in `only`, separated by commas, is a part of (all without a word), and their baselines."""
+    """Return the cases that match `only`, plus the baselines of their groups.
+
+    `only` is a comma-separated list of substrings of `group/case`. An empty string matches every case.
+    """
     patterns = [pattern.strip() for pattern in only.split(",")]
     matches = [case for case in cases if any(pattern in str(case) for pattern in patterns)]
     groups = {case.group for case in matches}

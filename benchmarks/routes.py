@@ -1,4 +1,4 @@
-"""How long the gateway takes to find one of many routes. `make bench` prints it below the gateway's table."""
+"""Measures the gateway's route lookup time in a large route table. `make bench` prints the result."""
 
 import time
 from statistics import median
@@ -13,7 +13,7 @@ HEADERS = [(b"Accept", b"application/json"), (b"User-Agent", b"bench"), (b"X-Ten
 
 
 def _build_conditions(number: int) -> MatchConditions:
-    """A third each: an exact path; a prefix; a prefix with a method and a header."""
+    """Return the conditions of a route, cycling through exact path, prefix, and prefix with method and header."""
     path = b"/api/service-%d" % number
     if number % 3 == 0:
         return MatchConditions(path + b"/items/7", exact=True)
@@ -25,7 +25,7 @@ def _build_conditions(number: int) -> MatchConditions:
 
 
 def measure_lookup_microseconds() -> float:
-    """For one request, from its path as sent to its rule: the median of passes that each ask once for every route."""
+    """Return the time to match one raw request path to its rule, as the median over passes through all routes."""
     hosts = [f"shop-{number}.example.com" for number in range(HOST_COUNT)]
     rules = {host: [(_build_conditions(number), (host, number)) for number in range(PATHS_PER_HOST)] for host in hosts}
     table = RouteTable({PORT: {"*.example.com": rules}})
@@ -38,10 +38,10 @@ def measure_lookup_microseconds() -> float:
         for host, number, path in requests:
             match = table.find(PORT, host, RequestAttributes(b"GET", normalize_path(path) or b"", b"", HEADERS))
             if match is None or match.rule != (host, number):
-                raise RuntimeError(f"{host} {path!r} found {match}")
+                raise RuntimeError(f"{host} {path!r} matched the wrong route: {match}")
         durations.append(time.perf_counter() - started_at)
     return median(durations) / len(requests) * 1e6
 
 
 def format_result() -> str:
-    return f"one of {HOST_COUNT * PATHS_PER_HOST:,} routes is found in {measure_lookup_microseconds():.1f} µs (goal {GOAL_MICROSECONDS})"
+    return f"route lookup among {HOST_COUNT * PATHS_PER_HOST:,} routes: {measure_lookup_microseconds():.1f} µs (goal {GOAL_MICROSECONDS})"

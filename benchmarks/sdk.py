@@ -1,10 +1,11 @@
-"""Apps on the SDK, over the link: the called one, which echoes calls and does nothing with events, and two callers.
+"""Benchmark apps that use the SDK over the link: one server and two clients.
 
-- `serve`: until it is ended; with `--count` it prints its figures once so many events came: from the first to the last.
-- `call`: a closed loop of waited calls.
-- `publish`: a closed loop of `publish_many`, `--batch` events each.
+- `serve`: echoes calls and discards events until it is terminated. With `--count`, it prints its result after that many
+  events, measured from the first to the last.
+- `call`: a closed loop of request-reply calls.
+- `publish`: a closed loop of `publish_many` calls with `--batch` events each.
 
-Bodies are values, not bytes: each is encoded and decoded at both ends, as an app's are.
+Bodies are Python values rather than bytes, so they are encoded and decoded at both ends, as in a real app.
 """
 
 import argparse
@@ -21,7 +22,6 @@ VALUE = json.loads(BODY)
 ADDRESS, OPERATION = "echo@1", "POST /echo"
 EVENT = "bench.happened"
 DRAIN_TIMEOUT_SECONDS = 300.0
-"""Seconds for all of a drain."""
 
 
 def build_app(url: str, meter: DrainMeter | None) -> Service:
@@ -47,7 +47,7 @@ async def serve(url: str, count: int) -> None:
         if meter is not None:
             async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
                 await meter.finished.wait()
-        # The sidecar has the last of them still to settle: whoever started this app ends it.
+        # Keep running while the sidecar settles the last messages. The parent process terminates this app.
         await asyncio.Event().wait()
 
 
@@ -56,7 +56,7 @@ async def call(url: str, concurrency: int, seconds: float) -> None:
 
         async def call_once() -> None:
             if await mesh.call(ADDRESS, OPERATION, VALUE, returns=dict) != VALUE:
-                raise RuntimeError("not the answer")
+                raise RuntimeError("the response differs from the request")
 
         await run_closed_loop(call_once, concurrency, seconds)
 
@@ -68,7 +68,7 @@ async def publish(url: str, concurrency: int, seconds: float, batch: int) -> Non
         async def publish_batch() -> None:
             receipts = await mesh.publish_many(EVENT, events)
             if any(receipt.subscribers is False for receipt in receipts):
-                raise RuntimeError("nobody subscribes")
+                raise RuntimeError("the event has no subscribers")
 
         await run_closed_loop(publish_batch, concurrency, seconds, batch)
 

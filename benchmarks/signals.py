@@ -1,10 +1,10 @@
-"""`make bench-signals`: what one look of `meshq signals` takes at a mesh of 1,000 topics, and where the time goes.
+"""`make bench-signals`: measure one evaluation of `meshq signals` in a mesh of 1,000 topics.
 
-The real sampler, adapter of the management API and registry; a small HTTP server answers like the management API, 3,000 queues; Redis
-has 1,000 services of three instances each, which report anew before each look. Every topic has a quarter of an hour behind it, as all
-have in a mesh that runs: decisions remember that much.
+Uses the real sampler, management API adapter and registry. A small HTTP server simulates the management API with 3,000
+queues. Redis holds 1,000 services with three instances each, which send new load reports before each evaluation. Every
+topic has 15 minutes of history, the amount that a running mesh retains.
 
---profile prints the functions that one look spends most in.
+--profile prints the functions in which one evaluation spends the most time.
 """
 
 import argparse
@@ -37,18 +37,16 @@ from tests.support.servers.find import dedicated_redis
 from tests.support.servers.processes import LOOPBACK
 
 GOAL_SECONDS = 1.0
-"""Seconds."""
 INSTANCES_PER_SERVICE = 3
 QUEUE_KINDS = ("call", "work", "dead")
 RATE = 40.0
-"""Messages a second of each topic."""
+"""Messages per second for each topic."""
 SERVICE_SECONDS = 0.05
 MAX_CONCURRENT_HEARTBEATS = 20
-"""Renewals under way."""
 
 
 class JumpingClock(SystemClock):
-    """Real time, of which a part may be skipped."""
+    """The system clock, with the ability to skip ahead."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,7 +65,7 @@ class SimulatedMesh:
     generations: dict[tuple[str, str], int]
 
     async def send_heartbeats(self, handled: float) -> None:
-        """Everybody reports that all of them have handled so many messages of each topic."""
+        """Send a heartbeat for every instance. The instances of each topic report `handled` messages in total."""
         per_instance = round(handled / INSTANCES_PER_SERVICE)
         work = InboundStats(per_instance * SERVICE_SECONDS, per_instance * SERVICE_SECONDS**2, per_instance, 0)
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_HEARTBEATS)
@@ -99,7 +97,7 @@ async def register_mesh(
 
 
 def build_queue_listing(services: Iterable[str], handled: float) -> bytes:
-    """As the management API lists the queues."""
+    """Return a queue listing in the format of the management API."""
     rate = {"rate": RATE}
     stats = {"publish": handled, "ack": handled, "publish_details": rate, "deliver_get_details": rate}
     return json.dumps(
@@ -116,7 +114,7 @@ def build_queue_listing(services: Iterable[str], handled: float) -> bytes:
 
 
 def build_full_history(until: float) -> tuple[ScalingHistory, float]:
-    """Of one topic, and what was done in it."""
+    """Return a full scaling history for one topic, and the number of messages handled during it."""
     history, handled = EMPTY_HISTORY, 0.0
     for number in range(round(ARRIVAL_HISTORY_SECONDS / SAMPLE_INTERVAL_SECONDS), 0, -1):
         handled += RATE * SAMPLE_INTERVAL_SECONDS * (1.2 if number % 7 == 0 else 1.0)
@@ -147,7 +145,7 @@ def seed_history(sampler: Sampler, history: ScalingHistory) -> None:
 
 class TimedSampler(Sampler):
     decide_seconds = 0.0
-    """Seconds of the last look, which nothing else of this process runs in."""
+    """Time that the last evaluation spent computing decisions. No other task runs during that time."""
 
     def _decide(self, *seen: Any) -> None:
         started_at = time.perf_counter()
@@ -158,7 +156,7 @@ class TimedSampler(Sampler):
 class EvaluationTiming(NamedTuple):
     seconds: float
     decide_seconds: float
-    """Of them."""
+    """The part of `seconds` spent computing decisions."""
 
 
 @contextmanager
@@ -212,8 +210,8 @@ def main(arguments: Sequence[str]) -> int:
         timings = uvloop.run(run_benchmark(redis.new_database(), options.topics, options.evaluations, options.profile))
     seconds = [timing.seconds for timing in timings]
     print(
-        f"{options.topics} topics: {median(seconds):.2f} s a look (median of {len(timings)}; {min(seconds):.2f} to {max(seconds):.2f}), "
-        f"{median(timing.decide_seconds for timing in timings):.2f} s of it deciding; to reach: {GOAL_SECONDS:g} s"
+        f"{options.topics} topics: {median(seconds):.2f} s per evaluation (median of {len(timings)}; {min(seconds):.2f} to {max(seconds):.2f}), "
+        f"{median(timing.decide_seconds for timing in timings):.2f} s of it computing decisions; goal: {GOAL_SECONDS:g} s"
     )
     return 0 if median(seconds) < GOAL_SECONDS else 1
 

@@ -1,5 +1,7 @@
-"""The do-nothing app: answers everything with an empty 200, and prints its figures once so many messages came: from the
-first to the last."""
+"""A no-op app that returns an empty 200 response to every request.
+
+It prints its result after the given number of messages, measured from the first to the last.
+"""
 
 import asyncio
 import sys
@@ -11,7 +13,6 @@ import uvloop
 from benchmarks.measure import DrainMeter
 
 DRAIN_TIMEOUT_SECONDS = 300.0
-"""Seconds for all of it."""
 OK_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
 
@@ -37,7 +38,7 @@ async def serve(port: int, count: int) -> None:
     print("ready", flush=True)
     async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
         await meter.finished.wait()
-    # The sidecar has the last of them still to settle: whoever started this app ends it.
+    # Keep running while the sidecar settles the last messages. The parent process terminates this app.
     await asyncio.Event().wait()
 
 

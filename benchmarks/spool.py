@@ -1,11 +1,12 @@
-"""The spool beside what it is made of: `python -m benchmarks.spool`.
+"""`python -m benchmarks.spool`: compare the disk spool with raw file writes.
 
-`measure_spool` is closed loops over meshq.adapters.spool.disk: so many appends are under way, each that is acknowledged makes room for the
-next. `measure_raw_writes` writes records of the same size with one write each and calls fsync after as many of them as the spool put into
-one sync the last time, in a loop, in one thread: what a careful user of files writes, and no more. `measure_joined_writes` does the same with one write for the whole group, which
-nobody can do to whom records come one at a time.
+The `spool` case runs a closed loop on meshq.adapters.spool.disk with a fixed number of appends in flight. The `raw`
+case is a minimal single-threaded loop: it writes records of the same size with one write each, and calls fsync after as
+many records as the spool grouped into one sync in its last run. The `joined` case uses one write for the whole group,
+which is not possible when records arrive one at a time.
 
-Rates mean something only beside the raw one of their own round: rounds are shuffled, medians are of ratios.
+A rate is only meaningful relative to the raw rate of the same round, so the case order is shuffled in each round and
+the report shows medians of ratios.
 """
 
 import argparse
@@ -43,11 +44,11 @@ class Sample:
     case: str
     concurrency: int
     rate: float
-    """Records a second."""
+    """Records per second."""
     group: float
-    """Records a sync, the mean."""
+    """Mean number of records per fsync."""
     cpu_us: float
-    """Microseconds of this process a record, both threads together."""
+    """CPU time per record, in microseconds, for both threads together."""
     round: int = 0
 
 
@@ -130,8 +131,10 @@ def _measure_writes(
 
 
 def run_rounds(round_count: int, seconds: float, folder: Path | None, seed: int = 7) -> list[Sample]:
-    """Every case at every concurrency, in each round in another order; what is compared runs one right after the other. `folder`
-    says which disk."""
+    """Run every case at every concurrency, in a different order each round.
+
+    The cases of one concurrency run back to back. `folder` selects the disk.
+    """
     samples: list[Sample] = []
     groups = {concurrency: concurrency for concurrency in CONCURRENCIES}
     for round_index in range(round_count):
@@ -158,15 +161,19 @@ def run_rounds(round_count: int, seconds: float, folder: Path | None, seed: int 
 def format_table(samples: list[Sample]) -> str:
     baseline_rates = {(s.case, s.round, s.concurrency): s.rate for s in samples}
     rows = [
-        "| at once | spool /s | × raw (range) | × joined | records a sync | raw /s | joined /s | CPU us: spool, raw |",
+        "| concurrency | spool/s | × raw (range) | × joined | records per sync | raw/s | joined/s | CPU µs: spool, raw |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for concurrency in CONCURRENCIES:
         spool_samples = [s for s in samples if (s.case, s.concurrency) == ("spool", concurrency)]
         ratios = [s.rate / baseline_rates["raw", s.round, concurrency] for s in spool_samples]
         joined_ratios = [s.rate / baseline_rates["joined", s.round, concurrency] for s in spool_samples]
-        rates = {case: median(s.rate for s in samples if (s.case, s.concurrency) == (case, concurrency)) for case in CASES}
-        cpu = {case: median(s.cpu_us for s in samples if (s.case, s.concurrency) == (case, concurrency)) for case in CASES}
+        rates = {
+            case: median(s.rate for s in samples if (s.case, s.concurrency) == (case, concurrency)) for case in CASES
+        }
+        cpu = {
+            case: median(s.cpu_us for s in samples if (s.case, s.concurrency) == (case, concurrency)) for case in CASES
+        }
         rows.append(
             f"| {concurrency} | {rates['spool']:,.0f} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) "
             f"| {median(joined_ratios):.2f} | {median(s.group for s in spool_samples):.0f} | {rates['raw']:,.0f} | {rates['joined']:,.0f} "
@@ -182,7 +189,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.spool", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0)
-    parser.add_argument("--folder", type=Path, help="on the disk to measure; default: where temporary files go")
+    parser.add_argument(
+        "--folder", type=Path, help="a directory on the disk to measure (default: the temporary directory)"
+    )
     parser.add_argument("--seed", type=int, default=7)
     arguments = parser.parse_args()
     samples = run_rounds(arguments.rounds, arguments.seconds, arguments.folder, arguments.seed)

@@ -1,4 +1,4 @@
-"""A virtual host in which hops between nodes are not measured, because they depend on where each program happens to connect."""
+"""Virtual hosts that avoid hops between broker nodes, whose cost depends on where each client connects."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,7 +9,10 @@ from tests.support.servers.rabbitmq import Cluster
 
 @contextmanager
 def new_vhost(cluster: Cluster) -> Iterator[tuple[str, str]]:
-    """Its name, and its URL: of one node, as plain pika takes it (and as the peers have it), that leads all queues declared there."""
+    """Create a virtual host, and yield its name and URL.
+
+    The URL names a single node, as plain pika and the peers require. That node leads all queues declared through it.
+    """
     name = cluster.new_vhost()
     try:
         set_client_local_leaders(cluster, name)
@@ -21,6 +24,6 @@ def new_vhost(cluster: Cluster) -> Iterator[tuple[str, str]]:
 
 
 def set_client_local_leaders(cluster: Cluster, name: str) -> None:
-    """Have queues led by the node that they are declared on, not spread over all as broker-config/ has it."""
+    """Place each queue's leader on the node where it is declared, overriding the balancing in broker-config/."""
     definition = {"pattern": "", "apply-to": "queues", "definition": {"queue-leader-locator": "client-local"}}
     cluster.management.request("PUT", f"policies/{quote(name, safe='')}/bench", definition)

@@ -1,6 +1,6 @@
-"""How long `meshq webhook` takes for a pod, over HTTPS as the Kubernetes API server asks it: `make bench-webhook`.
+"""`make bench-webhook`: measure the latency of `meshq webhook` per admission review, over HTTPS.
 
-One connection stays open, as the API server's do. `--new` opens one for each pod.
+The client reuses one connection, as the Kubernetes API server does. `--new` opens one per pod.
 """
 
 import argparse
@@ -41,7 +41,7 @@ async def serve(files: CertificateFiles, started: "Future[int]", stop: "Future[N
 
 
 def time_admission_review(connection: HTTPSConnection) -> float:
-    """Milliseconds."""
+    """Send one admission review, and return its latency in milliseconds."""
     started_at = time.perf_counter()
     connection.request("POST", "/inject", REVIEW)
     response = json.loads(connection.getresponse().read())["response"]
@@ -77,9 +77,7 @@ def main() -> None:
             stop.set_result(None)
             thread.join()
     percentiles = quantiles(times, n=100)
-    print(
-        f"{len(times)} pods: half within {percentiles[49]:.2f} ms, 99 % within {percentiles[98]:.2f} ms, all within {max(times):.2f} ms"
-    )
+    print(f"{len(times)} pods: p50 {percentiles[49]:.2f} ms, p99 {percentiles[98]:.2f} ms, max {max(times):.2f} ms")
 
 
 if __name__ == "__main__":

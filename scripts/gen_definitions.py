@@ -1,7 +1,7 @@
-"""broker-config/definitions.json, made from what meshq/core/protocol/declarations.py says: `python -m scripts.gen_definitions`.
+"""`python -m scripts.gen_definitions`: generate broker-config/definitions.json from the shared topology.
 
-The file is for the mesh `default`, which is a virtual host of that name. For another mesh import it into another one, with
-`POST /api/definitions/<virtual host>` of the management API; that takes no notice of the names in the file.
+The file targets the mesh `default`, which is the virtual host of that name. For another mesh, import it with the
+management API's `POST /api/definitions/<virtual host>`, which ignores the virtual host names in the file.
 """
 
 import json
@@ -16,7 +16,7 @@ VHOST = "default"
 
 
 def render_definitions() -> str:
-    """What the file holds, a line for each thing, so that a change reads as one in a diff."""
+    """Return the file's content, with one definition per line for readable diffs."""
     sections = []
     for name, items in topology_definitions(shared_topology(), VHOST).items():
         lines = ",\n".join(f"    {json.dumps(item)}" for item in items)

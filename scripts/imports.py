@@ -14,7 +14,7 @@ class Import(NamedTuple):
     importer: str
     imported: str
     location: str
-    """File and line, for the message."""
+    """File and line of the import, for error messages."""
 
 
 def module_name(file: Path) -> str:
@@ -26,12 +26,15 @@ FILES = {module_name(file): file for source in SOURCES for file in sorted(source
 
 
 def parse_imports(module: str, text: str, location: str) -> Iterator[Import]:
-    """Every import, inside functions too. `from package import name` counts as the module `package.name` where it is one."""
+    """Yield every import in a module, including those inside functions.
+
+    `from package import name` counts as an import of `package.name` if that is a module.
+    """
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{location}:{node.lineno}: imports are written in full here"
+            assert node.level == 0, f"{location}:{node.lineno}: relative imports are not allowed"
             source = str(node.module)
             names = [f"{source}.{a.name}" if f"{source}.{a.name}" in FILES else source for a in node.names]
         else:

@@ -11,11 +11,11 @@ from scripts.imports import FILES, ROOT, find_all_imports
 ARCHITECTURE_PAGE = ROOT / "docs" / "architecture.md"
 BEGIN_MARKER, END_MARKER = "<!-- `make stats` writes from here -->", "<!-- to here -->"
 MAX_FUNCTION_LINES = 60
-"""Lines of a function above which it is named."""
+"""Functions longer than this are reported."""
 
 
 def count_lines_by_folder() -> dict[str, tuple[int, int]]:
-    """Folder -> its files and their lines."""
+    """Return the number of files and of lines in each source directory."""
     files, lines = Counter[str](), Counter[str]()
     for file in FILES.values():
         parts = file.relative_to(ROOT).parts[:-1]
@@ -26,7 +26,10 @@ def count_lines_by_folder() -> dict[str, tuple[int, int]]:
 
 
 def find_import_cycles() -> list[list[str]]:
-    """Modules that import each other, directly or not; imports inside functions and those for types count too."""
+    """Return the groups of modules that import each other, directly or indirectly.
+
+    Imports inside functions and type-checking imports count too.
+    """
     imported = defaultdict(set)
     for entry in find_all_imports():
         if entry.imported in FILES and entry.imported != entry.importer:
@@ -57,7 +60,7 @@ def find_long_functions() -> list[str]:
 
 
 def find_duplicate_class_names() -> dict[str, list[str]]:
-    """Name -> the files that define a class of that name; names with an underscore are a file's own."""
+    """Return the public class names that are defined more than once, with the files that define them."""
     files_by_name = defaultdict(list)
     for file, node in _definitions():
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
@@ -77,7 +80,7 @@ def _definitions() -> list[tuple[str, ast.AST]]:
 
 def main() -> None:
     findings = {
-        "import circles": [" ".join(cycle) for cycle in find_import_cycles()],
+        "import cycles": [" ".join(cycle) for cycle in find_import_cycles()],
         f"functions over {MAX_FUNCTION_LINES} lines": find_long_functions(),
         "class names defined twice": [
             f"{name}: {' '.join(paths)}" for name, paths in find_duplicate_class_names().items()
@@ -85,7 +88,7 @@ def main() -> None:
     }
     for title, items in findings.items():
         print(f"{title}: {len(items)}", *(f"  {line}" for line in items), "", sep="\n")
-    summary = format_table(["figure", "now"], [[title, str(len(items))] for title, items in findings.items()])
+    summary = format_table(["statistic", "count"], [[title, str(len(items))] for title, items in findings.items()])
     sizes = count_lines_by_folder()
     sizes["all"] = sum(files for files, _ in sizes.values()), sum(lines for _, lines in sizes.values())
     rows = [[folder, str(files), f"{lines:,}"] for folder, (files, lines) in sizes.items()]

@@ -1,1 +1,1 @@
-"""meshq's scaling rule beside those of others, on kinds of load that are made here."""
+"""Compares meshq's autoscaling rule with other autoscalers on synthetic traffic traces."""

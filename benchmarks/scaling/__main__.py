@@ -1,7 +1,8 @@
-"""`make bench-scaling`: meshq's scaling rule beside KEDA's, AWS's and the HPA's, as docs/benchmarks.md shows it.
+"""`make bench-scaling`: compare meshq's autoscaling rule with KEDA, AWS and the HPA (see docs/benchmarks.md).
 
-The traces are your own (ARGS=monday.csv), or else made ones on which no rule was tuned; --training takes those that rules are tuned on. --search searches the other
-rules' values again. Exits with 1 if it finds others than those that are kept, and writes what it found where --write is given.
+Runs on your own traces (ARGS=monday.csv), or by default on synthetic held-out traces on which no rule was tuned.
+--training uses the training traces instead. --search repeats the grid search for the other rules' parameters. It exits
+with status 1 if the result differs from baseline.json, unless --write is given, which updates that file.
 """
 
 import argparse
@@ -16,17 +17,17 @@ from benchmarks.scaling.rule_catalog import BEST_PARAMETERS, MESHQ_RULE, configu
 from meshq.scaling.simulate.traces import read_trace
 
 OTHER_RULES = ("keda-depth", "aws", "hpa")
-"""Beside the baseline, in one column."""
+"""The rules that share one table column, next to the baseline's."""
 
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="make bench-scaling", description=__doc__)
     parser.add_argument("files", nargs="*", type=Path, help="your own traces, in the format of `meshq scale simulate`")
-    parser.add_argument("--training", action="store_true", help="the training traces")
-    parser.add_argument("--seed", type=int, default=0, help="of start-up times, failures and the phases of polls")
-    parser.add_argument("--out", type=Path, help="a folder for the whole report, with pictures")
-    parser.add_argument("--search", action="store_true", help="search the other rules' values again")
-    parser.add_argument("--write", action="store_true", help="keep what --search finds")
+    parser.add_argument("--training", action="store_true", help="use the training traces")
+    parser.add_argument("--seed", type=int, default=0, help="random seed for startup times, failures and poll offsets")
+    parser.add_argument("--out", type=Path, help="directory for the full report, with plots")
+    parser.add_argument("--search", action="store_true", help="repeat the grid search for the other rules' parameters")
+    parser.add_argument("--write", action="store_true", help="save the result of --search to baseline.json")
     options = parser.parse_args(arguments)
     return _search(options.write) if options.search else _compare(options)
 
@@ -56,18 +57,18 @@ def _compare(options: argparse.Namespace) -> int:
 
 
 def format_table(body: dict[str, Any]) -> list[str]:
-    """The lines of docs/benchmarks.md, and whether meshq's rule is as good as it has to be."""
+    """Return the lines of two Markdown tables for docs/benchmarks.md: the results and the acceptance criteria."""
     baseline = search.load_baseline().name
     pairs = [RunComparison(row["trace"], row["runs"][MESHQ_RULE], row["runs"][baseline]) for row in body["traces"]]
     rows = [_format_row(row, pair) for row, pair in zip(body["traces"], pairs, strict=True)]
     headings = (
         "trace",
         "target wait",
-        "meshq, % over it",
-        "baseline, % over it",
+        "meshq, % late",
+        "baseline, % late",
         "KEDA depth / AWS / HPA",
         "meshq's pod-seconds × the baseline's",
-        "reversals an hour, meshq / baseline",
+        "reversals per hour, meshq / baseline",
         "messages killed",
         "meshq loses on",
     )
@@ -75,7 +76,7 @@ def format_table(body: dict[str, Any]) -> list[str]:
         (criterion["target"], criterion["found"], "yes" if criterion["met"] else "**no**")
         for criterion in evaluate_criteria(pairs)
     ]
-    return [*_format_markdown_rows(headings, rows), "", *_format_markdown_rows(("to reach", "found", "met"), criteria)]
+    return [*_format_markdown_rows(headings, rows), "", *_format_markdown_rows(("goal", "result", "met"), criteria)]
 
 
 def _format_row(row: dict[str, Any], pair: RunComparison) -> tuple[str, ...]:
@@ -101,15 +102,15 @@ def _search(write: bool) -> int:
     body = search.as_body(search.search(trace_generators.training_traces(), search.all_choices(), _print_progress))
     print(search.format_results(body))
     if body == search.load_saved_results():
-        _print_progress("this is what is kept")
+        _print_progress("the result matches baseline.json")
         return 0
     if write:
         search.BASELINE_FILE.write_text(search.format_results(body), "utf-8")
         _print_progress(
-            f"written to {search.BASELINE_FILE}: copy its `best` to BEST in benchmarks/scaling/rule_catalog.py"
+            f"written to {search.BASELINE_FILE}: copy its `best` entry to BEST_PARAMETERS in benchmarks/scaling/rule_catalog.py"
         )
         return 0
-    _print_progress("this differs from what is kept: --write keeps it")
+    _print_progress("the result differs from baseline.json: use --write to save it")
     return 1
 
 

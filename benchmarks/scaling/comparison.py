@@ -1,21 +1,21 @@
-"""meshq's runs beside the baseline's: on which traces it loses, and whether it is as good as it has to be."""
+"""Compares meshq's runs with the baseline rule's, and evaluates the acceptance criteria."""
 
 from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
 MIN_TRACES_MET_PERCENT = 80.0
-"""Percent of the traces on which no more messages miss the target than with the baseline."""
+"""Minimum percentage of traces on which meshq has no more late messages than the baseline."""
 TOLERANCE_FACTOR = 1.2
 MISSED_SLACK = 0.5
-"""Percentage points."""
+"""Allowed excess of late messages, in percentage points."""
 REVERSALS_SLACK = 4.0
-"""An hour."""
+"""Allowed excess of scaling reversals per hour."""
 MAX_POD_SECONDS_RATIO = 1.15
 
 
 class RunComparison(NamedTuple):
-    """The figures of both on one trace, as they stand in a report."""
+    """The results of meshq and of the baseline on one trace, in the report's JSON form."""
 
     trace: str
     meshq: dict[str, Any]
@@ -23,7 +23,7 @@ class RunComparison(NamedTuple):
 
     @property
     def pod_seconds_ratio(self) -> float:
-        """Our pod-seconds in parts of the baseline's."""
+        """The ratio of meshq's pod-seconds to the baseline's."""
         baseline_seconds: float = self.baseline["podSeconds"]
         meshq_seconds: float = self.meshq["podSeconds"]
         return meshq_seconds / baseline_seconds if baseline_seconds else (1.0 if not meshq_seconds else float("inf"))
@@ -59,13 +59,13 @@ _LOSS_CRITERIA: dict[str, Callable[[RunComparison], bool]] = {
 
 
 def list_losses(pair: RunComparison) -> list[str]:
-    """In words of a table; `misses far` says more than `selector_misses`."""
+    """Return the labels of the criteria on which meshq loses. `misses far` supersedes `misses`."""
     labels = [label for label, loses in _LOSS_CRITERIA.items() if loses(pair)]
     return [label for label in labels if label != "misses" or "misses far" not in labels]
 
 
 def evaluate_criteria(pairs: Sequence[RunComparison]) -> list[dict[str, Any]]:
-    """Point by point: what is wanted, what was found, and whether that is met. Of no traces there is none."""
+    """Return the goal, the observed result and the verdict of each criterion. Empty if there are no traces."""
     return (
         [
             _check_share(pairs),
@@ -83,7 +83,7 @@ def _check_share(pairs: Sequence[RunComparison]) -> dict[str, Any]:
     met_count = sum(not _has_more_misses(pair) for pair in pairs)
     share = 100 * met_count / len(pairs)
     return _build_criterion(
-        f"misses not above the baseline's on {MIN_TRACES_MET_PERCENT:g} % of the traces",
+        f"no more late messages than the baseline on {MIN_TRACES_MET_PERCENT:g} % of the traces",
         f"{met_count} of {len(pairs)}, {share:.1f} %",
         share >= MIN_TRACES_MET_PERCENT,
     )
@@ -94,7 +94,7 @@ def _check_misses(pairs: Sequence[RunComparison]) -> dict[str, Any]:
     return _check_every_trace(
         pairs,
         _has_far_more_misses,
-        f"misses never over {TOLERANCE_FACTOR:g} times the baseline's and {MISSED_SLACK:g} points",
+        f"late messages at most {TOLERANCE_FACTOR:g} times the baseline's plus {MISSED_SLACK:g} points",
         f"worst {worst.trace}: {worst.meshq['missed']:.2f} % against {worst.baseline['missed']:.2f} %",
     )
 
@@ -117,7 +117,7 @@ def _check_killed(pairs: Sequence[RunComparison]) -> dict[str, Any]:
         pairs,
         _has_killed_work,
         "no work in flight killed",
-        f"{meshq_killed} messages, by the baseline {baseline_killed}",
+        f"{meshq_killed} messages (baseline: {baseline_killed})",
     )
 
 
@@ -126,8 +126,8 @@ def _check_reversals(pairs: Sequence[RunComparison]) -> dict[str, Any]:
     return _check_every_trace(
         pairs,
         _has_more_reversals,
-        f"reversals at most {TOLERANCE_FACTOR:g} times the baseline's and {REVERSALS_SLACK:g} an hour",
-        f"worst {worst.trace}: {worst.meshq['reversals']:.1f} an hour against {worst.baseline['reversals']:.1f}",
+        f"reversals at most {TOLERANCE_FACTOR:g} times the baseline's plus {REVERSALS_SLACK:g} per hour",
+        f"worst {worst.trace}: {worst.meshq['reversals']:.1f} per hour against {worst.baseline['reversals']:.1f}",
     )
 
 
@@ -135,7 +135,7 @@ def _check_every_trace(
     pairs: Sequence[RunComparison], loses: Callable[[RunComparison], bool], target: str, observed: str
 ) -> dict[str, Any]:
     violations = sum(map(loses, pairs))
-    return _build_criterion(target, f"{observed}; beyond on {violations} of {len(pairs)}", not violations)
+    return _build_criterion(target, f"{observed}; exceeded on {violations} of {len(pairs)}", not violations)
 
 
 def _build_criterion(target: str, observed: str, met: bool) -> dict[str, Any]:

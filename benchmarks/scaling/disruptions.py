@@ -1,4 +1,4 @@
-"""The simulated service as other rules and bad days have it: rollouts, slow and failing work, and replicas that Kubernetes ends by SIGTERM."""
+"""Extends the scaling simulation with other rules, rollouts, slow or failing work, and termination by SIGTERM."""
 
 import math
 from dataclasses import dataclass, fields
@@ -12,20 +12,20 @@ from meshq.scaling.simulate.simulation import NO_COUNTS, NO_REPORTS, SimulatedRu
 from meshq.scaling.simulate.traces import TimeRange, Trace
 
 RETRY_DELAYS = (1.0, 5.0, 30.0, 120.0)
-"""After a message's first, second... failure; after the last it is dead."""
+"""Retry delays in seconds, by attempt. A message that fails after the last retry is dead-lettered."""
 MAX_SURGE_RATIO = 0.25
-"""The share of the replicas that a rollout may start beyond those that are ordered, and that may be missing meanwhile: Kubernetes' usual."""
+"""`maxSurge` and `maxUnavailable` of a rollout, as a share of the desired replicas (the Kubernetes default)."""
 
 
 class Slowdown(NamedTuple):
-    """Work that begins in the span takes `factor` times as long."""
+    """A period in which newly started work takes `factor` times as long."""
 
     span: TimeRange
     factor: float
 
 
 class FailurePeriod(NamedTuple):
-    """This share of the work that ends in the span fails, and is tried again after a delay."""
+    """A period in which `share` of the completed messages fail and are retried after a delay."""
 
     span: TimeRange
     share: float
@@ -34,7 +34,7 @@ class FailurePeriod(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class DisruptedTrace(Trace):
     rollouts: tuple[float, ...] = ()
-    """When the Deployment begins to replace all its replicas, as for a new version."""
+    """Times at which the Deployment starts to replace all its replicas, as for a new version."""
     slow: tuple[Slowdown, ...] = ()
     failing: tuple[FailurePeriod, ...] = ()
 
@@ -49,34 +49,42 @@ def as_disrupted_trace(trace: Trace) -> DisruptedTrace:
 
 class DisruptedCluster(SimulatedCluster):
     def __init__(self, trace: Trace, seed: int, *, spares_busy: bool = True, drains: bool = True) -> None:
-        """`spares_busy`: the least busy replicas are ended first; else the newest, as Kubernetes does. `drains`: replicas finish their
-        messages however long that takes; else they have their grace for it."""
+        """Create the cluster.
+
+        Args:
+            trace: The traffic to simulate.
+            seed: Seed for startup times and failures.
+            spares_busy: Terminate the least busy replicas first. If False, terminate the newest first, as Kubernetes
+                does.
+            drains: Let terminating replicas finish their messages without a time limit. If False, kill them after the
+                grace period.
+        """
         self.spares_busy = spares_busy
         self.drains = drains
         self.killed = 0
-        """Messages that were worked on when a replica's grace was over."""
+        """Number of messages that were in flight when a replica's grace period ended."""
         self.failed = 0
         self._retried = 0
         self._disruptions = as_disrupted_trace(trace)
         self._failure_random = Random(f"failures:{trace.name}:{seed}")
         self._rollout_started_at = -math.inf
-        """When the last rollout began: replicas ordered before are replaced."""
+        """Start time of the latest rollout. Replicas created before it are replaced."""
         self._terminated: set[SimulatedPod] = set()
         super().__init__(trace, seed)
 
     @property
     def published(self) -> int:
-        """All messages that entered the queue, with retries."""
+        """The number of messages that have entered the queue, including retries."""
         return self._next_arrival + self._retried
 
     def scale(self, desired: int, now: float) -> None:
-        if self._outdated:  # `advance_rollout` does it
+        if self._outdated:  # during a rollout, `advance_rollout` creates and terminates the pods
             self.desired = desired
         else:
             super().scale(desired, now)
 
     def advance_rollout(self, now: float) -> None:
-        """To be called every second. A rollout orders new replicas as far as the surge allows, and ends an old one for each that is ready."""
+        """Create new replicas up to the surge limit, and terminate old ones as they become ready. Call once a second."""
         if now in self._disruptions.rollouts:
             self._rollout_started_at = now
         old, ordered = self._outdated, self.desired
@@ -135,7 +143,7 @@ class DisruptedCluster(SimulatedCluster):
                 self._remove_pod(pod, now)
 
     def _kill(self, pod: SimulatedPod, _: None, terminated_at: float, now: float) -> None:
-        """Its messages go back to where they stood in the queue."""
+        """Kill a pod whose grace period has ended, and requeue its messages at the head of the queue."""
         if pod.state == DRAINING:
             lost = sorted(event[4] for event in self._events if event[2] == self._finish_message and event[3] is pod)
             self.killed += len(lost)
@@ -146,7 +154,7 @@ class DisruptedCluster(SimulatedCluster):
 
 
 class PlotPoint(NamedTuple):
-    """For the plots."""
+    """The state of a run at one point in time, for the plots."""
 
     at: float
     replicas: int
@@ -155,12 +163,12 @@ class PlotPoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RunOutcome:
-    """See meshq.scaling.simulate.simulation._summarize_run."""
+    """The metrics of one run. See `meshq.scaling.simulate.simulation._summarize_run`."""
 
     trace: str
     controller: str
     messages: int
-    """All that entered the queue, with retries."""
+    """Number of messages that entered the queue, including retries."""
     missed: float
     p50: float
     p99: float
@@ -174,7 +182,11 @@ class RunOutcome:
 
 
 class DisruptedRun(SimulatedRun):
-    """A rule may say that it `drains` or `spares_busy` (see DisruptedCluster); meshq's does both."""
+    """A simulation of any scaling rule on a `DisruptedCluster`.
+
+    A rule may set the attributes `drains` and `spares_busy` (see `DisruptedCluster`). Both default to True, as for
+    meshq.
+    """
 
     def __init__(self, trace: Trace, rule_factory: RuleFactory, seed: int) -> None:
         super().__init__(trace, seed)
@@ -230,5 +242,5 @@ class DisruptedRun(SimulatedRun):
 
 
 def run(trace: Trace, rule_factory: RuleFactory, seed: int = 0, name: str = "") -> RunOutcome:
-    """`name` is the rule's name in the outcome."""
+    """Simulate a rule on a trace. `name` labels the rule in the outcome."""
     return DisruptedRun(trace, rule_factory, seed).outcome(name)

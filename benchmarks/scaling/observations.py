@@ -1,4 +1,4 @@
-"""The figures of a simulated service that a scaling rule sees, with their age, and the interface of a rule."""
+"""The interface of a scaling rule, and the timestamped metrics that it receives from the simulation."""
 
 from collections.abc import Callable
 from random import Random
@@ -15,42 +15,44 @@ class QueueCounts(NamedTuple):
     waiting: int
     in_flight: int
     dequeued: int
-    """A counter."""
+    """Cumulative number of dequeued messages."""
     published: int
-    """A counter."""
+    """Cumulative number of published messages."""
     rate: float
-    """Messages a second that were published between the last two collections."""
+    """Publish rate between the last two collections, in messages per second."""
 
 
 class Observation(NamedTuple):
     now: float
     replicas: int
-    """The ordered number, as in the Deployment's scale."""
+    """The desired replica count, as in the Deployment's `spec.replicas`."""
     live_replicas: int
-    """The live number, without those that are ending. In a rollout it may be higher than the ordered one."""
+    """The current replica count, excluding terminating ones. It can exceed `replicas` during a rollout."""
     ready: int
     in_flight: int
-    """The live number, for a rule that watches how busy replicas are."""
+    """The current number of messages in flight, for rules that scale on utilisation."""
     counts: QueueCounts | None
-    """None: not available now."""
+    """The queue statistics, or None if they are unavailable."""
     reads_zero: bool
-    """If `counts` is None: the broker's answers look good but have no figures, so that some rules read 0."""
+    """If `counts` is None: whether the broker responds successfully but without statistics, so some rules read 0."""
     sample: Callable[[], Sample]
-    """The figures that meshq would have."""
+    """Builds the sample that meshq's own rule would receive."""
 
 
 class ScalingRule(Protocol):
     @property
     def poll_interval(self) -> int:
-        """Whole seconds between two questions."""
+        """Seconds between two calls of `step`."""
 
     def step(self, observation: Observation) -> int | None:
-        """The wanted number of replicas; None changes nothing."""
+        """Return the desired replica count, or None for no change."""
 
     def activate(self, now: float) -> int | None:
-        """As `step`, within a second of the first message to a service without replicas. None: the rule is not told of
-        that message."""
+        """Return the desired replica count when a message arrives for a service that is scaled to zero.
+
+        Called within a second of the message. A rule that receives no such notification returns None.
+        """
 
 
 RuleFactory = Callable[[Trace, Random], ScalingRule]
-"""Makes a rule for a trace. The random numbers are for chance, like the time of a poll within its period."""
+"""Creates a rule for a trace. The random generator supplies values such as the offset of a poll within its period."""

@@ -1,4 +1,4 @@
-"""A picture of a trace: what came, what waited, and how many replicas each rule had."""
+"""Plots a trace: the arrival rate, and the backlog and replica count under each rule."""
 
 import io
 import math
@@ -12,16 +12,15 @@ from benchmarks.scaling.disruptions import RunOutcome, as_disrupted_trace
 from meshq.scaling.simulate.traces import Trace
 
 SIZE_INCHES = (10.0, 7.5)
-"""Inches, at DPI."""
 DPI = 80
 BINS = 180
-"""Over which arrivals are counted."""
+"""Number of histogram bins for the arrival rate."""
 COLOURS = ("#0060c0", "#d04000", "#208040", "#8040a0", "#00a0b0", "#505050")
-"""Of rules, in their order, from the first again where there are more."""
+"""Line colours of the rules, in order. They are reused if there are more rules."""
 
 
 def render_png(trace: Trace, outcomes: Sequence[RunOutcome]) -> bytes:
-    """The same for the same arguments and version of matplotlib, whatever somebody has set for their own pictures."""
+    """Render the plot with matplotlib's default settings, so that user configuration does not change the output."""
     with rc_context(rcParamsDefault):
         return _draw_png(trace, outcomes)
 
@@ -52,7 +51,7 @@ def _draw_png(trace: Trace, outcomes: Sequence[RunOutcome]) -> bytes:
     replicas_axes.set_xlabel("seconds")
     fig.legend(loc="outside lower center", ncols=len(outcomes))
     fig.suptitle(
-        f"{trace.name}: target {trace.policy.wait:g} s, {trace.mean_service_seconds:.3g} s a message, {trace.slots} at once a replica"
+        f"{trace.name}: target {trace.policy.wait:g} s, {trace.mean_service_seconds:.3g} s per message, concurrency {trace.slots} per replica"
     )
     buffer = io.BytesIO()
     fig.savefig(buffer, format="png", metadata={"Software": None})

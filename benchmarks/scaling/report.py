@@ -1,4 +1,4 @@
-"""What `make bench-scaling` says: runs of several rules over several traces as one body, the same for the same traces and seed."""
+"""Runs several rules on several traces and builds the report, which is deterministic for a given seed."""
 
 import multiprocessing
 import os
@@ -14,7 +14,7 @@ from meshq.scaling.simulate.simulation import trace_as_json
 from meshq.scaling.simulate.traces import Trace
 
 MIN_PARALLEL_TASKS = 4
-"""Fewer tasks are done before a process has started."""
+"""Fewer tasks than this finish sooner than a worker process starts."""
 
 Task = TypeVar("Task")
 Result = TypeVar("Result")
@@ -26,15 +26,15 @@ class Study:
     choices: Sequence[RuleConfig]
     seed: int
     description: str
-    """Which traces these are, in words."""
+    """Human-readable description of the traces."""
 
 
 Outcomes = Sequence[Sequence[RunOutcome]]
-"""Of each trace, in the order of the study's choices."""
+"""For each trace, the outcomes in the order of `Study.choices`."""
 
 
 def run_study(study: Study, progress: Callable[[str], None] = lambda _: None) -> Outcomes:
-    """`progress` is told of each trace that is done."""
+    """Run every rule on every trace. `progress` is called with a message after each trace."""
     outcomes = []
     work = partial(_run_rules, tuple(study.choices), study.seed)
     for trace, trace_outcomes in zip(study.traces, parallel_map(work, study.traces), strict=True):
@@ -44,8 +44,10 @@ def run_study(study: Study, progress: Callable[[str], None] = lambda _: None) ->
 
 
 def parallel_map(work: Callable[[Task], Result], tasks: Sequence[Task]) -> Iterator[Result]:
-    """The results in the order of the tasks, from several processes. `work` is a function of a module, and tasks and results can be
-    pickled."""
+    """Apply `work` to the tasks in several processes, and yield the results in order.
+
+    `work`, the tasks and the results must be picklable.
+    """
     workers = min(os.cpu_count() or 1, len(tasks))
     if workers == 1 or len(tasks) < MIN_PARALLEL_TASKS:
         yield from map(work, tasks)
@@ -90,19 +92,19 @@ def outcome_as_json(outcome: RunOutcome) -> dict[str, float | None]:
     }
 
 
-# --- for people ---------------------------------------------------------------------------------------------------------------
+# --- human-readable output ---
 
 HEADINGS = ("trace", "target", "rule", "late %", "p50 wait", "p99 wait", "pod-hours", "reversals/h", "killed")
 TEXT_COLUMNS = 3
-"""So many columns are words; the others are figures."""
+"""Number of leading columns that hold text. The rest are numeric."""
 LEGEND = (
-    "A message is late if it waited longer than the target. A reversal is a change in the other direction within ten minutes. "
-    "Killed are messages whose replica was ended before they were done."
+    "A message is late if it waited longer than the target. A reversal is a scaling step in the opposite direction "
+    "within ten minutes. A message is killed if its replica was terminated while processing it."
 )
 
 
 def format_rows(body: dict[str, Any]) -> list[tuple[str, ...]]:
-    """A line for each rule on each trace, as in HEADINGS."""
+    """Return one row per trace and rule, with the columns of `HEADINGS`."""
     return [
         (
             trace["trace"],
@@ -121,16 +123,16 @@ def format_rows(body: dict[str, Any]) -> list[tuple[str, ...]]:
 
 
 def format_description(body: dict[str, Any]) -> list[str]:
-    """Which traces and rules these are."""
+    """Return lines that describe the traces and rules in the report."""
     tuned = [format_choice(choice) for choice in body["controllers"] if choice["values"]]
     lines = [f"{body['about']} Seed {body['seed']}."]
     if tuned:
-        lines.append(f"Other rules have the values that did best on many kinds of load: {'; '.join(tuned)}.")
+        lines.append(f"The other rules use the parameters that scored best on the training traces: {'; '.join(tuned)}.")
     return lines
 
 
 def format_choice(choice: dict[str, Any]) -> str:
-    """`aws (backlog 1, calm 1800, period 15)`"""
+    """Format a rule and its parameters, such as `aws (backlog 1, calm 1800, period 15)`."""
     return f"{choice['controller']} ({', '.join(f'{key} {value:g}' for key, value in choice['values'].items())})"
 
 

@@ -1,4 +1,4 @@
-"""A report in a folder: report.json, report.md, a picture of each trace, and index.html."""
+"""Writes a report to a directory: report.json, report.md, one plot per trace, and index.html."""
 
 import base64
 import json
@@ -23,7 +23,7 @@ img {{ max-width: 100%; height: auto; background: #fff; border-radius: 6px; }}
 
 
 def write_report(folder: Path, study: Study, all_outcomes: Outcomes, body: dict[str, Any]) -> None:
-    """What is there under these names is overwritten. Raises OSError."""
+    """Write the report files, overwriting existing ones."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "report.json").write_text(json.dumps(body, indent=2, sort_keys=True) + "\n", "utf-8")
     (folder / "report.md").write_text(report.as_markdown(body), "utf-8")
@@ -35,7 +35,7 @@ def write_report(folder: Path, study: Study, all_outcomes: Outcomes, body: dict[
 
 
 def render_html(body: dict[str, Any], images: Mapping[str, bytes]) -> str:
-    """One page that needs nothing else: no file, no script, nothing from a network. `images`: PNGs by the names of traces."""
+    """Render a self-contained HTML page without scripts. `images` maps trace names to PNG data."""
     about = "".join(f"<p>{escape(line)}</p>\n" for line in (*report.format_description(body), report.LEGEND))
     rows = "".join(_render_row(row, "td") for row in report.format_rows(body))
     return f"""<!doctype html>

@@ -1,4 +1,4 @@
-"""Scaling rules by name, with the values that they were given."""
+"""The scaling rules by name, and their tuned parameters."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ BEST_PARAMETERS: dict[str, dict[str, float]] = {
     "aws": {"backlog": 1.0, "calm": 1800, "period": 15},
     "hpa": {"used": 0.6, "window": 600},
 }
-"""The rules that meshq is compared with, each with the values that did best on many kinds of load: `make bench-scaling` searches them."""
+"""The best parameters of each competing rule, as found by `make bench-scaling ARGS=--search`."""
 
 _RULE_CLASSES: dict[str, Callable[..., ScalingRule]] = {
     "keda-depth": KedaRule,
@@ -33,7 +33,7 @@ RuleParameters = tuple[tuple[str, float], ...]
 
 @dataclass(frozen=True, slots=True)
 class RuleConfig:
-    """A rule and its values, by the names of its constructor's arguments. `build` is a seen.Make."""
+    """A rule name and the keyword arguments of its constructor. `build` is a `RuleFactory`."""
 
     name: str
     values: RuleParameters = ()
@@ -44,10 +44,10 @@ class RuleConfig:
 
     @property
     def label(self) -> str:
-        """`keda-rate depth=0.5 load=0.7 window=120`"""
+        """The name and parameters, such as `keda-rate depth=0.5 load=0.7 window=120`."""
         return " ".join((self.name, *(f"{key}={value:g}" for key, value in self.values)))
 
 
 def configure_rule(name: str, values: Mapping[str, float] | None = None) -> RuleConfig:
-    """With its best values, unless others are given."""
+    """Return a rule's configuration. `values` defaults to its best parameters."""
     return RuleConfig(name, tuple(sorted((BEST_PARAMETERS.get(name, {}) if values is None else values).items())))

@@ -1,5 +1,7 @@
-"""The scaling rules that meshq is measured against. Their values are given in parts of what a trace's target allows, as somebody
-would set them who knows how long a message takes."""
+"""The scaling rules that meshq is compared with.
+
+Their parameters are relative to a trace's target wait and service time, as an operator who knows both would set them.
+"""
 
 import math
 from collections import deque
@@ -12,19 +14,19 @@ from meshq.core.scaling.history import EMPTY_HISTORY
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision
 from meshq.scaling.simulate.traces import Trace
 
-# --- Kubernetes' HorizontalPodAutoscaler, as far as it decides: tolerance, stabilization, policies ---
+# --- The decision logic of the Kubernetes HorizontalPodAutoscaler: tolerance, stabilization, policies ---
 
 HPA_SYNC_PERIOD_SECONDS = 15
-"""Seconds between two looks at the metric."""
+"""Interval between two evaluations of the metric."""
 TOLERANCE = 0.1
 MAX_SCALE_UP_PODS = 4
-"""By default it grows by this in a sync, or doubles, whichever is more."""
+"""By default, the HPA adds this many pods per evaluation or doubles the count, whichever is more."""
 _EPSILON = 1e-9
-"""So that 3.0000000000000004 replicas are 3."""
+"""Absorbs floating-point error, so that 3.0000000000000004 replicas round up to 3."""
 
 
 def replicas_for_average_value(total: float, target: float, current: int, tolerance: float = TOLERANCE) -> int:
-    """An external metric with an AverageValue: `total` is of all replicas, `target` of each."""
+    """Return the replicas for an external metric with an AverageValue target. `target` is per replica."""
     if current and abs(1 - total / (target * current)) <= tolerance:
         return current
     return math.ceil(total / target - _EPSILON)
@@ -33,8 +35,10 @@ def replicas_for_average_value(total: float, target: float, current: int, tolera
 def replicas_for_utilisation(
     utilisation: float, target: float, current: int, ready: int, tolerance: float = TOLERANCE
 ) -> int:
-    """A resource metric: `used` is the share that the ready replicas use, on average. Those that are not ready yet count as idle where
-    it would grow."""
+    """Return the replicas for a resource metric. `utilisation` is the mean over the ready replicas.
+
+    When scaling up, replicas that are not ready count as idle.
+    """
     ratio = utilisation / target
     if ratio > 1 and ready < current:
         ratio = utilisation * ready / current / target
@@ -47,13 +51,18 @@ def replicas_for_utilisation(
 
 
 class Hpa:
-    """One of them. Asked every SYNC seconds, while there are replicas."""
+    """One HorizontalPodAutoscaler. Call `step` every `HPA_SYNC_PERIOD_SECONDS` while there are replicas.
+
+    Args:
+        min_replicas: Lower bound; at least 1 is used.
+        max_replicas: Upper bound.
+        window: Scale-down stabilization window, in seconds.
+        unlimited_scale_up: Whether the scaling policies allow any increase, as in meshq's manifests.
+    """
 
     def __init__(
         self, min_replicas: int, max_replicas: int, window: float, *, unlimited_scale_up: bool = False
     ) -> None:
-        """`window`: seconds of stabilization on the way down. `unlimited_scale_up`: its policies allow any growth, as those of meshq's manifests
-        do."""
         self._min_replicas = max(1, min_replicas)
         self._max_replicas = max_replicas
         self._window = window
@@ -61,7 +70,7 @@ class Hpa:
         self._recommendations: deque[tuple[float, int]] = deque()
 
     def step(self, now: float, current: int, desired: int) -> int:
-        """What the metric wants, as stabilization, policies and bounds leave it."""
+        """Apply stabilization, scaling policies and bounds to the replica count that the metric calls for."""
         while self._recommendations and self._recommendations[0][0] <= now - self._window:
             self._recommendations.popleft()
         self._recommendations.append((now, desired))
@@ -75,16 +84,16 @@ class Hpa:
 # --- the rules ---
 
 KEDA_DEFAULT_POLL_SECONDS = 30
-"""KEDA's pollingInterval, seconds: from and to zero."""
+"""KEDA's default `pollingInterval`, which governs scaling from and to zero."""
 KEDA_COOLDOWN_SECONDS = 300
-"""KEDA's cooldownPeriod, seconds: to zero."""
+"""KEDA's default `cooldownPeriod`: the idle time before it scales to zero."""
 KEDA_MANIFEST_POLL_SECONDS = 15
-"""Seconds between two looks of KEDA at whether it may go to zero, by the manifest that meshq prints."""
+"""The `pollingInterval` in the manifest that meshq generates, which governs scaling to zero."""
 _ZERO_COUNTS = QueueCounts(at=0.0, waiting=0, in_flight=0, dequeued=0, published=0, rate=0.0)
 
 
 class _BaselineRule:
-    """Looks when its period says so, is told of nothing, and leaves it to Kubernetes which replicas are ended."""
+    """A rule that only polls, gets no activation signal, and lets Kubernetes choose the replicas to terminate."""
 
     poll_interval: ClassVar[int] = 1
     spares_busy: ClassVar[bool] = False
@@ -95,11 +104,18 @@ class _BaselineRule:
 
 
 class KedaRule(_BaselineRule):
-    """KEDA's RabbitMQ scaler: a trigger on the queue's length and, where `load` is given, one on the rate of publishing."""
+    """KEDA's RabbitMQ scaler, with a queue length trigger and optionally a publish rate trigger.
+
+    Args:
+        trace: The traffic to simulate.
+        random: Source of the poll offsets.
+        depth: The queue length target per replica, as a fraction of the messages that a replica handles within the
+            target wait. KEDA counts in-flight messages too.
+        window: The HPA's scale-down stabilization window, in seconds.
+        load: The publish rate target per replica, as a fraction of its capacity. None disables the trigger.
+    """
 
     def __init__(self, trace: Trace, random: Random, *, depth: float, window: float, load: float | None = None) -> None:
-        """`depth`: the part of the target wait in which a replica would work off its value of messages, which KEDA counts with those
-        that are worked on. `load`: how busy a replica is that gets its value of messages a second. `window`: the HPA's, seconds."""
         replica_rate = trace.slots / trace.mean_service_seconds
         self._depth = max(1.0, depth * trace.policy.wait * replica_rate)
         self._rate = None if load is None else load * replica_rate
@@ -128,7 +144,6 @@ class KedaRule(_BaselineRule):
         return None
 
     def _scale_from_or_to_zero(self, observation: Observation, counts: QueueCounts) -> int | None:
-        """From and to zero."""
         if counts.waiting + counts.in_flight or (self._rate is not None and counts.rate):
             self._active_at = observation.now
             return None if observation.replicas else max(1, self._policy.min)
@@ -138,7 +153,7 @@ class KedaRule(_BaselineRule):
         return 0 if is_cooled_down else None
 
     def _desired_replicas(self, counts: QueueCounts, current: int) -> int:
-        """HPA takes the most of what the metrics want."""
+        """Return the highest replica count over all metrics, as the HPA does."""
         desired = replicas_for_average_value(counts.waiting + counts.in_flight, self._depth, current)
         return (
             desired
@@ -148,18 +163,23 @@ class KedaRule(_BaselineRule):
 
 
 class AwsBacklogRule(_BaselineRule):
-    """Backlog per instance, as AWS describes it for its queues: so many waiting messages as an instance works off in the target wait.
-    Never below one: at zero there is no backlog per instance."""
+    """AWS's "backlog per instance" rule for queues. It never scales to zero, where the metric is undefined.
+
+    Args:
+        trace: The traffic to simulate.
+        random: Source of the poll offset.
+        backlog: The backlog target per instance, as a fraction of the messages that it handles within the target wait.
+        period: Poll interval, in seconds.
+        calm: Seconds for which the metric must call for fewer replicas before the rule scales down.
+    """
 
     def __init__(self, trace: Trace, random: Random, *, backlog: float, period: int, calm: float) -> None:
-        """`backlog`: the part of the target wait. `period`: seconds between two looks. `calm`: seconds for which it wants fewer before
-        there are fewer."""
         self._target = max(1.0, backlog * trace.policy.wait * trace.slots / trace.mean_service_seconds)
         self._min_replicas, self._max_replicas = max(1, trace.policy.min), trace.policy.max
         self._period, self._poll_phase = period, random.randrange(period)
         self._scale_down_delay = calm
         self._last_needed_at = 0.0
-        """When it last wanted as many as there were."""
+        """The last time at which the metric called for at least the current replica count."""
 
     def step(self, observation: Observation) -> int | None:
         if int(observation.now) % self._period != self._poll_phase:
@@ -178,16 +198,22 @@ class AwsBacklogRule(_BaselineRule):
 
 
 class UtilisationHpaRule(_BaselineRule):
-    """An HPA on how busy replicas are, as on CPU where work is all CPU. Never below one."""
+    """An HPA on slot utilisation, equivalent to a CPU target for CPU-bound work. It never scales to zero.
+
+    Args:
+        trace: The traffic to simulate.
+        random: Source of the evaluation offset.
+        used: Target share of a replica's slots in use.
+        window: Scale-down stabilization window, in seconds.
+    """
 
     def __init__(self, trace: Trace, random: Random, *, used: float, window: float) -> None:
-        """`used`: the share of a replica's slots that should be in use. `window`: the HPA's, seconds."""
         self._target = used
         self._slots = trace.slots
         self._hpa = Hpa(trace.policy.min, trace.policy.max, window)
         self._sync_phase = random.randrange(HPA_SYNC_PERIOD_SECONDS)
         self._utilisation_samples: deque[float] = deque(maxlen=HPA_SYNC_PERIOD_SECONDS)
-        """The share in use in each of the last seconds; what waits to be ended is in it for a moment, as it is in Kubernetes."""
+        """Utilisation in each recent second. Work on terminating replicas counts briefly, as in Kubernetes."""
 
     def step(self, observation: Observation) -> int | None:
         if observation.ready:
@@ -215,7 +241,7 @@ class MeshqRule:
         self._policy = trace.policy
         self._history = EMPTY_HISTORY
         self._stale = False
-        """Whether figures were missing or too old at the last step."""
+        """Whether the metrics were missing or stale at the last step."""
 
     def step(self, observation: Observation) -> int | None:
         decision: Decision
@@ -230,8 +256,11 @@ class MeshqRule:
 
 
 class MeshqHpaRule(MeshqRule):
-    """The same through KEDA and an HPA with the manifest's settings: tolerance and windows 0, any growth at once. Replicas are ended by
-    SIGTERM at once, and have their grace."""
+    """meshq's rule applied through KEDA and an HPA, with the settings of the generated manifest.
+
+    The tolerance and stabilization windows are 0, and scale-up is unlimited. Replicas receive SIGTERM immediately and
+    are killed after their grace period.
+    """
 
     poll_interval: ClassVar[int] = 1
     drains: ClassVar[bool] = False
@@ -247,7 +276,7 @@ class MeshqHpaRule(MeshqRule):
         self._desired: int | None = None
 
     def activate(self, now: float) -> int | None:
-        """KEDA's push only starts it."""
+        """Start the minimum number of replicas: KEDA's push trigger only activates the workload."""
         self._desired = super().activate(now)
         return max(1, self._policy.min)
 
@@ -256,7 +285,7 @@ class MeshqHpaRule(MeshqRule):
         if second % MeshqRule.poll_interval == self._sample_phase:
             self._desired = super().step(observation)
         if self._desired is None or self._stale or not observation.replicas:
-            return None  # stale: it is told that nobody knows, and holds
+            return None  # with stale metrics, the HPA receives no value and keeps the replica count
         if self._desired == 0:
             return 0 if second % KEDA_MANIFEST_POLL_SECONDS == self._poll_phase else None
         return (

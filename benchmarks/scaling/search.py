@@ -1,10 +1,12 @@
-"""The baselines' values, searched on a grid, on the training traces alone; and the one baseline that all figures are against.
+"""Grid search for the competing rules' parameters, on the training traces only. The best rule is the baseline.
 
-What a rule costs on a trace, in points: the percent of messages that miss the target or whose work is killed, and POD_COST_WEIGHT for each
-doubling of pod-seconds beyond those of replicas that are always busy. Doublings, because twice the replicas are twice the bill on a
-small trace and on a large one; POD_COST_WEIGHT of 10, because somebody who misses the target with one message in ten doubles the replicas,
-and somebody who misses it with one in a hundred adds a few. A rule's score is the mean over the training traces, so that no kind of load
-decides by its size. The rules with the best score under half and twice the weight are kept beside it, to show how much hangs on it.
+A rule's cost on a trace is the percentage of messages that are late or killed, plus `POD_COST_WEIGHT` for each doubling
+of pod-seconds over the minimum (replicas that are always busy). Doublings are used because twice the replicas cost
+twice as much on a small trace as on a large one. The weight is 10 because an operator would double the replicas if 10 %
+of messages were late, but add only a few if 1 % were.
+
+A rule's score is its mean cost over the training traces, so that large traces do not dominate. The best rules at half
+and twice the weight are saved too, to show how sensitive the result is.
 """
 
 import json
@@ -26,7 +28,7 @@ POD_COST_WEIGHT = 10.0
 ALTERNATIVE_WEIGHTS = (5.0, 20.0)
 SEED = 0
 TOP_ROWS_PER_RULE = 8
-"""Of each rule, so many of the best stand in the file."""
+"""Number of best configurations per rule that are saved in baseline.json."""
 BASELINE_FILE = Path(__file__).with_name("baseline.json")
 
 _WINDOWS = (0, 300, 600, 900)
@@ -40,18 +42,18 @@ GRID: dict[str, dict[str, tuple[float, ...]]] = {
     "aws": {"backlog": (0.25, 0.5, 1.0, 2.0), "period": (15, 60), "calm": (300, 900, 1800)},
     "hpa": {"used": (0.3, 0.4, 0.5, 0.6, 0.7, 0.8), "window": _WINDOWS},
 }
-"""The arguments of the rules' constructors."""
+"""The values to try for each constructor argument of each rule."""
 
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """A rule with values, over the training traces."""
+    """The cost of one rule configuration over the training traces."""
 
     choice: RuleConfig
     missed: float
-    """Percent of messages that waited too long or whose work was killed, the mean."""
+    """Mean percentage of messages that were late or killed."""
     doublings: float
-    """Of pod-seconds beyond the bound by work, the mean."""
+    """Mean number of doublings of pod-seconds over the minimum that the work requires."""
 
     def score(self, weight: float = POD_COST_WEIGHT) -> float:
         return self.missed + weight * self.doublings
@@ -68,7 +70,7 @@ def all_choices() -> list[RuleConfig]:
 def search(
     traces: Sequence[Trace], choices: Sequence[RuleConfig], progress: Callable[[str], None] = lambda _: None
 ) -> list[SearchResult]:
-    """The best first. `progress` is told of each trace that is done."""
+    """Score the configurations and return them best first. `progress` is called with a message after each trace."""
     totals = [(0.0, 0.0)] * len(choices)
     for trace, costs in zip(traces, parallel_map(partial(_compute_costs, tuple(choices)), traces), strict=True):
         totals = [(a + missed, b + doubled) for (a, b), (missed, doubled) in zip(totals, costs, strict=True)]
@@ -81,7 +83,7 @@ def search(
 
 
 def _compute_costs(choices: Sequence[RuleConfig], trace: Trace) -> list[tuple[float, float]]:
-    """Of each choice: percent missed, and doublings."""
+    """Return the percentage of late or killed messages and the pod-second doublings of each configuration."""
     outcomes = [run(trace, item.build, SEED) for item in choices]
     return [
         (item.missed + 100 * item.killed / max(item.messages, 1), math.log2(max(item.over_bound or 1.0, 1.0)))
@@ -89,11 +91,11 @@ def _compute_costs(choices: Sequence[RuleConfig], trace: Trace) -> list[tuple[fl
     ]
 
 
-# --- the file -----------------------------------------------------------------------------------------------------------------
+# --- the file ---------------------------------------------------------------------------------------------------------
 
 
 def as_body(rows: Sequence[SearchResult]) -> dict[str, Any]:
-    """Of rows as `search` gives them."""
+    """Convert the sorted results of `search` to the content of baseline.json."""
     best = [
         row
         for name in GRID
@@ -133,14 +135,14 @@ def _choice_as_json(config: RuleConfig) -> dict[str, Any]:
 
 
 def format_results(body: dict[str, Any]) -> str:
-    """One row a line, for people who compare two of them."""
+    """Format the results as JSON with one row per line, for readable diffs."""
     rows = ",\n".join(f"    {json.dumps(row)}" for row in body["rows"])
     head = json.dumps({key: value for key, value in body.items() if key != "rows"}, indent=2)
     return f'{head[:-2]},\n  "rows": [\n{rows}\n  ]\n}}\n'
 
 
 def load_saved_results() -> dict[str, Any]:
-    """What was found, as it is kept beside this file."""
+    """Load the search results from baseline.json."""
     body: dict[str, Any] = json.loads(BASELINE_FILE.read_text("utf-8"))
     return body
 

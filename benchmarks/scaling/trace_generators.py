@@ -1,4 +1,4 @@
-"""Traces that are made: kinds of load, each with parameters drawn from a seed. The same kind and seed give the same trace."""
+"""Generators of synthetic traffic traces. The same kind and seed always produce the same trace."""
 
 import math
 from collections.abc import Callable
@@ -13,16 +13,16 @@ MAX_REPLICAS = 60
 HOUR = 3600.0
 
 Rate = Callable[[float], float]
-"""Messages a second at a second of the trace."""
+"""Maps a time in the trace, in seconds, to the arrival rate in messages per second."""
 
 
 def generate_trace(kind: str, seed: int) -> Trace:
-    """Raises KeyError for a kind that is not in KINDS."""
+    """Generate a trace. Raises KeyError if `kind` is not in `GENERATORS`."""
     return GENERATORS[kind](f"{kind}-{seed}", Random(f"{kind}:{seed}"))
 
 
 def poisson_arrivals(random: Random, rate: Rate, duration: float) -> list[float]:
-    """A Poisson process whose rate is looked at once a second."""
+    """Return the arrival times of a Poisson process whose rate is sampled once a second."""
     times: list[float] = []
     for second in range(math.ceil(duration)):
         current_rate = rate(second + 0.5)
@@ -46,7 +46,7 @@ def _build_trace(
     wait: float,
     **trace_fields: Any,
 ) -> Trace:
-    """`spread`: the services' standard deviation over their mean; they are lognormal."""
+    """Build a trace with lognormal service times of mean `service` and coefficient of variation `spread`."""
     variance = math.log(1 + spread**2)
     location, deviation = math.log(service) - variance / 2, math.sqrt(variance)
     messages = tuple((round(at, 4), round(random.lognormvariate(location, deviation), 5)) for at in times)
@@ -56,7 +56,7 @@ def _build_trace(
 
 
 def _steady_state_replicas(rate: float, service: float, slots: int) -> int:
-    """Replicas that were there before, for a steady load."""
+    """Return the initial replica count for a steady load, at 75 % utilisation."""
     return math.ceil(rate * service / slots / 0.75)
 
 
@@ -83,7 +83,7 @@ def _steady(name: str, random: Random) -> Trace:
 
 
 def _sine(name: str, random: Random) -> Trace:
-    """A day's curve, 50 to 300 messages a second, in small."""
+    """Generate a scaled-down daily curve of 50 to 300 messages per second."""
     workload, scale, period = _random_workload(random), random.uniform(0.03, 0.055), random.uniform(1500, 2700)
     phase = random.uniform(0, 2 * math.pi)
 
@@ -102,7 +102,7 @@ def _sine(name: str, random: Random) -> Trace:
 
 
 def _step(name: str, random: Random) -> Trace:
-    """Ten times as much from one moment to another."""
+    """Generate a sudden, temporary tenfold increase in load."""
     low, start, duration = random.uniform(4, 7), random.uniform(500, 700), random.uniform(240, 400)
     service, slots, wait = random.uniform(0.3, 0.8), random.choice((2, 4)), random.choice((2.0, 5.0, 10.0))
 
@@ -116,12 +116,12 @@ def _step(name: str, random: Random) -> Trace:
 
 
 def _bursts(name: str, random: Random) -> Trace:
-    """Of 20 s, every four minutes."""
+    """Generate a 20 s burst every four minutes."""
     return _bursty(name, random, period=240.0, duration=20.0, wait=10.0, high=random.uniform(30, 60))
 
 
 def _spaced_bursts(name: str, random: Random) -> Trace:
-    """A little further apart than the five minutes that an HPA remembers."""
+    """Generate bursts slightly further apart than the HPA's five-minute stabilization window."""
     period, duration = random.uniform(330, 450), random.uniform(25, 50)
     return _bursty(name, random, period=period, duration=duration, wait=5.0, high=random.uniform(25, 50))
 
@@ -152,7 +152,7 @@ def _bursty(name: str, random: Random, *, period: float, duration: float, wait: 
 
 
 def _batch(name: str, random: Random) -> Trace:
-    """Up to 20,000 messages at once, and half an hour later again."""
+    """Generate two batches of up to 20,000 messages, half an hour apart."""
     size = random.randrange(12_000, 20_000)
     service, slots, wait = random.uniform(0.2, 0.5), random.choice((4, 8)), random.choice((60.0, 120.0, 300.0))
     times = [start + index / size * 10 for start in (120.0, 1920.0) for index in range(size)]
@@ -160,7 +160,7 @@ def _batch(name: str, random: Random) -> Trace:
 
 
 def _long_jobs(name: str, random: Random) -> Trace:
-    """Jobs of a minute, one at a time, and for a while three times as many of them."""
+    """Generate one-minute jobs at a concurrency of 1, with a period of triple load."""
     low, start = random.uniform(0.05, 0.12), random.uniform(1200, 1800)
     service, duration = random.uniform(50, 70), random.uniform(900, 1500)
 
@@ -174,13 +174,13 @@ def _long_jobs(name: str, random: Random) -> Trace:
 
 
 def _slow_downstream(name: str, random: Random) -> Trace:
-    """What the app calls takes four times as long for five minutes."""
+    """Generate steady load in which a dependency is four times slower for five minutes."""
     start = random.uniform(600, 1200)
     return _disturbed(name, random, slow=(Slowdown(TimeRange(math.floor(start), math.floor(start) + 300.0), 4.0),))
 
 
 def _errors(name: str, random: Random) -> Trace:
-    """Most messages fail for five minutes, and come back."""
+    """Generate steady load in which most messages fail and are retried for five minutes."""
     start, failure_ratio = math.floor(random.uniform(600, 1200)), round(random.uniform(0.5, 0.9), 2)
     return _disturbed(name, random, failing=(FailurePeriod(TimeRange(start, start + 300.0), failure_ratio),))
 
@@ -200,7 +200,7 @@ def _disturbed(name: str, random: Random, **trace_fields: Any) -> Trace:
 
 
 def _rollout(name: str, random: Random) -> Trace:
-    """New versions, the first soon after the beginning, while load goes up and down."""
+    """Generate varying load with three rollouts, the first soon after the start."""
     workload, low, period = _random_workload(random), random.uniform(3, 6), random.uniform(900, 1800)
 
     def rate(at: float) -> float:
@@ -213,14 +213,14 @@ def _rollout(name: str, random: Random) -> Trace:
 
 
 def _sparse(name: str, random: Random) -> Trace:
-    """One message in ten minutes."""
+    """Generate one message every ten minutes on average."""
     times = poisson_arrivals(random, lambda _: 1 / 600, 4 * HOUR)
     service, wait = random.choice((0.2, 1.0, 5.0)), random.choice((10.0, 30.0))
     return _build_trace(name, random, times, service=service, spread=0.3, slots=2, wait=wait, duration=4 * HOUR)
 
 
 def _outage(name: str, random: Random) -> Trace:
-    """The broker's statistics are away for a minute, three times, while load goes up and down."""
+    """Generate varying load with three one-minute outages of the broker's statistics."""
     workload, low = _random_workload(random), random.uniform(2, 4)
     missing, period = random.random() < 0.5, random.uniform(600, 1200)
 
@@ -234,7 +234,7 @@ def _outage(name: str, random: Random) -> Trace:
 
 
 def _ramp(name: str, random: Random) -> Trace:
-    """Evenly up for half an hour, and down faster."""
+    """Generate a linear increase over half an hour, followed by a faster decrease."""
     workload, low, high = _random_workload(random), random.uniform(0.5, 1.5), random.uniform(12, 18)
     down = random.uniform(300, 900)
 
@@ -274,7 +274,7 @@ GENERATORS: dict[str, Callable[[str, Random], Trace]] = {
 TRAINING_SEEDS = (1, 2)
 HELD_OUT_SEEDS = (3, 4)
 HELD_OUT_ONLY_KIND = "rollout"
-"""A rule's values are for a load. What a rollout does to them is only looked at."""
+"""Rules are tuned for load patterns. Rollouts are only used for evaluation."""
 SPLIT_DESCRIPTION = (
     "of each kind, seeds 1 and 2 are for training, and seeds 3 and 4 are held out; rollouts are only held out"
 )

@@ -1,1 +1,1 @@
-"""Pages of docs/ that are made from the code, and the figures in docs/architecture.md."""
+"""Generators for the reference pages, JSON Schemas and screenshots in docs/."""

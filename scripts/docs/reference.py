@@ -1,7 +1,7 @@
-"""docs/settings.md and docs/mesh-yaml.md, made from the definitions in the code: `make docs`.
+"""Generates docs/settings.md and docs/mesh-yaml.md from the definitions in the code.
 
-The meaning of a setting is the text under its field, the type and the bounds are what the rules check. Who reads a variable is found in
-the sources: each program that has the variable's name as a value of its own.
+A setting's description is its field's docstring, and its type and bounds come from the validation rules. A component
+counts as reading a variable if its source contains the variable's name as a string literal.
 """
 
 import ast
@@ -44,11 +44,11 @@ COMPONENTS_BY_PATH = {
     "meshq/sdk/": ("SDK",),
     "meshq/cli/": ("command line",),
 }
-"""Which program a source belongs to; the first line that fits counts."""
+"""The components that each source path belongs to. The first matching prefix applies."""
 COMPONENT_ORDER = ("sidecar", "control", "signals", "command line", "SDK")
 
 PORT_BOUND_SUFFIXES = ("to 65535", "to 65533")
-"""How the bounds of a port end; that of a sidecar has two more behind it."""
+"""How the description of a port's bounds ends. A sidecar's port stops at 65533, as the next two are used too."""
 TYPE_NAMES = {
     str: "text",
     int: "number",
@@ -65,11 +65,11 @@ TYPE_NAMES = {
 }
 
 
-# --- what the definitions say --------------------------------------------------------------------------------------------------
+# --- types, defaults and descriptions ---
 
 
 def read_field_docstrings(definition: type) -> dict[str, str]:
-    """Field -> the text under it."""
+    """Return the docstring of each field of a class, by field name."""
     (tree,) = ast.parse(inspect.getsource(definition)).body
     assert isinstance(tree, ast.ClassDef)
     docstrings = {}
@@ -85,7 +85,7 @@ def read_field_docstrings(definition: type) -> dict[str, str]:
 
 
 def describe_type(annotation: Any, constraints: Sequence[Any] = ()) -> str:
-    """A type and its constraints in words: `duration up to 20m`."""
+    """Describe a type and its constraints for the reference, such as `number from 1 to 100`."""
     if hasattr(annotation, "__metadata__"):
         return describe_type(get_args(annotation)[0], (*annotation.__metadata__, *constraints))
     if get_origin(annotation) is Literal:
@@ -121,7 +121,7 @@ def _format_size(number: int) -> str:
 
 
 def format_default(value: Any, type_name: str) -> str:
-    """As one writes it in the environment."""
+    """Format a default value as it would be written in an environment variable."""
     if value in (MISSING, PydanticUndefined):
         return "required"
     if isinstance(value, Enum):
@@ -139,12 +139,12 @@ def format_default(value: Any, type_name: str) -> str:
     return f"`{str(value).removesuffix(':')}`"
 
 
-# --- who reads a variable ---------------------------------------------------------------------------------------------------
+# --- components that read each variable ---
 
 
 @cache
 def find_variable_readers() -> dict[str, list[str]]:
-    """Variable -> the programs that read it."""
+    """Return the components that read each environment variable."""
     readers: dict[str, set[str]] = defaultdict(set)
     for name in Settings.__dataclass_fields__:
         readers[f"MESHQ_{name.upper()}"].add("sidecar")
@@ -158,7 +158,7 @@ def find_variable_readers() -> dict[str, list[str]]:
         if relative_path != "meshq/settings/loader.py":
             for variable in _find_variable_names(source):
                 readers[variable].update(components)
-    readers["MESHQ_CONFIG"].add("sidecar")  # rules.py reads it, which names all the others too
+    readers["MESHQ_CONFIG"].add("sidecar")  # read by loader.py, which the scan above skips
     return {
         variable: [component for component in COMPONENT_ORDER if component in readers[variable]] for variable in readers
     }
@@ -174,7 +174,7 @@ def _find_variable_names(source: Path) -> Iterator[str]:
             yield node.value
 
 
-# --- the pages --------------------------------------------------------------------------------------------------------------
+# --- the pages --------------------------------------------------------------------------------------------------------
 
 
 def format_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -222,7 +222,7 @@ def render_mesh_yaml_page() -> str:
 def _format_keys_table(model: type[BaseModel]) -> str:
     docstrings, rows = read_field_docstrings(model), []
     for name, field in model.model_fields.items():
-        if name in docstrings:  # a key without a meaning is one that the file refuses, with a reason
+        if name in docstrings:  # keys without a docstring exist only to be rejected with an explanation
             type_name = describe_type(field.annotation, field.metadata).replace("`0` or `1`", "`true` or `false`")
             default_value = field.get_default(call_default_factory=True)
             rows.append([f"`{field.alias}`", type_name, format_default(default_value, type_name), docstrings[name]])
@@ -238,51 +238,52 @@ def _format_scale_table() -> str:
 
 
 SETTINGS_TEMPLATE = """\
-For everybody who runs a sidecar, the control API or the scaling signals: every environment variable of meshq.
+For operators of the sidecar, the control API or `meshq signals`: a reference of all environment variables.
 
-<!-- Made by `make docs` from meshq/settings/: change the texts there. -->
+<!-- Generated by `make docs` from meshq/settings/. Edit the descriptions there. -->
 
 # Settings
 
-A program that finds a wrong setting names every fault at once and ends with exit code 64.
-It logs a warning for a `MESHQ_*` variable that it does not use, and for a setting that has no effect without another
-one.
+If any setting is invalid, the component reports all errors together and exits with code 64. It logs a warning for a
+`MESHQ_*` variable that it does not use, and for a setting that has no effect without another one.
 
-- A duration is `250ms`, `2s`, `1m`, `1h` or `1d`; a size `64KiB`, `4MiB` or a number of bytes. Lists are separated by commas.
-- A service is written as in a call: `orders`, `orders@2`, `orders@^2.1`. An event is `payments.settled` or `payments.settled@2`.
-- A variable that is set and empty counts as not set.
-- The last column says which programs read a variable: the sidecar, `meshq control`, `meshq signals`, other commands of `meshq`, or an app
-  with the SDK.
-- Traces are set up by the variables of OpenTelemetry: [Operating](operating.md#traces).
+- A duration is `250ms`, `2s`, `1m`, `1h` or `1d`. A size is `64KiB`, `4MiB` or a number of bytes. Lists are
+  comma-separated.
+- A service is written as in a call: `orders`, `orders@2`, `orders@^2.1`. An event is `payments.settled` or
+  `payments.settled@2`.
+- An empty variable is treated as unset.
+- The last column lists the components that read a variable: the sidecar, `meshq control`, `meshq signals`, other
+  `meshq` commands, or an app that uses the SDK.
+- Tracing is configured with the standard OpenTelemetry variables: see [Operating](operating.md#traces).
 
 ## The sidecar
 
-The sidecar also reads these settings from the YAML file that `MESHQ_CONFIG` names. The names there are in camelCase and without the
-prefix: `MESHQ_APP_PORT` is `appPort`. The environment wins over the file. The file has a
+The sidecar also reads these settings from the YAML file named by `MESHQ_CONFIG`. Keys in the file are in camelCase and
+have no prefix: `MESHQ_APP_PORT` is `appPort`. Environment variables take precedence over the file. The file has a
 [JSON Schema](schemas/README.md).
 
 {own}
 
-## Other programs
+## Other components
 
 {besides}
 """
 
 MESH_YAML_TEMPLATE = """\
-For developers who run several apps on one machine: every key of the `mesh.yaml` that `meshq dev` reads.
+For developers who run several apps on one machine: a reference of `mesh.yaml`, the file that `meshq dev` reads.
 
-<!-- Made by `make docs` from meshq/dev/meshfile.py: change the texts there. -->
+<!-- Generated by `make docs` from meshq/dev/meshfile.py. Edit the descriptions there. -->
 
 # mesh.yaml
 
-The smallest file:
+A minimal file:
 
 ```yaml
 {least}
 ```
 
-[examples/shop/mesh.yaml](../examples/shop/mesh.yaml) is a longer one with comments. `meshq dev` names every fault in the file at once, with
-its line. For completion in an editor, use the [JSON Schema](schemas/README.md).
+[examples/shop/mesh.yaml](../examples/shop/mesh.yaml) is a longer example with comments. `meshq dev` reports all errors
+in the file together, with line numbers. For completion in an editor, use the [JSON Schema](schemas/README.md).
 
 {head}
 
@@ -290,11 +291,11 @@ its line. For completion in an editor, use the [JSON Schema](schemas/README.md).
 
 {app}
 
-Besides `$PORT` an app gets the URL of each other service, such as `$ORDERS_URL`, and `$ORDERS_V1_URL` where a service has several major
-versions. A name in `env` wins over these. `$MESHQ_URL` is the app's own sidecar.
+Each app receives `$PORT` and the URL of every other service, such as `$ORDERS_URL`, and `$ORDERS_V1_URL` if a service
+has several major versions. Variables in `env` take precedence. `$MESHQ_URL` is the URL of the app's own sidecar.
 
-At the end `meshq dev` stops the apps in the order of the file, those that serve nothing first. Each can still call the others while it stops.
-Messages in `.meshq/` are there again at the next start.
+On shutdown, `meshq dev` first stops the apps that serve no requests, and then the others in file order. An app can
+still call the remaining apps while it stops. Messages stored in `.meshq/` are kept for the next start.
 
 ## scale
 
@@ -332,5 +333,5 @@ setting under an app's `env:`. Neither has an effect.
 
 
 def render_pages() -> dict[Path, str]:
-    """File -> what it has to hold."""
+    """Return the content of each generated file, by path."""
     return {SETTINGS_PATH: render_settings_page(), MESH_YAML_PATH: render_mesh_yaml_page()}

@@ -171,7 +171,7 @@ def _unwrap_descriptions(node: Schema) -> Schema:
 
 
 def render_pages() -> dict[Path, str]:
-    """File -> its content."""
+    """Return the content of each generated file, by path."""
     schemas = {
         "mesh": _mesh_schema(),
         "gateway": _from_model(GatewayFile, _NonNullSchemaGenerator),

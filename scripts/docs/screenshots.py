@@ -1,7 +1,7 @@
-"""`make screenshots`: docs/images/*.png, of the example shop after some faults were made in it.
+"""`make screenshots`: capture docs/images/*.png from the dashboard of the example shop.
 
-The pictures show what the dashboard is for, so there is a service more, which is paused and has mail to send, and some
-calls were refused.
+To give the dashboard some problems to show, the script adds a paused mail service with a backlog, and sends calls that
+are dead-lettered.
 """
 
 import tempfile
@@ -20,7 +20,7 @@ IMAGES_DIR = ROOT / "docs" / "images"
 VIEWPORT = {"width": 1280, "height": 800}
 MAIL_APP_YAML = "\n  - {service: mail, version: 1.0.0, command: python3 orders.py, health: /healthz}\n"
 CHART_WARM_UP_MS = 60_000
-"""For how long the charts have something to show."""
+"""How long to generate traffic before the screenshots, so that the charts have data."""
 
 
 def main() -> None:

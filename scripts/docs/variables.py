@@ -1,4 +1,4 @@
-"""What docs/settings.md says of the variables that are no settings of the sidecar."""
+"""Descriptions for docs/settings.md of the environment variables that are not sidecar settings."""
 
 from typing import NamedTuple
 
@@ -13,59 +13,62 @@ class Variable(NamedTuple):
 
 NON_SIDECAR_VARIABLES = {
     "MESHQ_CONFIG": Variable(
-        "path", "none", "A YAML file with the sidecar's settings. The environment wins over the file."
+        "path", "none", "A YAML file with the sidecar's settings. Environment variables take precedence."
     ),
-    "MESHQ_URL": Variable("URL", "`http://127.0.0.1:3600`", "Where the app finds its sidecar. `meshq dev` sets it."),
-    "MESHQ_TOKEN": Variable("text", "none", "What the app shows to its sidecar where that has a `MESHQ_API_TOKEN`."),
+    "MESHQ_URL": Variable("URL", "`http://127.0.0.1:3600`", "The URL of the app's sidecar. `meshq dev` sets it."),
+    "MESHQ_TOKEN": Variable(
+        "text", "none", "The token that the app presents if its sidecar has `MESHQ_API_TOKEN` set."
+    ),
     "MESHQ_HEALTH_TIMEOUT": Variable("duration", "`60s`", "How long the SDK waits for its sidecar."),
     "MESHQ_CONTROL_URL": Variable(
         "URL or path",
         "see meaning",
-        "The control API that the command line asks, or the folder of a mesh that `meshq dev` runs. Without "
-        "it: the mesh of `MESHQ_BROKER_URL` and `MESHQ_REGISTRY_URL`, else a dev mesh in this folder or above, else port 3590 here.",
+        "The control API that the CLI connects to, or the directory of a mesh run by `meshq dev`. If unset, the CLI "
+        "tries `MESHQ_BROKER_URL` and `MESHQ_REGISTRY_URL`, then a dev mesh in the current directory or a parent, "
+        "then port 3590 on localhost.",
     ),
     "MESHQ_SIGNALS_URL": Variable(
-        "URL", "none", "The `meshq signals` that `meshq scale` asks. Without it the control API answers."
+        "URL", "none", "The `meshq signals` server that `meshq scale` queries. If unset, it queries the control API."
     ),
     "MESHQ_CONTROL_SECRET": Variable(
         "list",
         "none",
-        "Secrets that make and check the tokens of containers without a sidecar, and make the passwords of `meshq policy`. "
-        "The first one makes them, all are accepted. Without a secret no container can register.",
+        "Secrets used to sign and verify the tokens of containers without a sidecar, and to derive the passwords of "
+        "`meshq policy`. The first secret signs, and all are accepted. Without a secret, no container can register.",
     ),
     "MESHQ_API_READ_TOKEN": Variable(
         "text",
         "none",
-        "The token with which one may look at the mesh through the control API, and change nothing. Where it is set, looking "
-        "needs this one or `MESHQ_API_TOKEN`.",
+        "A token that grants read-only access to the control API. If it is set, read requests require either this "
+        "token or `MESHQ_API_TOKEN`.",
     ),
     "MESHQ_MANAGEMENT_URL": Variable(
         "URL",
         "port 15672 of the broker's first host",
-        "The management API of RabbitMQ, which knows the queues and their depths.",
+        "The RabbitMQ management API, from which meshq reads the queues and their depths.",
     ),
     "MESHQ_PROMETHEUS_URLS": Variable(
         "list",
         "none",
-        "The Prometheus endpoints of all nodes of the broker. With them the figures for scaling come from there and not "
-        "from the management API.",
+        "The Prometheus endpoints of all broker nodes. If set, autoscaling reads queue statistics from them instead "
+        "of the management API.",
     ),
     "MESHQ_SIGNALS_DIRECT": Variable(
         "list",
         "none",
-        "Deployments that `meshq signals` scales itself: `namespace/deployment=service.vN`.",
+        "Deployments that `meshq signals` scales directly: `namespace/deployment=service.vN`.",
     ),
     "MESHQ_SIGNALS_CERT": Variable(
-        "path", "none", "The certificate for gRPC and HTTPS. Without it there is no TLS and no port 3593."
+        "path", "none", "The TLS certificate for gRPC and HTTPS. If unset, TLS and port 3593 are disabled."
     ),
-    "MESHQ_SIGNALS_KEY": Variable("path", "none", "The key of that certificate."),
+    "MESHQ_SIGNALS_KEY": Variable("path", "none", "The private key for `MESHQ_SIGNALS_CERT`."),
     "MESHQ_SIGNALS_CLIENT_CA": Variable(
-        "path", "none", "The authority whose certificates clients have to show. Without it anybody may ask."
+        "path", "none", "The CA that must have issued client certificates. If unset, clients are not authenticated."
     ),
     "MESHQ_SIGNALS_SERVICE": Variable(
         "text",
         "none",
-        "The Kubernetes Service of `meshq signals`, `namespace/name`. With it HTTPS stays off where another service "
-        "already serves the cluster's external metrics.",
+        "The Kubernetes Service of `meshq signals`, as `namespace/name`. If set, HTTPS stays disabled when another "
+        "Service already serves the cluster's external metrics.",
     ),
 }

@@ -1,6 +1,7 @@
-"""`make release`: what users install, into dist/. All of it is made twice, and has to be the same bytes.
+"""`make release`: build the release artifacts in dist/.
 
-The time in files and archives is that of the last commit, or SOURCE_DATE_EPOCH.
+Everything is built twice, and the two builds must be identical. Timestamps in files and archives are SOURCE_DATE_EPOCH,
+which defaults to the time of the last commit.
 """
 
 import gzip
@@ -20,13 +21,17 @@ ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
 CHART = ROOT / "meshq" / "kube" / "chart"
 IMAGE_LOCK_FILES = {"meshq-sidecar": "requirements.lock", "meshq": "meshq.lock"}
-"""What is in each image."""
+"""The lock file that lists the Python packages of each image."""
 SBOM_TOOL_LOCK_FILE = "sbom.lock"
 CHECKSUMS_FILE = "SHA256SUMS"
 
 
 def release(dist: Path, *, images: bool) -> None:
-    """Raises AssertionError if the second time makes something else, or if the image of the sidecar is too large."""
+    """Build the artifacts twice, and replace `dist` with the result.
+
+    Raises:
+        AssertionError: The two builds differ, or the sidecar image is too large.
+    """
     epoch = int(os.environ["SOURCE_DATE_EPOCH"])
     with TemporaryDirectory(prefix="meshq-release-") as folder:
         environments = Path(folder, "environments")
@@ -34,7 +39,9 @@ def release(dist: Path, *, images: bool) -> None:
             _install(ROOT / "sidecar" / lock, environments / lock)
         first, second = Path(folder, "first"), Path(folder, "second")
         checksums = [_build_artifacts(output_dir, epoch, environments, images=images) for output_dir in (first, second)]
-        assert checksums[0] == checksums[1], f"made twice, and these differ:\n{checksums[0]}\n{checksums[1]}"
+        assert checksums[0] == checksums[1], (
+            f"the build is not reproducible; checksums:\n{checksums[0]}\n{checksums[1]}"
+        )
         shutil.rmtree(dist, ignore_errors=True)
         shutil.move(first, dist)
 
@@ -47,7 +54,7 @@ def _install(lock: Path, environment: Path) -> None:
 
 
 def _build_artifacts(folder: Path, epoch: int, environments: Path, *, images: bool) -> str:
-    """Returns the checksums."""
+    """Build all artifacts in `folder`, and return the content of the checksum file."""
     folder.mkdir()
     _run(sys.executable, "-m", "hatchling", "build", "-d", folder)
     _package_chart(folder / f"meshq-chart-{__version__}.tgz", epoch)
@@ -59,7 +66,7 @@ def _build_artifacts(folder: Path, epoch: int, environments: Path, *, images: bo
             save_image(f"{image}:{__version__}", folder / f"{image}-{__version__}.image.tar.gz", epoch)
         size = (folder / f"meshq-sidecar-{__version__}.image.tar.gz").stat().st_size
         assert size < MAX_SIDECAR_IMAGE_BYTES, (
-            f"the image of the sidecar has {size / 1e6:.0f} MB, more than {MAX_SIDECAR_IMAGE_BYTES / 1e6:.0f}"
+            f"the sidecar image is {size / 1e6:.0f} MB, over the limit of {MAX_SIDECAR_IMAGE_BYTES / 1e6:.0f} MB"
         )
     files = sorted(folder.iterdir())
     checksums = "".join(f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files)
@@ -68,7 +75,7 @@ def _build_artifacts(folder: Path, epoch: int, environments: Path, *, images: bo
 
 
 def _package_chart(file: Path, epoch: int) -> None:
-    """As `helm package` does, but with the same bytes each time."""
+    """Package the Helm chart like `helm package`, but reproducibly."""
     with (
         file.open("wb") as raw,
         gzip.GzipFile("", "wb", fileobj=raw, mtime=0) as compressed,
@@ -82,7 +89,7 @@ def _package_chart(file: Path, epoch: int) -> None:
 
 
 def _write_sbom(file: Path, environments: Path, lock: str) -> None:
-    """What is installed in an image, with versions and licences, in the format CycloneDX."""
+    """Write a CycloneDX SBOM of the packages in an image, with versions and licences."""
     tool = environments / SBOM_TOOL_LOCK_FILE / "bin" / "cyclonedx-py"
     options = ("--pyproject", ROOT / "pyproject.toml", "--output-reproducible", "--short-PURLs")
     _run(tool, "environment", environments / lock, *options, "-o", file)
@@ -91,7 +98,9 @@ def _write_sbom(file: Path, environments: Path, lock: str) -> None:
 def _run(*command: str | Path) -> None:
     result = subprocess.run([str(arg) for arg in command], cwd=ROOT, check=False, capture_output=True, text=True)
     if result.returncode:
-        sys.exit(f"{command[0]} ended with {result.returncode}:\n{result.stdout[-2000:]}{result.stderr[-2000:]}")
+        sys.exit(
+            f"{command[0]} exited with status {result.returncode}:\n{result.stdout[-2000:]}{result.stderr[-2000:]}"
+        )
 
 
 def main() -> None:
@@ -105,7 +114,7 @@ def main() -> None:
     for file in sorted(DIST.iterdir()):
         print(f"{file.stat().st_size / 1e6:8.3f} MB  {file.relative_to(ROOT)}")
     if not images:
-        print("No Docker engine answers, so there are no images.")
+        print("Docker is not available, so no images were built.")
 
 
 if __name__ == "__main__":

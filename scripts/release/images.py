@@ -1,7 +1,7 @@
-"""A Docker image as a file that is the same bytes each time it is built: `docker load -i meshq-0.1.0.image.tar.gz`.
+"""Saves a Docker image as a reproducible archive, for `docker load -i meshq-0.1.0.image.tar.gz`.
 
-`docker build` writes the time of the build into files, layers and configuration. Here no time is later than that of the release. A layer
-without such a time stays as it is, above all those of the base image.
+`docker build` writes the build time into files, layers and the image configuration. This module clamps every timestamp
+to the release time. Layers without a later timestamp, in particular those of the base image, are copied unchanged.
 """
 
 import gzip
@@ -16,10 +16,10 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any, cast
 
 BUILD_SPECIFIC_KEYS = ("id", "parent", "container", "container_config", "docker_version")
-"""What older engines write into the configuration besides."""
+"""Build-specific keys that older Docker engines add to the image configuration."""
 PAX_TIME_HEADERS = ("mtime", "atime", "ctime")
 MAX_SIDECAR_IMAGE_BYTES = 120_000_000
-"""Bytes of the sidecar's image with its base image, packed as registries keep it: every node fetches that before its first pod can start."""
+"""Size limit of the compressed sidecar image, including its base. Every node pulls it before its first pod starts."""
 
 
 def has_engine() -> bool:
@@ -55,7 +55,7 @@ def _write_reproducible_image(saved: tarfile.TarFile, output: tarfile.TarFile, t
         entry["created"] = min(entry.get("created", latest), latest)
     for name in BUILD_SPECIFIC_KEYS:
         config.pop(name, None)
-    config["config"].pop("Image", None)  # the image of the step before, which is another one after each build
+    config["config"].pop("Image", None)  # ID of the previous build step's image, which changes with each build
     config["rootfs"]["diff_ids"] = [f"sha256:{digest}" for digest in digests]
     text = json.dumps(config, sort_keys=True).encode()
     name = f"{hashlib.sha256(text).hexdigest()}.json"
@@ -69,7 +69,7 @@ def _write_reproducible_image(saved: tarfile.TarFile, output: tarfile.TarFile, t
 
 
 def _open_member(archive: tarfile.TarFile, name: str) -> IO[bytes]:
-    """Unpacked: some engines pack layers."""
+    """Open an archive member, decompressing it if needed: some engines gzip the layers."""
     member = archive.extractfile(name)
     assert member is not None, name
     is_gzipped = member.read(2) == b"\x1f\x8b"
