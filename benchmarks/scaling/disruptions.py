@@ -84,7 +84,7 @@ class DisruptedCluster(SimulatedCluster):
             super().scale(desired, now)
 
     def advance_rollout(self, now: float) -> None:
-        """Create new replicas up to the surge limit, and terminate old ones as they become ready. Call once a second."""
+        """Create new replicas up to the surge limit, and retire old ones as they become ready. Call every second."""
         if now in self._disruptions.rollouts:
             self._rollout_started_at = now
         old, ordered = self._outdated, self.desired

@@ -1,7 +1,7 @@
-"""`make compat`: real servers called by real clients, directly and through the mesh. Each pair has to see the same status, header fields and
-bytes, and the mesh may add LIMIT to a small call: so run this on a quiet machine.
+"""`make compat`: call real HTTP servers with real clients, both directly and through the mesh.
 
-Prints a page of Markdown; `--write` puts it into docs/compatibility.md.
+Each pair must see the same status, headers and body either way, and the mesh may add at most `MAX_OVERHEAD_MS` to a
+small call, so run this on an idle machine. Prints a Markdown page; `--write` saves it as docs/compatibility.md.
 """
 
 import argparse
@@ -15,7 +15,7 @@ from tests.compat.programs import CLIENTS, SERVERS, Program, build, get_version,
 from tests.support import ROOT
 
 MAX_OVERHEAD_MS = 3.0
-"""Milliseconds in the median, above what the broker alone takes."""
+"""Limit on the median latency that the mesh adds beyond the broker's own round trip."""
 REPORT_FILE = ROOT / "docs" / "compatibility.md"
 INTRO_TEXT = f"""\
 For developers who wonder whether their server or client works through the mesh.

@@ -1,8 +1,8 @@
-"""What each client asks each app, and what may differ between the answers that it gets directly and through the mesh.
+"""The requests that each client sends, and the allowed differences between direct and meshed responses.
 
-A client is a program that reads a request a line, `METHOD URL FILE-OF-ITS-BODY FILE-FOR-THE-ANSWER'S-BODY NAME: VALUE…`, and writes a line
-for each answer, `MILLISECONDS STATUS NAME: VALUE…`, with tabs between. It follows redirects and keeps its connections. Without an answer
-the status is 0, and the reason follows.
+A client is a program that reads one request per line, `METHOD URL REQUEST-BODY-FILE RESPONSE-BODY-FILE NAME: VALUE…`,
+and writes one line per response, `MILLISECONDS STATUS NAME: VALUE…`. Both are tab-separated. It follows redirects and
+reuses its connections. If there is no response, the status is 0 and the reason follows.
 """
 
 import re
@@ -54,7 +54,7 @@ REQUEST_CASES = [
     RequestCase("GET", "/gzip"),
     RequestCase("GET", "/headers"),
     RequestCase("GET", "/missing"),
-    # Answered, and the connection closed, before all of it was read.
+    # The server responds and closes the connection before it has read the whole request.
     RequestCase("POST", "/limited", (BINARY_CONTENT_TYPE,), b"x" * 3_000_000),
 ]
 
@@ -62,7 +62,7 @@ REQUEST_CASES = [
 class ClientResponse(NamedTuple):
     milliseconds: float
     status: int
-    """0: none, and `headers` say why."""
+    """0 if there was no response. `headers` then holds the reason."""
     headers: list[str]
     body: bytes
 
@@ -70,7 +70,7 @@ class ClientResponse(NamedTuple):
 def run_client(
     client: Sequence[str], requests: Sequence[tuple[RequestCase, str]], env: Mapping[str, str]
 ) -> list[ClientResponse]:
-    """The answers to each exchange with the app at a URL, by one run of a client."""
+    """Run a client once, and return its response to each request."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         request_files = {
@@ -103,7 +103,7 @@ def run_client(
 # --- what may differ ----------------------------------------------------------------------------------------------------
 
 HOP_BY_HOP_HEADERS = {name.decode() for name in HOP_BY_HOP} | {"upgrade", "http2-settings", "expect"}
-"""Of one connection. The last: whoever is next on the way answers it."""
+"""Headers that apply to a single connection. `Expect` is handled by the next hop."""
 MESH_HEADERS = {name.decode() for name in ADDED_TO_RESPONSES}
 ECHO_PATTERN = re.compile(rb"[A-Z]+ /echo")
 
@@ -111,19 +111,20 @@ ECHO_PATTERN = re.compile(rb"[A-Z]+ /echo")
 def find_differences(
     case: RequestCase, direct: ClientResponse, meshed: ClientResponse, urls: tuple[str, str]
 ) -> list[str]:
-    """In words. `urls`: of the app, directly and through the mesh, which stand in what it says of itself."""
+    """Describe how the two responses differ. `urls` are the app's direct and meshed URLs, which it may echo."""
     if (direct.status in (0, 100) or _is_truncated(case, direct)) and 0 < meshed.status < 500:
-        # Servers cut clients off that are still sending (curl has seen the 100 of before, or no body), or just begin to on a kept
-        # connection. The mesh does not pass that on.
+        # Servers disconnect clients that are still sending (curl then reports the earlier 100, or no body) or are just
+        # starting a request on a keep-alive connection. The mesh does not propagate that.
         return []
     before, after = (_normalize(response, url) for response, url in zip((direct, meshed), urls, strict=True))
     if case.path == "/limited" and not after.body:
-        # The server's reset can discard the body of its refusal on either way. The status and other headers must arrive.
+        # The server's reset can discard the body of its error response on either path. The status and other headers
+        # must arrive.
         before.headers.pop("content-type", None)
         before = _NormalizedResponse(before.status, before.headers | {"content-length": ["0"]}, b"")
     elif "content-length" not in before.headers:  # the app sent it in chunks
         after.headers.pop("content-length", None)
-    elif direct.status == 204:  # which has none (RFC 9110 section 8.6)
+    elif direct.status == 204:  # a 204 has no Content-Length (RFC 9110 section 8.6)
         before.headers.pop("content-length")
     missing_headers = MESH_HEADERS - {header.partition(": ")[0].lower() for header in meshed.headers}
     differences = [f"no {name}" for name in sorted(missing_headers)] if meshed.status else []
@@ -139,7 +140,7 @@ def find_differences(
 
 
 def _is_truncated(case: RequestCase, response: ClientResponse) -> bool:
-    """Whether the body is shorter than the answer says."""
+    """Return whether the body is shorter than its Content-Length."""
     length = next(
         (line.partition(": ")[2] for line in response.headers if line.lower().startswith("content-length: ")), "0"
     )
@@ -147,7 +148,7 @@ def _is_truncated(case: RequestCase, response: ClientResponse) -> bool:
 
 
 class _NormalizedResponse(NamedTuple):
-    """What has to be the same."""
+    """The parts of a response that must be identical."""
 
     status: int
     headers: dict[str, list[str]]

@@ -1,4 +1,4 @@
-"""The sidecars of the table, on either broker."""
+"""Starts the sidecars for the compatibility matrix, on the embedded broker or RabbitMQ."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -14,7 +14,7 @@ from tests.support.servers.find import any_rabbitmq, any_redis
 from tests.support.servers.processes import ServerProcess
 
 BaselineProbe = Callable[[], float]
-"""Milliseconds that a request and its answer take on the broker alone, measured now."""
+"""Measures and returns the broker's own round-trip time, in milliseconds."""
 
 
 @contextmanager

@@ -1,5 +1,7 @@
-"""Every client with every server, directly and through the mesh, in namespaces of their own: the sidecar is the pod's resolver, and has
-port 80 of loopback. `measure` starts this as a process there."""
+"""Runs every client against every server, directly and through the mesh, in separate Linux namespaces.
+
+There, the sidecar is the pod's DNS resolver and listens on loopback port 80. `measure` starts this module in them.
+"""
 
 import json
 import subprocess
@@ -31,24 +33,24 @@ BROKERS = {"embedded": embedded_sidecars, "rabbitmq": rabbitmq_sidecars}
 WAIT_TIMEOUT_SECONDS = 60.0
 WARM_UP_ROUNDS = 5
 TIMED_CASES = [RequestCase("GET", "/echo"), RequestCase("POST", "/echo", (JSON_CONTENT_TYPE,), ORDER_BODY)]
-"""What is timed."""
+"""The requests whose latency is measured."""
 
 
 @dataclass
 class PairResult:
-    """What came of one client with one server."""
+    """The result for one client and one server."""
 
     client: str
     server: str
     differences: list[str] = field(default_factory=list)
     added_ms: float = 0.0
-    """Milliseconds by the mesh to a small call, in the median: the most of GET and POST by either way."""
+    """Median latency that the mesh adds to a small call: the maximum over GET, POST and both addressing modes."""
     baseline_ms: float = 0.0
-    """How many the broker alone takes."""
+    """The broker's own round-trip time."""
 
 
 class ServerEndpoint(NamedTuple):
-    """One server, and the ways to it."""
+    """One server and its addresses."""
 
     name: str
     service: str
@@ -57,7 +59,7 @@ class ServerEndpoint(NamedTuple):
 
     @property
     def urls(self) -> tuple[str, str, str]:
-        """Directly, by the port way, by the name way."""
+        """The direct, port-based and name-based URLs."""
         return (
             f"http://localhost:{self.port}",
             f"http://localhost:{self.intercepted_port}",
@@ -68,7 +70,7 @@ class ServerEndpoint(NamedTuple):
 def measure(
     clients: Sequence[str], servers: Sequence[str], rounds: int = 0, broker: str = "embedded"
 ) -> list[PairResult]:
-    """`rounds`: how often the time of small calls is taken. `broker`: one of BROKERS."""
+    """Test every pair. `rounds` is the number of latency measurements, and `broker` is one of `BROKERS`."""
     arguments = json.dumps({"clients": clients, "servers": servers, "rounds": rounds, "broker": broker})
     result = namespaces.in_namespaces(sys.executable, "-m", __name__, arguments, timeout=3600)
     if result.returncode:
@@ -151,7 +153,7 @@ def _wait_reachable(endpoint: ServerEndpoint, folder: Path) -> None:
 def _measure_client(
     client: str, servers: Sequence[ServerEndpoint], env: Mapping[str, str], rounds: int, measure_baseline: BaselineProbe
 ) -> Iterator[PairResult]:
-    """Ways take turns, so that what happens on the machine happens to all of them."""
+    """Test one client. The addressing modes alternate, so that noise on the machine affects them equally."""
     baseline_before = measure_baseline() if rounds else 0.0
     cases = REQUEST_CASES + TIMED_CASES * (WARM_UP_ROUNDS + rounds if rounds else 0)
     requests = [(case, url) for endpoint in servers for case in cases for url in endpoint.urls]

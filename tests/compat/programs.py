@@ -1,4 +1,4 @@
-"""The servers and the clients of the table: how each is started, and what it takes to have them."""
+"""The servers and clients of the compatibility matrix: their commands and prerequisites."""
 
 import os
 import re
@@ -16,11 +16,11 @@ PYTHON = sys.executable
 
 class Program(NamedTuple):
     required_tool: str
-    """What has to be on the machine."""
+    """The executable that must be installed."""
     version_command: list[str]
-    """A command that says it."""
+    """A command that prints the version."""
     command: list[str]
-    """Of a server with `{port}` in it."""
+    """The start command. For a server it contains `{port}`."""
 
 
 def _python_program(package: str, *command: str) -> Program:
@@ -46,7 +46,8 @@ PYTHON_CLIENT, NODE_CLIENT = str(HERE / "clients/client.py"), str(HERE / "client
 SERVERS = {
     "gunicorn sync": _gunicorn(),
     "gunicorn gthread": _gunicorn("--threads=4"),
-    # With httptools it loses bodies of clients that ask for HTTP/2, as Java's does, where no mesh is between.
+    # With httptools, it drops the request bodies of clients that offer an HTTP/2 upgrade, such as Java's, even without
+    # the mesh.
     "uvicorn": _python_program(
         "uvicorn", "-m", "uvicorn", "--http=h11", "--host=localhost", "--port={port}", "tests.compat.apps.asgi:app"
     ),
@@ -74,12 +75,12 @@ CLIENTS = {
 
 
 def list_available(programs: Mapping[str, Program]) -> list[str]:
-    """The names of those that this machine can run."""
+    """Return the names of the programs that this machine can run."""
     return [name for name, program in programs.items() if shutil.which(program.required_tool)]
 
 
 def list_missing_tools() -> list[str]:
-    """What is not on this machine."""
+    """Return the required tools that are not installed."""
     required_tools = {program.required_tool for program in (*SERVERS.values(), *CLIENTS.values())}
     return sorted(name for name in required_tools if shutil.which(name) is None)
 
@@ -93,7 +94,7 @@ def get_version(program: Program) -> str:
 
 
 def build() -> None:
-    """What is not in build/compat yet. Only axios comes from elsewhere: from npm, as package-lock.json has it."""
+    """Build the programs missing from build/compat. Only axios is downloaded, as pinned in package-lock.json."""
     BUILD_DIR.mkdir(parents=True, exist_ok=True)
     missing_tools = list_missing_tools()
     if "go" not in missing_tools:

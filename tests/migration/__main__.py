@@ -1,11 +1,11 @@
-"""`make migration`: a shop on plain RabbitMQ moves to sidecars under load, and back.
+"""`make migration`: migrate a shop from plain RabbitMQ to sidecars under load, and roll it back.
 
-Its programs use five client libraries. In each, a sender hands over numbered orders and asks for their prices; a
-receiver takes the orders and answers. In one library after the other, an HTTP app with a sidecar replaces the receiver,
-another one the sender, and then the old receiver comes back.
+The shop uses five client libraries. For each, a sender submits numbered orders and requests their prices, and a
+receiver consumes the orders and replies. For one library at a time, an HTTP app with a sidecar replaces the receiver,
+another replaces the sender, and then the original receiver is restored.
 
-Run this on a quiet machine. Arguments: the libraries, by default all. Prints a table in Markdown. The exit code is 1 if
-anything was lost or came out of order.
+Run this on an idle machine. The arguments select libraries (default: all). Prints a Markdown table. The exit code is 1
+if any message was lost or arrived out of order.
 """
 
 import json
@@ -51,15 +51,15 @@ COMMANDS = {
 }
 LIBRARY_PATHS = {"PYTHONPATH": str(BUILD_DIR / "celery"), "NODE_PATH": str(BUILD_DIR / "node_modules")}
 BATCH_SIZE = 20
-"""Orders that a sender gets at once. It works on one after the other."""
+"""Number of orders passed to a sender together. It processes them sequentially."""
 BATCH_PAUSE_SECONDS = 0.2
-"""Seconds that a sender then rests: the machine has other things to do while programs change."""
+"""Pause after each batch, which leaves CPU time for starting and stopping processes."""
 MEASURE_SECONDS = 5.0
-"""For each rate, without pauses. The other senders rest meanwhile."""
+"""Duration of each rate measurement. The measured sender does not pause, and the others are idle."""
 
 
 class OrderFlow(Thread):
-    """The orders of one library, from its sender to its receiver. `urls`: of the broker, for either."""
+    """The flow of orders from one library's sender to its receiver. `urls` holds the broker URL of each."""
 
     def __init__(self, name: str, urls: Mapping[str, str], folder: Path) -> None:
         super().__init__(name=name, daemon=True)
@@ -74,13 +74,13 @@ class OrderFlow(Thread):
         self._sender: subprocess.Popen[str] | None = None
 
     def start_receiver(self, command: Sequence[str], env: Mapping[str, str]) -> ServerProcess:
-        """One that receives. All of a line write into one file, so that their order is known."""
+        """Start a receiver. All receivers of a flow append to one file, which records the order of arrival."""
         process = ServerProcess(command, self._receiver_log, {**os.environ, **env}, SHOP_DIR)
         process.start()
         return process
 
     def replace_sender(self, command: Sequence[str], env: Mapping[str, str]) -> None:
-        """From now on; the last sender ends."""
+        """Start a new sender, and stop the previous one."""
         with self.paused():
             self.stop_sender()
             with self._sender_log.open("a") as errors:
@@ -143,7 +143,7 @@ class OrderFlow(Thread):
 
 COUNT_COLUMNS = ["sent", "handled", "lost", "twice", "out of order", "reconnected"]
 RATE_COLUMNS = ["old to old", "old to HTTP", "HTTP to HTTP", "HTTP to old"]
-"""Orders a second, by what sends and what receives."""
+"""The combinations of sender and receiver for which orders per second are reported."""
 
 
 class Shop:
@@ -154,7 +154,7 @@ class Shop:
         self._env = environment(urls)
         self.flows = []
         for name in names:
-            users = {role: f"{name}-{role}" for role in (RECEIVE, SEND)}  # so that it is known whose a connection is
+            users = {role: f"{name}-{role}" for role in (RECEIVE, SEND)}  # identifies the owner of each connection
             for user in users.values():
                 cluster.add_user(user, name, self._vhost, (".*", ".*", ".*"))
             role_urls = {role: cluster.url(self._vhost, user, name) for role, user in users.items()}
@@ -172,7 +172,7 @@ class Shop:
             flow.start()
 
     def migrate(self, flow: OrderFlow) -> None:
-        """Its receiver, its sender, and its old receiver back."""
+        """Migrate the receiver and then the sender, and finally restore the original receiver."""
         self._measure(flow)
         with self._counting_reconnects(flow, RECEIVE):
             app, sidecar = self._migrate_receiver(flow)
@@ -205,7 +205,10 @@ class Shop:
             flow.pause_seconds = BATCH_PAUSE_SECONDS
 
     def _migrate_receiver(self, flow: OrderFlow) -> tuple[ServerProcess, SidecarProcess]:
-        """Both answer for a while. The orders have to keep their order, so the old receiver ends before the app gets them."""
+        """Replace the receiver with an HTTP app.
+
+        Both reply to requests for a while. To preserve ordering, the old receiver stops before the app receives orders.
+        """
         port = free_port()
         app = flow.start_receiver([PYTHON, "http_shop.py", RECEIVE, str(port)], {})
         wait_for(lambda: is_listening(port), WAIT_TIMEOUT_SECONDS, "the app")
@@ -247,7 +250,7 @@ class Shop:
         return {**subscription, "celery": flow.name == "celery"}
 
     def _wait_for_both_receivers(self, flow: OrderFlow) -> None:
-        """Until `meshq migrate watch` sees that old and new receiver both answer."""
+        """Wait until `meshq migrate watch` reports replies from both the old and the new receiver."""
         command = [PYTHON, "-m", "meshq", "migrate", "watch", f"{flow.name}.prices", "-o", "json"]
         with subprocess.Popen(command, env=self._env, stdout=subprocess.PIPE) as watcher:
             try:
@@ -265,14 +268,14 @@ class Shop:
         return items
 
     def _connections(self) -> set[tuple[str, str]]:
-        """The name and the user of each."""
+        """Return the name and user of each broker connection."""
         return {
             (connection["name"], connection["user"])
             for connection in self._management_get(f"vhosts/{self._vhost}/connections")
         }
 
     def close(self) -> None:
-        """No more orders; returns when all are handled, or too much time has passed."""
+        """Stop sending, and wait until all orders are handled or the timeout expires."""
         for flow in self.flows:
             with flow.paused():
                 flow.stop_sender()

@@ -57,4 +57,4 @@ FIELD_CASES: dict[bytes, tuple[bytes, bytes]] = {
         b'{":/w==:": {"at": "1969-12-31T23:59:59+00:00"}}',
     ),
 }
-"""Header name to the encoded value, and the HTTP field value that the app receives."""
+"""Maps a header name to its encoded value and the HTTP header value that the app receives."""

@@ -1,4 +1,4 @@
-"""A real browser for the dashboard: the Chromium that the machine has, driven by playwright."""
+"""A real browser for dashboard tests: the installed Chromium, driven by Playwright."""
 
 import shutil
 import sys
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
     from playwright.sync_api import Page
 
 PLAYWRIGHT_DIR = ROOT / ".venv" / "browser"
-"""Where `make need-browser` puts it: apart, because of what it needs."""
+"""Where `make need-browser` installs Playwright. It is separate because of its dependencies."""
 CHROMIUM_EXECUTABLES = ("chromium", "chromium-browser", "google-chrome")
 PAGE_TIMEOUT_MS = 60_000
 
 
 @contextmanager
 def browser_page(**options: Any) -> Iterator["Page"]:
-    """`options`: as for playwright's `new_page`. Raises ServerUnavailableError if the machine has no Chromium."""
+    """Open a page with these `new_page` options. Raises ServerUnavailableError if Chromium is not installed."""
     executable = next(filter(None, map(shutil.which, CHROMIUM_EXECUTABLES)), None)
     if executable is None:
         raise ServerUnavailableError("there is no Chromium here: `make need-browser` installs it")

@@ -1,5 +1,7 @@
-"""Mesh DNS for tests: the real server on free ports, and resolvers behind it that do as they are told. Messages are made and read by
-dnspython, which this project did not write."""
+"""The real mesh DNS server on free ports, and scripted upstream resolvers.
+
+Messages are built and parsed with dnspython, an independent implementation.
+"""
 
 import asyncio
 import socket
@@ -52,7 +54,7 @@ def make_instance(
 
 
 def make_snapshot(*instances: Instance, revision: int = 7, **majors: tuple[int, ...]) -> Snapshot:
-    """Services by their instances; `orders=(1, 2)`: and that `orders` had those majors."""
+    """Build a snapshot from instances. `orders=(1, 2)` also records those major versions for `orders`."""
     services: dict[str, ServiceRecord] = {}
     for name in {*(i.service for i in instances), *majors}:
         service_instances = tuple(i for i in instances if i.service == name)
@@ -66,7 +68,7 @@ def make_snapshot(*instances: Instance, revision: int = 7, **majors: tuple[int, 
 
 
 class RunningDnsServer:
-    """One running server, and what it is asked."""
+    """A running DNS server, with helpers to query it."""
 
     def __init__(self, zone: Zone, snapshot: Snapshot, upstream: tuple[tuple[str, int], ...]) -> None:
         self.snapshot = snapshot
@@ -87,7 +89,7 @@ class RunningDnsServer:
         return await self.send(dns.message.make_query(name, kind, **edns), tcp=tcp)
 
     async def send_raw(self, packet: bytes) -> bytes:
-        """Over UDP, whatever the bytes."""
+        """Send arbitrary bytes over UDP, and return the response."""
         with _udp_socket() as client:
             client.connect((LOOPBACK, self.port))
             loop = asyncio.get_running_loop()
@@ -111,7 +113,7 @@ async def running_dns_server(
 
 
 async def eventually(condition: Callable[[], Any]) -> Any:
-    """What `condition` gives, once it is something. Raises TimeoutError."""
+    """Poll `condition` until it returns a true value, and return that value. Raises TimeoutError."""
     never = asyncio.Event()
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
         while not (result := condition()):
@@ -129,16 +131,16 @@ def rcode(response: dns.message.Message) -> str:
     return dns.rcode.to_text(response.rcode())
 
 
-# --- a resolver behind it ------------------------------------------------------------------------------------------------------
+# --- upstream resolvers ---
 
 ResponseFactory = Callable[[dns.message.Message, bool], list[bytes]]
-"""What to send back to a query; the second argument: whether it came over TCP."""
+"""Returns the packets to send in response to a query. The second argument is whether it arrived over TCP."""
 
 
 def respond_with_a_records(
     query: dns.message.Message, tcp: bool, *, ttl: int = 60, texts: tuple[str, ...] = ("192.0.2.7",)
 ) -> list[bytes]:
-    """A records, whatever was asked."""
+    """Respond to any query with A records."""
     response = dns.message.make_response(query, recursion_available=True)
     response.answer.append(dns.rrset.from_text(query.question[0].name, ttl, "IN", "A", *texts))
     return [response.to_wire(max_size=65_535)]
@@ -175,7 +177,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
 async def fake_resolver(
     respond: ResponseFactory = respond_with_a_records,
 ) -> AsyncIterator[tuple[FakeUpstream, tuple[str, int]]]:
-    """A resolver on a free port of UDP and TCP."""
+    """Run a resolver on a free UDP and TCP port."""
     upstream = FakeUpstream(respond)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -202,7 +204,7 @@ async def fake_resolver(
 
 @contextmanager
 def silent_resolver() -> Iterator[tuple[str, int]]:
-    """A resolver that takes questions and never says anything."""
+    """Run a resolver that accepts queries and never responds."""
     with _udp_socket() as sock:
         sock.bind((LOOPBACK, 0))
         yield sock.getsockname()
@@ -210,9 +212,9 @@ def silent_resolver() -> Iterator[tuple[str, int]]:
 
 @contextmanager
 def unreachable_resolver() -> Iterator[tuple[str, int]]:
-    """A port that nobody listens on."""
+    """Yield an address on which no server listens."""
     with ExitStack() as stack:
-        sock = stack.enter_context(socket.socket())  # the TCP port is ours, so that nobody is given it
+        sock = stack.enter_context(socket.socket())  # hold the TCP port, so that no other process binds it
         sock.bind((LOOPBACK, 0))
         yield sock.getsockname()
 

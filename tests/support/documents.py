@@ -1,4 +1,4 @@
-"""The code in a page of documentation, for the tests that run it."""
+"""Extracts the code blocks of a documentation page, for the tests that run them."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -10,7 +10,7 @@ class CodeBlock(NamedTuple):
     language: str
     text: str
     file: str
-    """Which file it is by the text before it: "`stock.py`:" at the end of a sentence; "" of a block that is none."""
+    """The file name that ends the preceding sentence, as in "`stock.py`:". Empty if the block is not a file."""
 
 
 def code_blocks(page: Path) -> Iterator[CodeBlock]:
@@ -22,5 +22,5 @@ def code_blocks(page: Path) -> Iterator[CodeBlock]:
 
 
 def extract_files(blocks: Iterable[CodeBlock]) -> Iterator[tuple[str, str]]:
-    """Name and text."""
+    """Yield the name and content of each block that is a file."""
     return ((block.file, block.text) for block in blocks if block.file)

@@ -38,7 +38,7 @@ def make_settings(service: str, **overrides: str) -> Settings:
 
 
 class RunningGateway:
-    """`text` is the file of the gateway, with PORT for its port."""
+    """A gateway under test. `text` is its configuration file, with PORT as a placeholder for its port."""
 
     gateway: Gateway
 
@@ -72,10 +72,10 @@ class RunningGateway:
         self._stack.push_async_callback(self.gateway.stop)
 
     async def start_another(self) -> int:
-        """Start one more gateway, which `gateway` is from now on. Returns its port."""
+        """Start another gateway, assign it to `gateway`, and return its port."""
         text, old_port = self.file.read_text(), self.port
         self.port = free_port()
-        self.file = self.file.with_name(f"gateway-{self.port}.yaml")  # the first one follows its own
+        self.file = self.file.with_name(f"gateway-{self.port}.yaml")  # the first gateway keeps watching its own file
         self.write_config(text.replace(str(old_port), "PORT"))
         services = {
             name for name, service in self.gateway.sidecar.watcher.snapshot.services.items() if service.instances
@@ -92,12 +92,12 @@ class RunningGateway:
         return self._hub.connect(service), self._registry.connect(), self._store
 
     async def start_service(self, name: str, handler: HttpHandler = echo, **overrides: str) -> Sidecar:
-        """One that the gateway knows as ready."""
+        """Start a service, and wait until the gateway sees it as ready."""
         _, port = await self._stack.enter_async_context(running_server(handler))
         return await self.start_sidecar(name, port, **overrides)
 
     async def start_sidecar(self, name: str, port: int, **overrides: str) -> Sidecar:
-        """Like `service`, for an app that listens on `port`."""
+        """Like `start_service`, for an app that already listens on `port`."""
         sidecar = Sidecar(make_settings(name, app_port=str(port), **overrides), *self._connections(name), self._clock)
         await sidecar.start()
         self._stack.push_async_callback(sidecar.stop)
@@ -115,7 +115,7 @@ class RunningGateway:
         await until(has_state)
 
     async def request(self, head: str, body: bytes = b"", port: int | None = None) -> RawResponse:
-        """`head` is the request line without its version, and fields in further lines."""
+        """Send a request. `head` is the request line without the HTTP version, followed by any header lines."""
         line, *headers = head.split("\n")
         if not any(header.lower().startswith("host:") for header in headers):
             headers.append("Host: shop.example")
@@ -127,7 +127,7 @@ class RunningGateway:
 
 
 async def poll_until(condition: Callable[[], Awaitable[object]]) -> None:
-    """Ask again until the answer is good: the gateway looks once a second whether its files have changed."""
+    """Poll until `condition` is true. The gateway checks its files for changes once a second."""
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
         while not await condition():  # noqa: ASYNC110 - a file tells nobody that it was read
             await asyncio.sleep(0.05)

@@ -1,4 +1,4 @@
-"""A client that speaks HTTP/2 with a server's connection, without a socket: what one says, the other hears at once."""
+"""An HTTP/2 client connected to a server connection in memory. Bytes are delivered immediately, without a socket."""
 
 from typing import Any
 
@@ -34,7 +34,7 @@ def request_headers(path: bytes = b"/", *extra_headers: tuple[bytes, bytes], met
 
 
 class Http2Client:
-    """`window`: what it lets the server send of each answer, before it has read it. `reads`: it opens that window again."""
+    """An HTTP/2 client. `window` is each stream's flow-control window; with `reads`, it is replenished."""
 
     def __init__(
         self,
@@ -50,8 +50,8 @@ class Http2Client:
         self.connection = Http2Connection(self.owner, ClientContext(handler))
         self.events: list[Any] = []
         self.goaways: list[tuple[int, int]] = []
-        """The last stream and the error of each. h2 would hear nothing after the first."""
-        # Without these checks, the tests can send what no client should.
+        """The last stream id and error code of each GOAWAY frame. h2 would ignore all frames after the first."""
+        # Disable h2's validation, so that tests can send invalid requests.
         self.h2 = H2Connection(H2Configuration(validate_outbound_headers=False, normalize_outbound_headers=False))
         self.h2.local_settings = Settings(client=True, initial_values={SettingCodes.INITIAL_WINDOW_SIZE: window})
         self.h2.initiate_connection()
@@ -62,7 +62,7 @@ class Http2Client:
         self.pump()
 
     def pump(self) -> None:
-        """Until both have said everything."""
+        """Exchange data until neither side has any left to send."""
         self._receive()
         while data := self.h2.data_to_send():
             self.connection.data_received(data)
@@ -88,19 +88,19 @@ class Http2Client:
                     self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
 
     def send(self, *frames: bytes) -> None:
-        """As they are, and in one piece."""
+        """Send raw frames in a single write."""
         self.connection.data_received(b"".join(frames))
         self.pump()
 
     def start_request(self, headers: Headers) -> int:
-        """Send the header of a request that has a body. Returns the stream."""
+        """Send the headers of a request that has a body, and return the stream id."""
         stream: int = self.h2.get_next_available_stream_id()
         self.h2.send_headers(stream, headers)
         self.pump()
         return stream
 
     def send_body(self, stream: int, body: bytes, *, end: bool = True) -> bytes:
-        """Send as much of the body as the server lets in. Returns the rest."""
+        """Send as much of the body as flow control allows, and return the rest."""
         while True:
             self.pump()
             size = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
@@ -125,7 +125,7 @@ class Http2Client:
         return stream
 
     def response(self, stream: int) -> RawResponse | None:
-        """None if it is not whole."""
+        """Return the stream's response, or None if it is incomplete."""
         self.pump()
         events = [event for event in self.events if getattr(event, "stream_id", None) == stream]
         if not any(isinstance(event, StreamEnded) for event in events):

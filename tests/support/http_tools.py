@@ -1,4 +1,4 @@
-"""What the HTTP tests share: both event loops, a client that sees every byte, a server under test, a transport in memory."""
+"""Helpers for HTTP tests: both event loops, a byte-level client, a server under test and an in-memory transport."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,7 @@ LOOPS = [pytest.param(uvloop.run, id="uvloop"), pytest.param(asyncio.run, id="as
 """The sidecar runs on uvloop. In `make test`, the harness covers asyncio's own event loop."""
 T = TypeVar("T")
 WAIT_TIMEOUT_SECONDS = 60.0
-"""Seconds after which a test that waits for something has failed."""
+"""Timeout for any wait in a test."""
 SHORT_TIMEOUT_LIMITS = Limits(
     header_timeout=0.3,
     body_grace_period=0.3,
@@ -44,7 +44,7 @@ class RawResponse(NamedTuple):
 
 
 class RawPeer:
-    """One end of a connection, on which nothing is hidden."""
+    """One end of a connection, with byte-level access."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -54,14 +54,14 @@ class RawPeer:
         self.writer.write(data)
 
     async def read_head(self) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-        """The first line and the fields of the next message."""
+        """Read the start line and headers of the next message."""
         head = await with_timeout(self.reader.readuntil(b"\r\n\r\n"))
         start_line, *lines = head[:-4].split(b"\r\n")
         headers = [line.partition(b": ") for line in lines]
         return start_line, [(name, value) for name, _, value in headers]
 
     async def read_response(self, method: bytes = b"GET") -> RawResponse:
-        """The next response, read as the request's `method` asks."""
+        """Read the next response. `method` is that of the request, and determines whether there is a body."""
         start_line, headers = await self.read_head()
         status = int(start_line.split(b" ")[1])
         length = int(get_header(headers, b"content-length") or b"0")
@@ -70,11 +70,11 @@ class RawPeer:
         return RawResponse(status, headers, await with_timeout(self.reader.readexactly(length)))
 
     async def read_to_eof(self) -> bytes:
-        """Everything until the other end closes."""
+        """Read until the peer closes the connection."""
         return await with_timeout(self.reader.read())
 
     async def request(self) -> tuple[bytes, list[tuple[bytes, bytes]], bytes]:
-        """The next request: its line, its fields and its body."""
+        """Read the next request, and return its request line, headers and body."""
         start_line, headers = await self.read_head()
         length = int(get_header(headers, b"content-length") or b"0")
         return start_line, headers, await with_timeout(self.reader.readexactly(length))
@@ -85,7 +85,7 @@ class RawPeer:
             await with_timeout(self.writer.wait_closed())
 
     def reset(self) -> None:
-        """Go without a goodbye."""
+        """Reset the connection."""
         self.writer.transport.abort()
 
 
@@ -112,14 +112,14 @@ async def running_server(
 
 
 def echo(exchange: HttpExchange) -> None:
-    """Answer with what was asked."""
+    """Respond with an echo of the request."""
     request = exchange.request
     headers = [(b"Method", request.method), (b"Target", request.target)]
     exchange.respond(HttpResponse(200, headers, request.body or b""))
 
 
 class RecordingHandler:
-    """Keeps every exchange for the test to answer."""
+    """Records every exchange, so that the test can respond to it."""
 
     def __init__(self) -> None:
         self.exchanges: list[HttpExchange] = []
@@ -136,7 +136,7 @@ class RecordingHandler:
         self._changed.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until what was noted makes `condition` true."""
+        """Wait until a recorded event makes `condition` true."""
         async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
             while not condition():
                 self._changed.clear()
@@ -150,7 +150,7 @@ class RecordingHandler:
 
 
 class MemoryTransport(asyncio.Transport):
-    """A transport that keeps what is written and never blocks."""
+    """A transport that records writes and never blocks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,7 +158,7 @@ class MemoryTransport(asyncio.Transport):
         self.closed = False
         self.reading = True
         self.buffered_bytes = 0
-        """Bytes that the client has not taken yet, if a test says so."""
+        """The simulated size of the write buffer, set by the test."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return ("127.0.0.1", 3600) if name == "sockname" else default
@@ -196,7 +196,7 @@ class MemoryTransport(asyncio.Transport):
 
 
 class FakeConnectionOwner:
-    """A server without a socket: what `Http1Connection` needs of one."""
+    """The part of a server that `Http1Connection` needs, without a socket."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = limits or Limits()
@@ -226,7 +226,7 @@ class FakeConnectionOwner:
 
 
 def in_memory_connection(handler: HttpHandler, limits: Limits | None = None) -> tuple[Http1Connection, MemoryTransport]:
-    """A connection fed by hand."""
+    """Return a connection and its transport. The test feeds it data directly."""
     connection = Http1Connection(FakeConnectionOwner(limits), handler)
     transport = MemoryTransport()
     connection.connection_made(transport)

@@ -1,4 +1,4 @@
-"""A KEDA client's stubs, made by protoc from a .proto as KEDA's own are: what drives the server is not what it is built of."""
+"""Generates KEDA client stubs with protoc, as KEDA does, so that the test client shares no code with the server."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ PROTO_FILE = ROOT / "meshq" / "adapters" / "keda_proto" / "externalscaler.proto"
 
 
 def generate_stubs(proto: str, folder: Path) -> Path:
-    """`folder`, with externalscaler_pb2 and externalscaler_pb2_grpc in it."""
+    """Generate externalscaler_pb2 and externalscaler_pb2_grpc in `folder`, and return it."""
     (folder / PROTO_FILE.name).write_text(proto)
     options = [f"-I{folder}", f"--python_out={folder}", f"--grpc_python_out={folder}"]
     subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, PROTO_FILE.name], check=True, cwd=folder)

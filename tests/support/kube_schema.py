@@ -1,5 +1,4 @@
-"""What Kubernetes' own client knows of objects: every field of a manifest has to be one of theirs, as an API server with strict field
-validation asks."""
+"""Validates manifests against the official Kubernetes client's models, like strict field validation."""
 
 import re
 from collections.abc import Iterator
@@ -11,7 +10,7 @@ SCALAR_TYPES = {"str": str, "int": int, "bool": bool, "float": float}
 
 
 def schema_errors(manifest: dict[str, Any]) -> list[str]:
-    """Fields that are unknown or of another type."""
+    """Return an error for each field that is unknown or has the wrong type."""
     return list(_iter_errors(manifest, f"V1{manifest['kind']}", manifest["kind"]))
 
 

@@ -1,4 +1,4 @@
-"""Two ends of a link joined in memory: every byte between them passes by here, when the test says so."""
+"""Two ends of a link, connected in memory. The test controls when bytes are transferred."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from meshq.link.frames import FrameReader, Hello
 from tests.support.fakes.doubles import run_loop_once
 
 HIGH_WATER_BYTES, LOW_WATER_BYTES = 64 * 1024, 16 * 1024
-"""Bytes unsent at which a protocol is told to pause writing, and to go on: asyncio's own."""
+"""The write buffer sizes at which a protocol is paused and resumed (asyncio's defaults)."""
 
 DEFAULT_HELLO = Hello(DEFAULT_MAX_CONCURRENT_REQUESTS)
 GET = HttpRequest(b"GET", b"/", [], None)
@@ -26,7 +26,7 @@ def ok(body: bytes = b"ok") -> HttpResponse:
 
 
 class ManualTransport(asyncio.Transport):
-    """One end's transport. What it is given waits in `unsent` until `transfer` takes it to the other end."""
+    """The transport of one end. Written data stays in `unsent` until `transfer` delivers it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -68,14 +68,14 @@ class ManualTransport(asyncio.Transport):
         self.unsent.clear()
 
     def transfer(self, max_bytes: int = 2**30) -> bool:
-        """Take up to so many bytes to the other end, or the end of the connection. Whether anything happened."""
+        """Deliver up to `max_bytes`, or the end of the connection, to the peer. Return whether anything happened."""
         if self.lost:
             return False
         moved = bool(self.unsent) and (self.peer.reading or self.peer.is_closing())
         if moved:
             data = bytes(self.unsent[:max_bytes])
             del self.unsent[:max_bytes]
-            if not self.peer.is_closing():  # else the kernel throws it away
+            if not self.peer.is_closing():  # the kernel discards data for a closed socket
                 self.peer.protocol.data_received(data)
         if self._write_paused and len(self.unsent) <= LOW_WATER_BYTES:
             self._write_paused = False
@@ -94,7 +94,7 @@ class ManualTransport(asyncio.Transport):
 
 
 class TransportPair:
-    """Two wires, an end at each; `left` and `right` are the protocols."""
+    """Two connected transports, with the protocols `left` and `right`."""
 
     def __init__(self, left: asyncio.Protocol, right: asyncio.Protocol) -> None:
         self.transports = (ManualTransport(), ManualTransport())
@@ -105,7 +105,7 @@ class TransportPair:
             protocol.connection_made(transport)
 
     async def settle(self) -> None:
-        """Everything moves until nothing does."""
+        """Transfer data in both directions until none is left."""
         while True:
             await run_loop_once()
             moved = [transport.transfer() for transport in self.transports]
@@ -115,7 +115,7 @@ class TransportPair:
 
 
 class RecordingLinkHandler:
-    """What an end is asked, to be answered by the test."""
+    """Records the requests that one end receives, so that the test can respond to them."""
 
     def __init__(self) -> None:
         self.exchanges: list[LinkExchange] = []
@@ -127,10 +127,10 @@ class RecordingLinkHandler:
 
 
 class OutcomeRecorder(list[HttpResponse | RequestFailure]):
-    """What `done` was called with."""
+    """The outcomes passed to completion callbacks."""
 
     def callback(self) -> Callable[[HttpResponse | RequestFailure], None]:
-        """For one request: called again it fails."""
+        """Return a callback for one request. It fails if it is called twice."""
         called: list[None] = []
 
         def done(outcome: HttpResponse | RequestFailure) -> None:
@@ -142,7 +142,7 @@ class OutcomeRecorder(list[HttpResponse | RequestFailure]):
 
 
 class RawLinkPeer(asyncio.Protocol):
-    """An end that says what the test says, and keeps what it hears."""
+    """A link peer that sends whatever the test specifies, and records the frames it receives."""
 
     def __init__(self, hello: Hello | None = DEFAULT_HELLO) -> None:
         self.received: list[list[Any]] = []
@@ -174,7 +174,7 @@ async def connect_links(
     *,
     right_grant: int = DEFAULT_MAX_CONCURRENT_REQUESTS,
 ) -> tuple[Link, Link, TransportPair]:
-    """Two links that have greeted each other. What the right one is asked `right_handler` gets; it grants `right`."""
+    """Return two links that have completed the handshake. `right_handler` receives the right one's requests."""
     links = (Link(left_handler), Link(right_handler, serves=True, max_concurrent_requests=right_grant))
     transport_pair = TransportPair(*links)
     await transport_pair.settle()

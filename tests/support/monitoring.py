@@ -17,7 +17,7 @@ def load_alert_rules() -> list[dict[str, Any]]:
 
 
 def load_queries() -> dict[str, str]:
-    """By where it stands."""
+    """Return the PromQL queries, keyed by their location."""
     queries = {rule["alert"]: rule["expr"] for rule in load_alert_rules()}
     for file in MONITORING_DIR.glob("*.json"):
         dashboard = json.loads(file.read_text())

@@ -1,5 +1,7 @@
-"""What befalls a mesh in a week of operations, drawn from a seed: who is deployed and rolled back, what is lost, what is away, and how much
-is asked. The idle hours between are left out: a day is as long as is asked for."""
+"""Generates a random week of operations from a seed: deployments, rollbacks, lost components, outages and load.
+
+Idle hours are omitted: the caller chooses the length of a day.
+"""
 
 import os
 import random
@@ -7,35 +9,36 @@ from random import Random
 from typing import NamedTuple
 
 SEED = int(os.environ.get("OPERATIONS_SEED", "1") or random.randrange(10**6))
-"""In `make test-all` always the same, so that a failure is the change's own."""
+"""Fixed in `make test-all`, so that a failure is caused by the change under test."""
 SERVICES = ("billing", "orders", "reports")
-"""`orders` asks `billing` and waits for it (MESHQ_WAIT_FOR); `reports` gets durable messages, and asks `orders`."""
+"""`orders` calls `billing` and waits for it (MESHQ_WAIT_FOR). `reports` receives durable messages and calls `orders`.
+"""
 DEPLOYMENT_EVENTS = ("next major", "next minor", "rolled back")
 FAILURE_EVENTS = ("node lost", "registry away", "registry empty", "statistics away", "signals restarted")
 EVENTS_PER_DAY = 8
 NIGHT_FRACTION = 0.4
-"""The part of a day in which nobody asks for anything."""
+"""The fraction of a day without any requests."""
 
 
 class Event(NamedTuple):
     at: float
-    """Seconds from the beginning."""
+    """Seconds since the start of the week."""
     kind: str
-    """Of DEPLOYED or LOST."""
+    """The kind of deployment or failure."""
     service: str
-    """That is deployed."""
+    """The service that is deployed."""
     duration: float
-    """Seconds, of what is away."""
+    """Duration of an outage, in seconds."""
 
 
 class Week(NamedTuple):
     events: tuple[Event, ...]
     peaks: tuple[float, ...]
-    """Replicas that the load of each day keeps busy at noon."""
+    """Each day's peak load, as a number of busy replicas."""
     day_seconds: float
 
     def load(self, at: float) -> float:
-        """Replicas of `orders` that are kept busy."""
+        """Return the load at a time, as a number of busy `orders` replicas."""
         day_index, time_of_day = divmod(at, self.day_seconds)
         daytime_fraction = (time_of_day / self.day_seconds - NIGHT_FRACTION) / (1 - NIGHT_FRACTION)
         return (
@@ -45,7 +48,7 @@ class Week(NamedTuple):
 
 
 def generate_week(seed: int, days: int, day_seconds: float, max_replicas: float) -> Week:
-    """`day_seconds`: seconds; `max_replicas`: replicas that are busy at the most."""
+    """Generate a week whose peak load keeps at most `max_replicas` replicas busy."""
     rng = Random(seed)
     gap = day_seconds / EVENTS_PER_DAY
     events = (

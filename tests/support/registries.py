@@ -1,4 +1,4 @@
-"""Registries for tests that are outside of an event loop."""
+"""Registry helpers for tests that run outside an event loop."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -13,11 +13,11 @@ from tests.support.servers.processes import wait_for
 
 T = TypeVar("T")
 BLOCKING_METHODS = ("wait_for_change", "read_broadcasts")
-"""Its methods that wait for something."""
+"""The registry methods that block."""
 
 
 def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
-    """The result of work that never waits."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
@@ -27,7 +27,7 @@ def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def put_policies(url: str, mesh: str, *policies: Policy) -> None:
-    """As an operator, who tries again if Redis is late, for example on a busy machine."""
+    """Store route policies as an operator would, retrying if Redis times out, for example on a busy machine."""
 
     async def put() -> None:
         registry = RedisRegistry(url, mesh)
@@ -48,7 +48,7 @@ def put_policies(url: str, mesh: str, *policies: Policy) -> None:
 
 
 class EmbeddedRegistryHub:
-    """An EmbeddedRegistry whose methods return at once, but for those that wait."""
+    """An EmbeddedRegistry whose methods return immediately, except for the blocking ones."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self._registry = EmbeddedRegistry(*args, **options)

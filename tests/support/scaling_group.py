@@ -1,4 +1,4 @@
-"""A consumer group as it is sampled: what a test says happened since the last look, and what is decided by that."""
+"""A simulated consumer group. A test describes each sampling interval and receives the scaling decision."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -14,7 +14,7 @@ IDLE_SAMPLE = Sample(
     at=START_TIME, counted_at=START_TIME, waiting=0, in_flight=0, dequeued=0.0, reported_at=START_TIME, replicas=1, ready=1, slots=1.0,
     busy_seconds=0.0, busy_squares=0.0, handled=0.0, failed=0.0,
 )  # fmt: skip
-"""One replica that has nothing to do and never had."""
+"""A sample of one replica that has always been idle."""
 NO_COUNTS: dict[str, Any] = {"counted_at": None, "waiting": None, "in_flight": None, "dequeued": None}
 NO_REPORTS: dict[str, Any] = {
     "reported_at": None, "slots": None, "busy_seconds": None, "busy_squares": None, "handled": None, "failed": None,
@@ -35,7 +35,10 @@ def replace_sample(sample: Sample, **changes: Any) -> Sample:
 
 
 class SimulatedGroup:
-    """Its messages take `service` seconds each. Figures stay as they were told last; `policy` may be changed."""
+    """A consumer group with a service time of `service` seconds.
+
+    Values persist from one sample to the next unless the test changes them. `policy` may be changed too.
+    """
 
     def __init__(self, policy: ScalingPolicy = ScalingPolicy(), service: float = 0.1, **initial_values: Any) -> None:  # noqa: B008 - frozen
         self.policy = policy
@@ -56,7 +59,10 @@ class SimulatedGroup:
         lacks: Any = None,
         **overrides: Any,
     ) -> Decision:
-        """`done` messages were worked off since the last look, `fails` of each failed. What the look `lacks` is told the next time."""
+        """Take a sample after `dequeued` more messages were handled, with a failure ratio of `fails`.
+
+        `lacks` overrides fields for this decision only, to simulate missing values.
+        """
         last = self.sample
         at = last.at + after
         self.sample = replace(
@@ -76,7 +82,7 @@ class SimulatedGroup:
     def pass_time(
         self, seconds: float, dequeued: float = 0, apply_decisions: bool = False, **overrides: Any
     ) -> Decision:
-        """The same again, for so long. `apply_decisions`: there are as many replicas as were decided, at once."""
+        """Repeat the same sample for a duration. With `apply_decisions`, each decision takes effect immediately."""
         for _ in range(round(seconds / SAMPLE_INTERVAL_SECONDS)):
             if apply_decisions:
                 overrides |= {"replicas": self.desired, "ready": self.desired}

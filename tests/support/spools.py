@@ -1,4 +1,4 @@
-"""The spool for tests: lives of a process that has it, and what lies in its directory."""
+"""Helpers that open a disk spool as successive processes would, and inspect its contents."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -14,12 +14,12 @@ from tests.contract.broker.backends import Recorder
 T = TypeVar("T")
 
 MAX_SPOOL_BYTES = 15 * 2**20
-"""The file has small pages, so that tests can fill a disk by a few bytes."""
+"""At this limit the file uses small pages, so that tests can fill a disk with a few bytes."""
 NOW_MS = 1_790_000_000_000
 
 
 def run_with_spool(directory: Path, scenario: Callable[[DiskSpool], Awaitable[T]], limit: int = MAX_SPOOL_BYTES) -> T:
-    """One process: open the spool, do things, close it."""
+    """Simulate one process lifetime: open the spool, run `scenario`, and close the spool."""
 
     async def run() -> T:
         spool = DiskSpool(directory, limit)
@@ -38,7 +38,7 @@ def make_publication(number: int, body: bytes = b"") -> Publication:
 
 
 async def append_all(spool: DiskSpool, *publications: Publication) -> list[SpoolOutcome]:
-    """Append them in one turn of the loop. Returns what became of each, in their order."""
+    """Append publications in one event-loop iteration, and return their outcomes in order."""
     outcomes: list[SpoolOutcome | None] = [None] * len(publications)
     recorder = Recorder[int]()
 
@@ -58,7 +58,7 @@ async def fill(spool: DiskSpool, *numbers: int) -> None:
 
 
 def take_all(spool: DiskSpool) -> list[SpoolRecord]:
-    """Everything that can be taken now."""
+    """Take all records that are currently available."""
     records = []
     while (record := spool.read_next()) is not None:
         records.append(record)
@@ -66,12 +66,12 @@ def take_all(spool: DiskSpool) -> list[SpoolRecord]:
 
 
 def record_numbers(records: list[SpoolRecord]) -> list[int]:
-    """The numbers that `publication` gave them."""
+    """Return the number with which each record's publication was created."""
     return [int(record.publication.message_id[1:]) for record in records]
 
 
 def read_remaining(directory: Path) -> list[int]:
-    """What the next process finds."""
+    """Reopen the spool, and return the numbers of the remaining records."""
 
     async def scenario(spool: DiskSpool) -> list[int]:
         numbers = record_numbers(take_all(spool))

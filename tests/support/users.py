@@ -1,4 +1,4 @@
-"""Users with the rights that `meshq policy` gives them, on brokers and Redis servers that other tests use too."""
+"""Creates users with the permissions that `meshq policy` grants, on shared RabbitMQ and Redis servers."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -12,7 +12,7 @@ from tests.support.servers.rabbitmq import Cluster
 
 PASSWORDS = PasswordDeriver(["0123456789abcdef"])
 MESH = "test"
-"""Whose users these are in Redis."""
+"""The mesh name of the Redis users."""
 
 
 class Login(NamedTuple):
@@ -23,8 +23,11 @@ class Login(NamedTuple):
 def create_broker_users(
     cluster: Cluster, vhost: str, services: Mapping[str, Any], *, alone: bool = False
 ) -> dict[str, Login]:
-    """`services` is what the file of `meshq policy` has under that name. The users go with the virtual host. Users belong to the whole
-    broker, so they bear its name too, unless this mesh has the broker alone."""
+    """Create the broker users for `services`, the section of that name in an access policy.
+
+    The users are deleted with the virtual host. User names are global to the broker, so they include the virtual host's
+    name unless this mesh has the broker to itself.
+    """
     definitions = build_broker_definitions(
         parse_access({"broker": f"amqp://here/{vhost}", "services": services}), PASSWORDS
     )
@@ -39,10 +42,10 @@ def create_broker_users(
 
 
 class RedisUsers:
-    """One for each service, and OPERATOR, who looks after the whole mesh."""
+    """One Redis user per service, plus the operator, who administers the whole mesh."""
 
     def __init__(self, url: str, *services: str, mesh: str = MESH, servers: Sequence[str] = ()) -> None:
-        """`servers`: the URLs of those of a cluster."""
+        """Create the users. For a Redis Cluster, `servers` holds the URLs of its nodes."""
         self.url = url
         self._access = parse_access({"mesh": mesh, "services": dict.fromkeys(services or ["orders"])})
         for server in servers or (url,):
@@ -60,5 +63,5 @@ class RedisUsers:
 
 
 def operator_url(url: str) -> str:
-    """The URL for the user who looks after the whole mesh."""
+    """Return the URL for the operator user."""
     return RedisUsers(url).url_for(OPERATOR_NAME)

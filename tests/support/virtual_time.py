@@ -1,7 +1,7 @@
-"""An event loop whose time is a ManualClock: when nothing is left to do, the clock goes to when something is due. So a test of
-minutes takes milliseconds, everything happens in the same order every time, and a test that would wait for ever says so.
+"""An event loop in virtual time: when the loop is idle, its ManualClock jumps to the next deadline.
 
-For what runs in this loop alone: a thread or a socket would have no time to do anything.
+Minutes of test time take milliseconds, the order of events is deterministic, and a test that would wait forever fails
+instead. Only use it for code that runs entirely in this loop: threads and sockets get no time to make progress.
 """
 
 import asyncio
@@ -14,11 +14,11 @@ from meshq.adapters.clock import ManualClock
 T = TypeVar("T")
 
 WAIT_TIMEOUT_SECONDS = 600.0
-"""Seconds of this time that a test may wait for something."""
+"""Timeout for any wait in a test, in virtual time."""
 
 
 class DeadlockError(Exception):
-    """Nothing is left to do and nothing is due, but the test waits."""
+    """The test is waiting, but the loop is idle and has no timers."""
 
 
 MAX_BUSY_ITERATIONS = 50_000
@@ -57,7 +57,7 @@ class _TimeSkippingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """`idle` is asked when nothing is left to do before the next deadline: whether it did something that changes this."""
+    """The event loop. It calls `idle` before advancing the clock; `idle` returns whether it created new work."""
 
     def __init__(self, clock: ManualClock, idle: Callable[[], bool] = lambda: False) -> None:
         super().__init__(_TimeSkippingSelector(clock, idle))
@@ -67,7 +67,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._manual_clock.monotonic()
 
     def run_in_executor(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
-        """At once: there are no threads here."""
+        """Run the function synchronously, because virtual time cannot wait for threads."""
         future = self.create_future()
         try:
             future.set_result(function(*args))
@@ -82,12 +82,12 @@ def run(clock: ManualClock, scenario: Coroutine[Any, Any, T], idle: Callable[[],
 
 
 async def pass_time(seconds: float) -> None:
-    """Let so much time pass, and everything happen that is due in it."""
+    """Advance the clock by `seconds`, running every callback that becomes due."""
     await asyncio.sleep(seconds)
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let time pass until it holds. Raises TimeoutError."""
+    """Advance the clock until `condition` is true. Raises TimeoutError."""
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
         while not condition():
             await pass_time(0.01)

@@ -1,4 +1,4 @@
-"""The app for uvicorn: any ASGI server takes `app`."""
+"""The test app for uvicorn or any other ASGI server."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""The app as a Django project of one file: `python -m tests.compat.apps.django_app runserver --noreload PORT`."""
+"""The test app as a single-file Django project: `python -m tests.compat.apps.django_app runserver --noreload PORT`."""
 
 import sys
 

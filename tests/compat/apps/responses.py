@@ -1,4 +1,4 @@
-"""What every app of the table answers; server.mjs, server.go and Server.java say the same in their languages."""
+"""The responses of every test app. server.mjs, server.go and Server.java implement the same in their languages."""
 
 import gzip
 from collections.abc import Callable, Iterable
@@ -9,7 +9,7 @@ class AppResponse(NamedTuple):
     status: int
     headers: list[tuple[str, str]]
     body: bytes | list[bytes] = b""
-    """A list: pieces that are sent one by one, without a length."""
+    """A list is sent chunk by chunk, without a Content-Length."""
 
 
 TEXT_PLAIN = ("Content-Type", "text/plain; charset=utf-8")
@@ -27,7 +27,7 @@ MANY_HEADERS = [
 def build_response(
     method: str, target: str, headers: Iterable[tuple[str, str]], read_body: Callable[[], bytes]
 ) -> AppResponse:
-    """`target`: path and query as the server gives them. `read_body`: the request's body."""
+    """Return the response to a request. `target` is the path and query as the server reports them."""
     request_headers = {name.lower(): value for name, value in headers}
     path = target.partition("?")[0]
     if path.startswith("/echo"):

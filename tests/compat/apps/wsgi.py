@@ -1,4 +1,4 @@
-"""The app for gunicorn and werkzeug: any WSGI server takes `app`. `python -m tests.compat.apps.wsgi PORT` runs it on werkzeug's."""
+"""The test app for WSGI servers such as gunicorn. `python -m tests.compat.apps.wsgi PORT` runs it on werkzeug."""
 
 import sys
 from collections.abc import Callable, Iterable

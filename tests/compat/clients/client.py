@@ -1,4 +1,4 @@
-"""The table's client on requests or on httpx: `client.py requests|httpx`. For what it reads and writes see tests/compat/exchanges.py."""
+"""The test client on requests or httpx: `client.py requests|httpx`. See tests/compat/exchanges.py for its protocol."""
 
 import sys
 import time

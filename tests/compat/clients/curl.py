@@ -1,5 +1,7 @@
-"""The table's client on the program curl, one for all requests so that it keeps its connections. For what it reads and writes see
-tests/compat/exchanges.py."""
+"""The test client on curl. One curl process sends all requests, so that it reuses its connections.
+
+See tests/compat/exchanges.py for the input and output format.
+"""
 
 import json
 import re
@@ -15,8 +17,9 @@ WRITE_OUT_FORMAT = r"%{time_total}\t%{http_code}\t%{errormsg}\n"
 def build_options(line: str, header_file: Path) -> Iterator[tuple[str, str]]:
     method, url, request_file, response_file, *headers = line.split("\t")
     yield "url", url
-    Path(response_file).touch()  # curl writes none where there is no body
-    yield "output", "/dev/null" if method == "HEAD" else response_file  # else the head is there
+    Path(response_file).touch()  # curl creates no file for an empty body
+    # for HEAD, curl would write the headers to the file
+    yield "output", "/dev/null" if method == "HEAD" else response_file
     yield "dump-header", str(header_file)
     yield "write-out", WRITE_OUT_FORMAT
     if request_file:

@@ -1,4 +1,4 @@
-"""The shop without AMQP, beside a sidecar: `http_shop.py receive PORT`, and `http_shop.py send PORT BODY`."""
+"""The shop as HTTP apps with a sidecar: `http_shop.py receive PORT` and `http_shop.py send PORT BODY`."""
 
 import http.client
 import json
@@ -11,7 +11,7 @@ class Receiver(BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        order = body["args"][0] if isinstance(body, dict) else body  # a task of Celery has arguments
+        order = body["args"][0] if isinstance(body, dict) else body  # a Celery task wraps the order in its arguments
         response_body = b""
         if "prices" in self.path:
             response_body = b"%d" % (3 * order)

@@ -14,7 +14,7 @@ WAIT_TIMEOUT_SECONDS = 60
 
 
 class ScriptedBroker(asyncio.Protocol):
-    """Says yes to a connection, its channels and their confirms, and keeps what is published. The rest is up to the test."""
+    """Accepts a connection, channels and confirm mode, and records publishes. The test sends all other frames."""
 
     def __init__(self) -> None:
         self.published: list[tuple[int, str]] = []
@@ -64,12 +64,12 @@ class ScriptedBroker(asyncio.Protocol):
         self._transport.write(pika.frame.Method(channel, method).marshal())  # type: ignore[attr-defined]
 
     def send_methods(self, methods: list[tuple[int, Any]]) -> None:
-        """(channel, method)"""
+        """Send AMQP methods, given as (channel, method) pairs."""
         data = b"".join(pika.frame.Method(channel, method).marshal() for channel, method in methods)
         self._transport.write(data)  # type: ignore[attr-defined]
 
     def return_message(self, channel: int, message_id: str, exchange: str = CALLS_EXCHANGE, key: str = "") -> None:
-        """What was published with this id, and with a key that is the same unless given."""
+        """Return a published message as unroutable. The routing key defaults to the message id."""
         self.send_method(channel, spec.Basic.Return(312, "NO_ROUTE", exchange, key or message_id))
         header = pika.frame.Header(channel, 1, spec.BasicProperties(message_id=message_id)).marshal()
         self._transport.write(header + pika.frame.Body(channel, b"x").marshal())  # type: ignore[attr-defined]

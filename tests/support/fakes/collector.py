@@ -1,4 +1,4 @@
-"""A collector of traces: it reads what is sent to it with OpenTelemetry's own types."""
+"""A trace collector that decodes exports with OpenTelemetry's own protobuf types."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -16,8 +16,6 @@ SPAN_KINDS = ("", "internal", "server", "client", "producer", "consumer")
 
 
 class CollectedSpan(NamedTuple):
-    """A span."""
-
     service: str
     name: str
     kind: str
@@ -46,7 +44,7 @@ class Collector:
     def wait_for_spans(
         self, trace_id: str, condition: Callable[[list[CollectedSpan]], bool] = lambda spans: True
     ) -> list[CollectedSpan]:
-        """Those of a trace, by their beginning, once they are good."""
+        """Wait until the spans of a trace meet the condition, and return them sorted by start time."""
         matching: list[CollectedSpan] = []
 
         def is_satisfied() -> bool:

@@ -4,24 +4,24 @@ import asyncio
 from collections.abc import Callable
 
 WAIT_TIMEOUT_SECONDS = 60
-"""The longest wait for something that must happen; it takes milliseconds."""
+"""Timeout for events that must happen. They normally take milliseconds."""
 
 
 async def run_loop_once() -> None:
-    """Let the event loop turn once."""
+    """Run one event-loop iteration."""
     iteration_done = asyncio.Event()
     asyncio.get_running_loop().call_soon(iteration_done.set)
     await iteration_done.wait()
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let the loop turn until it holds. For what happens in the next few turns; raises TimeoutError."""
+    """Run the event loop until `condition` is true. For events a few iterations away; raises TimeoutError."""
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
         while not condition():
             await run_loop_once()
 
 
 async def settle() -> None:
-    """Let everything happen that is due now: the embedded broker takes a few turns of the loop for it."""
+    """Run all callbacks that are due now. The embedded broker needs a few event-loop iterations for that."""
     for _ in range(30):
         await run_loop_once()

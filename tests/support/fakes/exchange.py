@@ -1,4 +1,4 @@
-"""One HTTP request that waits for its answer, without a connection: for what answers requests."""
+"""An HTTP request awaiting its response, without a connection, for testing request handlers."""
 
 from collections.abc import Callable
 
@@ -15,7 +15,7 @@ from tests.support.fakes.doubles import until
 
 
 class FakeHttpExchange:
-    """`ports.Exchange`."""
+    """An in-memory `meshq.interfaces.HttpExchange`."""
 
     def __init__(self, method: str, target: str, headers: Headers | None = None, body: bytes | None = None) -> None:
         self.request = HttpRequest(method.encode(), target.encode(), headers or [], body)
@@ -40,7 +40,7 @@ class FakeHttpExchange:
         return split_headers(self.request.headers)
 
     async def wait_for_response(self) -> HttpResponse:
-        """The only one."""
+        """Wait for the single response and return it."""
         await until(lambda: self.responses)
         (response,) = self.responses
         return response

@@ -1,4 +1,4 @@
-"""A node's HTTP side that answers what the test says, also in ways that no server should."""
+"""A scripted HTTP server that stands in for a broker node, and can also send invalid responses."""
 
 import base64
 import http.server
@@ -22,22 +22,22 @@ class ScriptedResponse(NamedTuple):
     body: bytes = b""
     status: int = 200
     missing_bytes: int = 0
-    """Bytes that are announced and do not come."""
+    """Number of bytes included in Content-Length but never sent."""
     chunked: bool = False
-    """Announced as chunks, of which the last does not come."""
+    """Use chunked encoding, and omit the final chunk."""
     silent: bool = False
-    """Nothing comes, for as long as the server lives."""
+    """Send nothing until the server stops."""
     trickling: bool = False
-    """A byte now and then, for as long as the server lives."""
+    """Send occasional single bytes until the server stops."""
     raw: bytes = b""
-    """This instead of HTTP."""
+    """Bytes to send instead of an HTTP response."""
 
 
 @contextmanager
 def scripted_http_server(
     respond: Callable[[RecordedRequest], ScriptedResponse],
 ) -> Iterator[tuple[int, list[RecordedRequest]]]:
-    """A server that answers so. Yields its port, and what it was asked."""
+    """Run a server with scripted responses. Yields its port and the list of requests it receives."""
     requests: list[RecordedRequest] = []
     stopped = threading.Event()
 
@@ -74,14 +74,14 @@ def scripted_http_server(
             while response.trickling and not stopped.wait(0.02):
                 try:
                     self.wfile.write(b" ")
-                except OSError:  # whoever asked has enough
+                except OSError:  # the client has disconnected
                     return
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nothing: a test's output is its result."""
+            """Suppress the access log."""
 
     server = http.server.ThreadingHTTPServer((LOOPBACK, 0), Handler)
-    server.daemon_threads = False  # they are waited for
+    server.daemon_threads = False  # join the handler threads on close
     thread = threading.Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
     try:

@@ -1,9 +1,13 @@
-"""A small Kubernetes API: an HTTPS server with a bearer token that answers in the shapes which Kubernetes documents, for what meshq asks.
+"""A fake Kubernetes API server, with HTTPS and a bearer token, for the requests that meshq makes.
 
-No cluster runs here. What the real one does and this does too: counts of 0 are left out of a Scale, a PATCH must be a merge patch, one
-that names an older resourceVersion is 409, what the token has no right to is 403, every refusal is a Status object, and a ReplicaSet
-that shrinks deletes pods without room first, then those that do not run yet, those that are not ready, those of the lowest deletion
-cost."""
+No cluster runs behind it. It reproduces these behaviours of the real one:
+
+- A Scale omits counts of 0.
+- A PATCH must be a merge patch, and fails with 409 if it names an older resourceVersion.
+- A request that the token is not authorised for fails with 403, and every error is a Status object.
+- A shrinking ReplicaSet deletes unscheduled pods first, then pending pods, then unready pods, and then pods with the
+  lowest deletion cost.
+"""
 
 import json
 import ssl
@@ -26,7 +30,7 @@ USER = "system:serviceaccount:shop:meshq-signals"
 TOKEN = "a-token"
 MERGE_PATCH_TYPE = "application/merge-patch+json"
 POLL_INTERVAL_SECONDS = 0.01
-"""Seconds until the server sees that it should end."""
+"""Interval at which the server checks for shutdown."""
 REASONS = {401: "Unauthorized", 403: "Forbidden", 404: "NotFound", 409: "Conflict", 415: "UnsupportedMediaType"}
 
 
@@ -56,11 +60,11 @@ class FakeKubeApi:
     external_metrics: tuple[str, str] | None = None
     """Namespace and name of the service behind v1beta1.external.metrics.k8s.io."""
     forbidden: set[tuple[str, str]] = field(default_factory=set)
-    """Verbs on resources that the token has no right to: ("patch", "deployments/scale")."""
+    """The (verb, resource) pairs that the token is not authorised for, such as ("patch", "deployments/scale")."""
     requests: list[tuple[str, str]] = field(default_factory=list)
     """Method and path of every request."""
     modify_after_read: bool = False
-    """Somebody else changes every Deployment after it was read."""
+    """Simulate a concurrent writer that changes each Deployment after it is read."""
 
     def add(self, name: str, replicas: int, ready: bool = True) -> Deployment:
         deployment = self.deployments[name] = Deployment(0)
@@ -68,7 +72,7 @@ class FakeKubeApi:
         return deployment
 
     def resize(self, name: str, replicas: int, ready: bool = True) -> None:
-        """As the Deployment and its ReplicaSet do it, at once."""
+        """Create or delete pods immediately, as the Deployment and its ReplicaSet would."""
         deployment = self.deployments[name]
         deployment.replicas = replicas
         deployment.version += 1
@@ -81,7 +85,7 @@ class FakeKubeApi:
             deployment.pods[f"{name}-{number}"] = _build_pod(name, number, ready)
 
     def mark_unready(self, pod: str) -> None:
-        """Its readiness probe fails."""
+        """Simulate a failing readiness probe."""
         for deployment in self.deployments.values():
             if pod in deployment.pods:
                 deployment.pods[pod]["status"]["conditions"][0]["status"] = "False"
@@ -274,7 +278,7 @@ def _build_status(error: ApiStatusError) -> dict[str, Any]:
 
 @contextmanager
 def running_kube_api(api: FakeKubeApi, folder: Path) -> Iterator[ServiceAccount]:
-    """On a free port. `folder` gets the files that a pod's service account has."""
+    """Serve the API on a free port, and write a pod's service account files to `folder`."""
     authority = trustme.CA()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(context)
@@ -296,7 +300,7 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Nothing: a client that does not trust the certificate breaks off, and that is a test."""
+        """Ignore errors: some tests use a client that rejects the certificate and disconnects."""
 
 
 def _make_handler_class(api: FakeKubeApi) -> type[BaseHTTPRequestHandler]:
@@ -324,6 +328,6 @@ def _make_handler_class(api: FakeKubeApi) -> type[BaseHTTPRequestHandler]:
             self.wfile.write(text)
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nothing: a test's output is its result."""
+            """Suppress the access log."""
 
     return Handler

@@ -35,14 +35,14 @@ def make_signal(
 
 
 def make_stale_signal(service: str = "orders", major: int = 2, desired: int | None = 3) -> ScalingSignal:
-    """As the core decides while the broker's statistics are missing: what was known before stands there still."""
+    """Return a signal that keeps its last known values because the broker's statistics are missing."""
     return replace(
         make_signal(service, major), decision=Decision(desired, NO_STATISTICS_REASON, "stale", stale=True, terms=TERMS)
     )
 
 
 def make_signal_without_counts(service: str = "orders", major: int = 2) -> ScalingSignal:
-    """The same where they were never there."""
+    """Return a stale signal for a topic that never had broker statistics."""
     return replace(
         make_signal(service, major),
         sample=SAMPLE_WITHOUT_COUNTS,
@@ -55,11 +55,11 @@ class FakeSignals:
         self.error = ""
         self.registry_available_for: float | None = None
         self.current = 2
-        """The major that is meant by the name of a service alone."""
+        """The current major version, which a service name without a version refers to."""
         self.is_leader: bool | None = None
         self.leader = ""
         self.queried = asyncio.Event()
-        """Somebody asked for a topic or a service."""
+        """Set when a topic or service is queried."""
         self.watchers: list[Callable[[str], None]] = []
         self._signals = {signal.topic: signal for signal in signals}
 
@@ -70,7 +70,7 @@ class FakeSignals:
                 watcher(signal.topic)
 
     async def update_one_by_one(self, *signals: ScalingSignal) -> None:
-        """Each is looked at before the next."""
+        """Apply the signals one at a time, and let watchers process each before the next."""
         for signal in signals:
             self.queried.clear()
             self.update(signal)

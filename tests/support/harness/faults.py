@@ -33,7 +33,7 @@ Dependency = Literal["broker", "registry", "store", "statistics"]
 
 @dataclass(eq=False)
 class HeldPublish:
-    """A publish that has not reached the broker. See `Faults.hold_publishes`."""
+    """A publish that has not reached the broker. See `FaultInjector.hold_publishes`."""
 
     publication: Publication
     sent_at: float
@@ -82,7 +82,7 @@ class InjectedFault:
 
 @dataclass(eq=False)
 class Crash:
-    """A crash that `Faults.crash` has armed. It is disarmed at the end of its `with` block."""
+    """A crash that `FaultInjector.crash` has armed. It is disarmed at the end of its `with` block."""
 
     pods: Sequence["Pod"]
     at: float
@@ -144,7 +144,7 @@ class FaultInjector:
         return self._add("confirm", pod, exchange)
 
     def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> InjectedFault:
-        """Keep publishes in `Fault.held` for the test to complete. When the fault ends, the rest are sent."""
+        """Keep publishes in `InjectedFault.held` for the test to complete. When the fault ends, the rest are sent."""
         fault = self._add("hold", pod, exchange)
 
         def forward_rest() -> None:
@@ -171,7 +171,7 @@ class FaultInjector:
         consumer.disconnect("injected crash")
 
     def report_lost_sends(self, pod: "Pod", message_id: str | None = None) -> None:
-        """Tell the sidecar that a request-reply call, or any recent one, may not have reached its queue.
+        """Notify the sidecar that a request-reply call, or any recent one, may not have reached its queue.
 
         RabbitMQ causes this with a nack, or when only the publishing connection is lost. Replies still arrive.
         """

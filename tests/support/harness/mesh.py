@@ -54,7 +54,7 @@ class QueueDepth(NamedTuple):
 
 
 class NativeDelivery(EmbeddedDelivery):
-    """Delivers the properties of a native AMQP message (`Publication.native_properties`), which the embedded broker ignores."""
+    """Delivers `Publication.native_properties` (native AMQP properties), which the embedded broker ignores."""
 
     def __init__(self, entry: QueuedMessage, holder: ConsumerState, body: bytes) -> None:
         super().__init__(entry, holder, body)
@@ -203,7 +203,7 @@ class Harness:
         return ServerProxy("registry", self.registry, self.faults, None)
 
     def sampler(self, **options: Any) -> Sampler:
-        """Return the core of `meshq signals` for this mesh. Spawn its `run`, or await `look` for one sample."""
+        """Return the core of `meshq signals` for this mesh. Spawn its `run`, or await `evaluate` for one sample."""
         return Sampler(self.list_queues, self.connect_registry(), self.clock, **options)
 
     async def control_port(self) -> int:

@@ -1,4 +1,4 @@
-"""The command line at one mesh, and waiting for what it says."""
+"""Runs CLI commands against one mesh, and polls their output."""
 
 import json
 import subprocess
@@ -11,11 +11,10 @@ from typing import Any
 from tests.support.processes.dev_mesh import WAIT_TIMEOUT_SECONDS, run_meshq
 
 POLL_INTERVAL_SECONDS = 0.2
-"""Seconds between two looks."""
 
 
 def until(condition: Callable[[], Any], seconds: float = 2 * WAIT_TIMEOUT_SECONDS) -> Any:
-    """The first of what `good` returns that is true."""
+    """Poll `condition` until it returns a true value, and return that value."""
     deadline = time.monotonic() + seconds
     never = threading.Event()
     while not (result := condition()):
@@ -33,7 +32,7 @@ class CliDriver:
         return run_meshq(*arguments, cwd=self._folder, stdin=stdin, **self._env)
 
     def run_ok(self, *arguments: str, stdin: str = "") -> str:
-        """What it prints, once it ended well."""
+        """Run a command, assert that it succeeds, and return its output."""
         result = self.run(*arguments, stdin=stdin)
         assert result.returncode == 0, result.stderr
         return result.stdout
@@ -42,7 +41,7 @@ class CliDriver:
         return json.loads(self.run_ok(*arguments, "-o", "json"))
 
     def until(self, condition: Callable[[Any], bool], *arguments: str) -> Any:
-        """What a command says, once it is good."""
+        """Repeat a command until its output meets `condition`, and return that output."""
         outputs: list[Any] = []
 
         def poll() -> bool:

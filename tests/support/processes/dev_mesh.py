@@ -1,4 +1,4 @@
-"""`meshq dev` under test: a process of its own, its lines as they come, and calls to what it runs."""
+"""Runs `meshq dev` as a subprocess, collects its output, and sends requests to its apps."""
 
 import http.client
 import itertools
@@ -51,7 +51,7 @@ server.serve_forever()
 server.server_close()
 print("done", flush=True)
 """
-"""An app that says what it was asked."""
+"""The source of an app that echoes each request."""
 
 
 class TextResponse(NamedTuple):
@@ -83,7 +83,7 @@ def echo_app(service: str, sidecar_port: int, **overrides: Any) -> dict[str, Any
 
 
 def environment(**overrides: str) -> dict[str, str]:
-    """As a user's, without what steers meshq or HTTP clients."""
+    """Return the current environment without the variables that configure meshq or HTTP clients."""
     clean = {
         name: value
         for name, value in os.environ.items()
@@ -97,8 +97,11 @@ def meshq_command(*arguments: str) -> list[str]:
 
 
 def run_meshq(*arguments: str, cwd: Path, stdin: str = "", **env: str) -> "subprocess.CompletedProcess[str]":
-    """Run the command to its end: in this process, as each start of Python takes half a second of the processor. Those that handle signals
-    have a process."""
+    """Run a command to completion.
+
+    It runs in this process, because starting Python costs half a second of CPU time. Commands that handle signals get a
+    subprocess.
+    """
     if arguments[0] not in ("control", "dev"):
         command_env = environment(**env)
         with chdir(cwd):
@@ -124,8 +127,11 @@ _block_cycle = itertools.cycle(_block_starts)
 
 
 def free_port_block() -> int:
-    """The first of PORTS_PER_MESH ports in a row that nobody listens on, below those of `find_free_port`. Processes of one test run are given
-    different ones, because an app whose port is taken seems to be ready: another server answers there."""
+    """Return the first of `PORTS_PER_MESH` consecutive free ports, below the range of `free_port`.
+
+    Each test worker gets different ports. An app whose port is taken would appear ready, because another server
+    responds.
+    """
     for first in itertools.islice(_block_cycle, len(_block_starts)):
         if all(_is_free(port) for port in range(first, first + PORTS_PER_MESH)):
             return first
@@ -143,7 +149,7 @@ def _is_free(port: int) -> bool:
 
 
 class DevProcess:
-    """A `meshq dev` that runs."""
+    """A running `meshq dev` process."""
 
     def __init__(self, folder: Path, *arguments: str, **env: str) -> None:
         self.folder = folder
@@ -163,7 +169,7 @@ class DevProcess:
         self._reader.start()
 
     def wait_for(self, pattern: str, after: int = 0) -> str:
-        """The first line from number `after` on that `pattern` is found in."""
+        """Wait for the first output line, from index `after`, that matches `pattern`, and return it."""
         deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
         with self._output_changed:
             while True:
@@ -201,7 +207,7 @@ class DevProcess:
         return status
 
     def pids(self) -> dict[str, int]:
-        """Of each app, by its name."""
+        """Return the PID of each app, by name."""
         return {app["name"]: app["pid"] for app in self.status()["apps"]}
 
     def _read(self) -> None:
@@ -245,7 +251,7 @@ def http_request(url: str, method: str, path: str, body: str | None = None, **he
 
 
 def wait_for_exit(pids: list[int]) -> None:
-    """Until none of these processes is there."""
+    """Wait until all these processes have exited."""
     deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
     never = threading.Event()
     while remaining := [pid for pid in pids if _is_alive(pid)]:
@@ -254,7 +260,7 @@ def wait_for_exit(pids: list[int]) -> None:
 
 
 def _is_alive(pid: int) -> bool:
-    """A zombie, which a container without an init leaves for ever, has ended."""
+    """Return whether a process is running. A zombie counts as exited: without an init process, it is never reaped."""
     if sys.platform != "linux":
         state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True, check=False)
         return state.stdout.strip()[:1] not in ("", "Z")

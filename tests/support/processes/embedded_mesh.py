@@ -1,4 +1,4 @@
-"""Sidecars on the embedded broker in one process: `python -m tests.support.processes.embedded_mesh SETTINGS...`, as `command` has them."""
+"""Runs several sidecars on the embedded broker in one process. `command` builds the command line."""
 
 import asyncio
 import json
@@ -26,7 +26,10 @@ EMBEDDED_SETTINGS = {
 
 
 def command(*sidecars: Mapping[str, str], former_service: str = "") -> list[str]:
-    """`sidecars`: the settings of each, that start in this order. `former_service`: a service that was in the mesh before."""
+    """Return the command that starts sidecars with these settings, in order.
+
+    `former_service` names a service that was in the mesh earlier.
+    """
     return [
         sys.executable,
         "-m",

@@ -1,4 +1,4 @@
-"""The folders of examples/ that have a mesh.yaml, run by `meshq dev` as they are, on ports of the test alone."""
+"""Runs the meshes in examples/ with `meshq dev`, on ports reserved for the test."""
 
 import os
 import shutil
@@ -15,9 +15,9 @@ from tests.support.servers.requirements import require_program
 
 EXAMPLES = ROOT / "examples"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-"""On which `python3`, `uvicorn` and `gunicorn` are those of the tests."""
+"""A PATH on which `python3`, `uvicorn` and `gunicorn` come from the test environment."""
 APP_PORT_OFFSET = 90
-"""From the first port of the mesh: of the apps that name a port."""
+"""Offset from the mesh's first port for apps that specify their own port."""
 
 
 class RunningExample(NamedTuple):
@@ -32,8 +32,11 @@ class RunningExample(NamedTuple):
 def running_example(
     name: str, folder: Path, *arguments: str, change: Callable[[Path], None] = lambda _: None
 ) -> Iterator[RunningExample]:
-    """It is ready. `folder` is for a copy of all examples, because one may run apps of another; `change` gets that of this one before it
-    runs."""
+    """Start an example, and wait until it is ready.
+
+    All examples are copied to `folder`, because one may run the apps of another. `change` is called with this example's
+    copy before it starts.
+    """
     if "command: node" in (EXAMPLES / name / "mesh.yaml").read_text():
         require_program("node")
     shutil.copytree(EXAMPLES, folder, ignore=shutil.ignore_patterns(".meshq", "__pycache__"))
@@ -45,7 +48,7 @@ def running_example(
 
 
 def reassign_ports(file: Path, first_port: int) -> tuple[dict[str, str], dict[str, str], int]:
-    """Rewrite the mesh file so that its ports count from `first_port`. Returns the URLs of an Example, and how many replicas there are."""
+    """Renumber the mesh file's ports from `first_port`. Return the sidecar URLs, app URLs and replica count."""
     mesh = YAML(typ="safe").load(file)
     sidecar_urls: dict[str, str] = {}
     app_urls: dict[str, str] = {}

@@ -1,16 +1,16 @@
 """An app whose requests the test holds and releases: `python -m tests.support.processes.held_app PORT JOURNAL`.
 
-Every request is written to the journal before anything is done with it, so that what a killed app had begun is known; apps
-of one service may share one. By its path a request gets
+Every request is written to the journal before it is processed, so the requests that a killed app had started are known.
+The apps of one service may share a journal. The path selects the behaviour:
 
-    /hold/<name>       an answer once the test has said /release/<name>
-    /status/<number>   that status
-    /bytes/<number>    so many bytes
-    /garbage           what is not HTTP
-    /half              the beginning of an answer, then the connection's end
-    /mode/<mode>       from now on `anything else` is treated so: `well`, `slow` (held until the mode changes, then answered),
+    /hold/<name>       respond after the test has requested /release/<name>
+    /status/<number>   respond with that status
+    /bytes/<number>    respond with that many bytes
+    /garbage           send invalid HTTP
+    /half              send part of a response, then close the connection
+    /mode/<mode>       set the behaviour for all other paths: `well` (echo), `slow` (hold until the mode changes),
                        `garbage`, `half`, or a status
-    anything else      its own body again
+    any other path     echo the request body
 """
 
 import json
@@ -32,7 +32,7 @@ class App(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", port), Handler)
 
     def write_journal(self, record: dict[str, object]) -> None:
-        """One write, so that apps that share the journal do not write into each other's lines."""
+        """Append a record in a single write, so that the lines of apps that share the journal do not interleave."""
         os.write(self._journal, json.dumps(record).encode() + b"\n")
 
     def set_mode(self, mode: str) -> None:
@@ -41,7 +41,7 @@ class App(ThreadingHTTPServer):
             self._mode_changed.notify_all()
 
     def wait_for_mode(self) -> str:
-        """How a request is treated; waits while that is `slow`."""
+        """Wait until the mode is not `slow`, and return it."""
         with self._mode_changed:
             self._mode_changed.wait_for(lambda: self._current_mode != "slow")
             return self._current_mode
@@ -55,7 +55,7 @@ class Handler(BaseHTTPRequestHandler):
     def handle_one_request(self) -> None:
         try:
             super().handle_one_request()
-        except ConnectionError:  # whoever asked has gone
+        except ConnectionError:  # the client has disconnected
             self.close_connection = True
 
     def dispatch(self) -> None:
@@ -105,7 +105,7 @@ class Handler(BaseHTTPRequestHandler):
         self.close_connection = True
 
     def log_message(self, format: str, *args: object) -> None:
-        """The journal is the log."""
+        """Suppress the access log; the journal replaces it."""
 
 
 def _apply_mode(mode: str, action: str, name: str) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""Calls that go on in the background while a test breaks something, and what must hold of them afterwards."""
+"""Background calls that continue while a test injects a failure, and assertions on their outcomes."""
 
 import http.client
 import threading
@@ -16,7 +16,7 @@ from tests.support.servers.processes import wait_for
 
 ERROR_CODES = {code.value for code in Code}
 CALL_INTERVAL_SECONDS = 0.02
-"""Seconds that a caller waits between two calls: the load is to be there, not to take the machine."""
+"""Pause between two calls of one caller, so that the load does not saturate the machine."""
 
 
 class CallRecord(NamedTuple):
@@ -27,20 +27,20 @@ class CallRecord(NamedTuple):
     status: int
     code: str
     error: str
-    """Why there was no answer; "" when there was one."""
+    """The reason that there was no response, or "" if there was one."""
     detail: str = ""
-    """What an error of the mesh says."""
+    """The `detail` of a meshq error response."""
 
 
 class BackgroundLoad:
-    """What was called so far."""
+    """The calls made so far."""
 
     def __init__(self) -> None:
         self.calls: list[CallRecord] = []
         self._stop = threading.Event()
 
     def wait_for_more(self, count: int) -> None:
-        """Until `count` more calls were answered well."""
+        """Wait until `count` more calls have succeeded."""
         target = self._count_successes() + count
         try:
             wait_for(lambda: self._count_successes() >= target, 60, f"{count} more calls")
@@ -63,11 +63,11 @@ class BackgroundLoad:
     # --- what must hold -----------------------------------------------------------------------------------------------------
 
     def failed(self, since: float = 0.0) -> list[CallRecord]:
-        """Those begun since then that were not answered well."""
+        """Return the failed calls that started at or after `since`."""
         return [call for call in self.calls if call.started_at >= since and call.status != 200]
 
     def assert_all_got_response(self) -> None:
-        """Every call had an answer: the app's, or one from the table of errors."""
+        """Assert that every call received a response from the app or a documented meshq error."""
         assert len(self.calls) > 10
         assert [call for call in self.calls if call.error] == []
         assert {call.code for call in self.failed()} <= ERROR_CODES
@@ -89,7 +89,7 @@ def _make_call(connection: KeepAliveConnection, method: str, address: str, path:
 
 @contextmanager
 def background_load(sidecar: SidecarProcess, *addresses: str) -> Iterator[BackgroundLoad]:
-    """Two callers for each address, half of their calls unsafe, while the body runs."""
+    """Run two callers per address during the `with` block. Half of their calls are not idempotent."""
     load = BackgroundLoad()
     threads = [threading.Thread(target=load.run, args=(sidecar, address)) for address in addresses * 2]
     for thread in threads:
@@ -103,6 +103,6 @@ def background_load(sidecar: SidecarProcess, *addresses: str) -> Iterator[Backgr
 
 
 def assert_no_duplicate_posts(app: AppProcess) -> None:
-    """No unsafe call was begun twice by the apps of this service."""
+    """Assert that the service's apps did not start any non-idempotent call twice."""
     post_counts = Counter(record.path for record in app.handled() if record.method == "POST")
     assert {path: times for path, times in post_counts.items() if times > 1} == {}

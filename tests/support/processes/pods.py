@@ -1,4 +1,4 @@
-"""Pods without Kubernetes: an app's process and a sidecar's beside it, on free ports, and what tests do to them."""
+"""Pods without Kubernetes: an app process and a sidecar process on free ports, with helpers to control them."""
 
 import http.client
 import json
@@ -17,10 +17,10 @@ from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, 
 from tests.support.servers.requirements import require_linux
 
 WAIT_TIMEOUT_SECONDS = 90.0
-"""Seconds after which a test that waits for something has failed."""
+"""Timeout for any wait in a test."""
 
 
-# --- asking ---------------------------------------------------------------------------------------------------------------
+# --- requests ---
 
 
 class PodResponse(NamedTuple):
@@ -30,17 +30,17 @@ class PodResponse(NamedTuple):
 
     @property
     def code(self) -> str:
-        """The mesh's own error code; "" for an answer of the app's."""
+        """The meshq error code, or "" if the response came from the app."""
         return str(self.headers.get("Meshq-Error", ""))
 
     @property
     def detail(self) -> str:
-        """What the mesh says to people."""
+        """The human-readable `detail` of a meshq error."""
         return str(json.loads(self.body)["detail"])
 
 
 class KeepAliveConnection:
-    """One kept alive, for one request after another. `ask` raises OSError or http.client.HTTPException."""
+    """A keep-alive connection for sequential requests, which raise OSError or http.client.HTTPException."""
 
     def __init__(self, port: int, timeout: float = WAIT_TIMEOUT_SECONDS, host: str = LOOPBACK) -> None:
         self._inner = http.client.HTTPConnection(host, port, timeout=timeout)
@@ -65,7 +65,7 @@ def http_request(
     timeout: float = WAIT_TIMEOUT_SECONDS,
     host: str = LOOPBACK,
 ) -> PodResponse:
-    """One request on a connection of its own."""
+    """Send one request on a new connection."""
     connection = KeepAliveConnection(port, timeout, host)
     try:
         return connection.request(method, target, headers, body)
@@ -77,14 +77,14 @@ def http_request(
 
 
 def environment(settings: Mapping[str, str]) -> dict[str, str]:
-    """This process's without settings of a sidecar that may be in it, and with `settings`."""
+    """Return this process's environment with any sidecar settings replaced by `settings`."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("MESHQ_")}
     path = os.pathsep.join([str(ROOT), str(ROOT / "sidecar")])
     return {**inherited, "PYTHONPATH": path, **settings}
 
 
 class SidecarProcess:
-    """One sidecar's process, or that of another `module_args` with its settings."""
+    """A sidecar process, or another component (`module_args`) that uses the sidecar's settings."""
 
     def __init__(
         self, service: str, settings: Mapping[str, str], log: Path, module_args: Sequence[str] = ("meshq_sidecar",)
@@ -101,19 +101,19 @@ class SidecarProcess:
         return self
 
     def kill(self) -> None:
-        """SIGKILL; gone when this returns."""
+        """Send SIGKILL, and wait for the process to exit."""
         self._process.kill()
 
     def terminate(self) -> None:
-        """SIGTERM; returns at once."""
+        """Send SIGTERM without waiting."""
         self._process.send_signal(signal.SIGTERM)
 
     def stop(self) -> None:
-        """SIGTERM; gone when this returns."""
+        """Send SIGTERM, and wait for the process to exit."""
         self._process.stop()
 
     def wait_exit(self, timeout: float = WAIT_TIMEOUT_SECONDS) -> int:
-        """The exit code, once it has ended."""
+        """Wait for the process to exit, and return its exit code."""
         wait_for(lambda: not self.running, timeout, f"the end of {self.service}'s sidecar", poll=0.02)
         code = self._process.exit_code
         assert code is not None
@@ -140,11 +140,11 @@ class SidecarProcess:
         body: bytes | None = None,
         timeout: float = WAIT_TIMEOUT_SECONDS,
     ) -> PodResponse:
-        """A call by the path way."""
+        """Make a call with path-based addressing."""
         return http_request(self.port, f"/v1/call/{address}{path}", method, headers, body, timeout)
 
     def checks(self) -> dict[str, str]:
-        """What /readyz says of each part, `ok` where all is well; {} while nothing answers there."""
+        """Return the status of each /readyz check (`ok` if it passes), or {} if the port does not respond."""
         try:
             response = http_request(self.admin_port, "/readyz", timeout=5)
         except (OSError, http.client.HTTPException):
@@ -163,7 +163,7 @@ class SidecarProcess:
         return self
 
     def wait(self, predicate: Callable[[], object], description: str, timeout: float = WAIT_TIMEOUT_SECONDS) -> None:
-        """`wait_for`, that on failure also tells what this sidecar says."""
+        """Like `wait_for`, but include this sidecar's diagnostics in the failure."""
         try:
             wait_for(predicate, timeout, description, poll=0.02)
         except TimeoutError as error:
@@ -178,7 +178,7 @@ class SidecarProcess:
         )
 
     def diagnostics(self) -> list[str]:
-        """Its last words in the log and its counters that are not 0, for a failure's message."""
+        """Return the last log lines and the non-zero counters, for a failure message."""
         counters = (
             re.findall(r"^meshq_\w+_total.* (?!0\.0)\S+$", self.metrics(), re.MULTILINE)
             if self.running
@@ -201,11 +201,11 @@ class SidecarProcess:
         return total
 
     def peak_memory_bytes(self) -> int:
-        """Bytes of memory that it had at most."""
+        """Return the process's peak memory usage."""
         return self._read_memory("VmHWM:")
 
     def memory_bytes(self) -> int:
-        """Bytes that it has now."""
+        """Return the process's current memory usage."""
         return self._read_memory("VmRSS:")
 
     def _read_memory(self, name: str) -> int:
@@ -214,14 +214,14 @@ class SidecarProcess:
         return int(status.partition(name)[2].split()[0]) * 1024
 
     def instances(self, service: str) -> list[dict[str, Any]]:
-        """Those of `service` as this sidecar knows them."""
+        """Return the instances of `service` in this sidecar's registry snapshot."""
         response = http_request(self.port, f"/v1/services/{service}")
         instances: list[dict[str, Any]] = json.loads(response.body)["instances"] if response.status == 200 else []
         return instances
 
 
 class HandledRequest(NamedTuple):
-    """One request as the app saw it, when it began with it."""
+    """A request as the app recorded it on arrival."""
 
     method: str
     path: str
@@ -231,7 +231,7 @@ class HandledRequest(NamedTuple):
 
 
 class AppProcess:
-    """A held app's process (held_app.py); those of one service share its journal."""
+    """A process that runs held_app.py. The apps of one service share a journal."""
 
     def __init__(self, journal: Path, log: Path) -> None:
         self.port = free_port()
@@ -256,10 +256,8 @@ class AppProcess:
         return self._process.pid
 
     def handled(self, path: str = "") -> list[HandledRequest]:
-        """What the apps of this service began with so far: all of it, or the requests for `path`."""
-        complete_lines, _, _ = self._journal.read_text().rpartition(
-            "\n"
-        )  # of a line that is being written only a part may be there yet
+        """Return the requests that this service's apps have started, optionally only those for `path`."""
+        complete_lines, _, _ = self._journal.read_text().rpartition("\n")  # the last line may still be incomplete
         records = (HandledRequest(**json.loads(line)) for line in complete_lines.splitlines())
         return [record for record in records if path in ("", record.path)]
 
@@ -269,11 +267,11 @@ class AppProcess:
         return self.handled(path)[-1]
 
     def release(self, name: str) -> None:
-        """Answer what is held as /hold/<name>, and what will come by that name."""
+        """Release current and future requests to /hold/<name>."""
         http_request(self.port, f"/release/{name}")
 
     def set_mode(self, name: str) -> None:
-        """From now on: `well`, `slow`, `garbage`, `half` or a status (held_app.py)."""
+        """Set the app's mode: `well`, `slow`, `garbage`, `half` or a status (see held_app.py)."""
         http_request(self.port, f"/mode/{name}")
 
 
@@ -287,7 +285,7 @@ class ProcessPod(NamedTuple):
 
 
 class ProcessMesh:
-    """The pods on one broker and one registry. Every process of it ends with `close`."""
+    """The pods that share one broker and registry. `close` stops all their processes."""
 
     def __init__(self, broker_url: str, registry_url: str, folder: Path) -> None:
         self.broker_url = broker_url
@@ -305,7 +303,7 @@ class ProcessMesh:
         self._sidecars: list[SidecarProcess] = []
 
     def sidecar(self, service: str, variables: Mapping[str, str] | None = None, /, **settings: str) -> SidecarProcess:
-        """A sidecar that is starting; `settings` without their MESHQ_, `variables` as they are."""
+        """Start a sidecar without waiting. `settings` get the prefix MESHQ_; `variables` are passed unchanged."""
         env = {f"MESHQ_{name.upper()}": value for name, value in settings.items()} | dict(variables or {})
         log = self.folder / f"{service}-{len(self._sidecars)}.log"
         sidecar = SidecarProcess(service, self._common_env | env, log)
@@ -313,7 +311,7 @@ class ProcessMesh:
         return sidecar.start()
 
     def gateway(self, text: str, **settings: str) -> SidecarProcess:
-        """A gateway that is starting. `text` is its file, without listeners."""
+        """Start a gateway without waiting. `text` is its configuration file, without listeners."""
         env = {f"MESHQ_{name.upper()}": value for name, value in settings.items()}
         name = f"gateway-{len(self._sidecars)}"
         file = self.folder / f"{name}.yaml"
@@ -324,13 +322,13 @@ class ProcessMesh:
         return gateway.start()
 
     def app(self, service: str) -> AppProcess:
-        """An app that is starting."""
+        """Start an app without waiting."""
         app = AppProcess(self.folder / f"{service}.journal", self.folder / f"{service}-app-{len(self._apps)}.log")
         self._apps.append(app)
         return app.start()
 
     def pod(self, service: str, variables: Mapping[str, str] | None = None, /, **settings: str) -> ProcessPod:
-        """A held app and its sidecar, starting."""
+        """Start an app (held_app.py) and its sidecar without waiting."""
         app = self.app(service)
         return ProcessPod(app, self.sidecar(service, variables, app_port=str(app.port), **settings))
 
@@ -343,17 +341,17 @@ class ProcessMesh:
             sidecar.stop()
 
     def logs(self) -> str:
-        """The end of what each sidecar said, and its counters."""
+        """Return the last log lines and the counters of each sidecar."""
         return "\n".join(line for sidecar in self._sidecars for line in sidecar.diagnostics())
 
     def tracebacks(self) -> list[str]:
-        """What no sidecar may ever log: an exception that nobody expected."""
+        """Return the unexpected exceptions that the sidecars have logged."""
         return [f"{s.service}: {s.output}" for s in self._sidecars if "Traceback" in s.output]
 
 
 @contextmanager
 def running_process_mesh(broker_url: str, registry_url: str, folder: Path) -> Iterator[ProcessMesh]:
-    """A mesh without pods yet. Raises AssertionError at the end if a sidecar met an exception that nobody expected."""
+    """Yield an empty mesh. On exit, raise AssertionError if a sidecar logged an unexpected exception."""
     mesh = ProcessMesh(broker_url, registry_url, folder)
     try:
         yield mesh

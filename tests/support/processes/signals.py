@@ -1,5 +1,4 @@
-"""`meshq signals` under test: a process of its own on free ports, or a server in a thread of this one; what it serves, and a client
-of KEDA's contract."""
+"""Runs `meshq signals` as a subprocess or in a thread, with clients for its HTTP API and KEDA's gRPC API."""
 
 import asyncio
 import http.client
@@ -38,7 +37,7 @@ class KedaStubs(NamedTuple):
 
 
 def load_keda_stubs(folder: Path) -> KedaStubs:
-    """Made in `folder`."""
+    """Generate the stubs in `folder`, and import them."""
     sys.path.insert(0, str(generate_stubs(PROTO_FILE.read_text(), folder)))
     try:
         return KedaStubs(
@@ -49,7 +48,7 @@ def load_keda_stubs(folder: Path) -> KedaStubs:
 
 
 class KedaClient:
-    """What KEDA asks of one server."""
+    """A client that makes KEDA's requests to one server."""
 
     def __init__(self, port: int, stubs: KedaStubs) -> None:
         self._messages = stubs.messages
@@ -64,7 +63,7 @@ class KedaClient:
         return int(value.metricValue)
 
     def error_code(self, service: str) -> Any:
-        """Status code of GetMetrics; None where it has a figure."""
+        """Return the gRPC status code of GetMetrics, or None if it succeeds."""
         try:
             self.desired_replicas(service)
         except grpc.RpcError as error:
@@ -73,7 +72,7 @@ class KedaClient:
 
     @contextmanager
     def recording_metrics(self, service: str) -> Iterator[set[int]]:
-        """All that GetMetrics tells meanwhile."""
+        """Collect the values that GetMetrics returns during the `with` block."""
         values, stopped = set[int](), threading.Event()
 
         def poll() -> None:
@@ -112,18 +111,18 @@ class KedaClient:
 
 
 class IsActiveStream:
-    """A StreamIsActive that is read by a thread of its own."""
+    """A StreamIsActive call that is read in a background thread."""
 
     def __init__(self, call: Any) -> None:
         self.received: list[tuple[float, bool]] = []
-        """time.monotonic() and what was told then."""
+        """The monotonic arrival time and value of each message."""
         self.failed = False
-        """It ended with an error."""
+        """Whether the stream ended with an error."""
         self._thread = threading.Thread(target=self._read, args=(call,))
         self._thread.start()
 
     def wait_for_value(self, active: bool, since: float) -> float:
-        """When that was told first after `since`; waits for it."""
+        """Wait for the first message with this value after `since`, and return its arrival time."""
         wait_for(lambda: self._find_time(active, since), WAIT_TIMEOUT_SECONDS, f"StreamIsActive {active}", poll=0.01)
         received_at = self._find_time(active, since)
         assert received_at is not None
@@ -149,7 +148,7 @@ class IsActiveStream:
 
 
 class SignalsHttpClient:
-    """What one server serves over HTTP on `port`."""
+    """A client for the HTTP API of the server on `port`."""
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -162,7 +161,7 @@ class SignalsHttpClient:
         return http_request(self.port, target)
 
     def external_metric(self, metric: str, service: str) -> PodResponse:
-        """A metric of one service, of the API of external metrics."""
+        """Request one service's metric from the external metrics API."""
         return self.get(f"{EXTERNAL_METRICS_PATH}/{metric}?labelSelector=service%3D{service}")
 
     def scale_rows(self) -> dict[str, dict[str, Any]]:
@@ -174,7 +173,7 @@ class SignalsHttpClient:
         return {row["topic"]: row for row in json.loads(response.body)} if response.status == 200 else {}
 
     def topic_metrics(self, topic: str) -> dict[str, float]:
-        """Its series in /metrics, without `meshq_scale_`."""
+        """Return the topic's series in /metrics, with the prefix `meshq_scale_` removed."""
         return {
             sample.name.removeprefix("meshq_scale_"): sample.value
             for sample in self._samples()
@@ -195,7 +194,7 @@ class SignalsProcess(SignalsHttpClient):
     """One process of `meshq signals`."""
 
     def __init__(self, log: Path, settings: Mapping[str, str], python_args: Sequence[str] = ("-m", "meshq")) -> None:
-        """`settings`: its environment."""
+        """Start the process with `settings` as its environment."""
         super().__init__(free_port())
         self.grpc_port = free_port()
         ports = ["--grpc-port", str(self.grpc_port), "--http-port", str(self.port), "--listen", LOOPBACK]
@@ -219,14 +218,14 @@ class SignalsProcess(SignalsHttpClient):
         return self
 
     def wait(self, predicate: Callable[[], object], description: str, timeout: float = WAIT_TIMEOUT_SECONDS) -> None:
-        """`wait_for`, that on failure also tells what this server says."""
+        """Like `wait_for`, but include this server's output in the failure."""
         try:
             wait_for(predicate, timeout, description, poll=0.05)
         except TimeoutError as error:
             raise TimeoutError(f"{error}; {self.scale_rows()}; the end of its log:\n{self._process.tail(30)}") from None
 
     def kill(self) -> None:
-        """SIGKILL; gone when this returns."""
+        """Send SIGKILL, and wait for the process to exit."""
         self._process.kill()
 
     def terminate(self) -> int:
@@ -251,7 +250,10 @@ class SignalsProcess(SignalsHttpClient):
 def running_signals(
     log: Path, python_args: Sequence[str] = ("-m", "meshq"), /, **settings: str
 ) -> Iterator[SignalsProcess]:
-    """One that runs; `settings` without their MESHQ_. Raises AssertionError at the end if it met an exception that nobody expected."""
+    """Run `meshq signals`. `settings` get the prefix MESHQ_.
+
+    On exit, raise AssertionError if it logged an unexpected exception.
+    """
     process = SignalsProcess(log, {f"MESHQ_{name.upper()}": value for name, value in settings.items()}, python_args)
     try:
         yield process.start()
@@ -265,7 +267,7 @@ def running_signals(
 
 @contextmanager
 def signals_in_thread(environment: Mapping[str, str], account: ServiceAccount) -> Iterator[SignalsPorts]:
-    """A server with these settings, in a cluster that it reaches so: what a process outside of a pod cannot be given."""
+    """Run the server in a thread, with a Kubernetes service account that a subprocess outside a pod cannot get."""
     server = SignalsServer(read_settings(environment), SystemClock(), environment, lambda _: KubernetesClient(account))
     started = Future[tuple[SignalsPorts, asyncio.AbstractEventLoop, asyncio.Event]]()
 

@@ -1,1 +1,1 @@
-"""Real servers for the tests: found, started on free loopback ports, stopped and cleaned up after."""
+"""Real servers for the tests: finds them, starts them on free loopback ports, stops them and cleans up."""

@@ -83,7 +83,7 @@ def _install(packages: list[str]) -> None:
 
 @contextmanager
 def _no_services() -> Iterator[None]:
-    """Packages bring services that start at once; the tests start servers of their own, so Debian's way to forbid it."""
+    """Prevent Debian packages from starting their services on installation, because the tests start their own."""
     policy = Path("/usr/sbin/policy-rc.d")
     if policy.exists():  # the machine has a policy of its own
         yield

@@ -1,5 +1,7 @@
-"""broker-config/compose.yaml without `docker compose`, which not every machine with Docker has: its services started one by
-one, each of its keys that matters done by hand. Ports are free ones instead of the file's."""
+"""Runs broker-config/compose.yaml without `docker compose`, which not every Docker installation has.
+
+The services are started one by one, and each relevant key is applied by this module. Free ports replace the file's.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,7 +24,7 @@ from tests.support.servers.rabbitmq import (
 from tests.support.servers.redis import RedisDatabases
 
 USER = PASSWORD = "meshq"
-"""As the file's own comment says."""
+"""The credentials documented in compose.yaml."""
 VHOST = "default"
 
 
@@ -32,7 +34,7 @@ def load_compose_file() -> dict[str, Any]:
 
 
 class ComposeService:
-    """A service of the file in a container."""
+    """A compose.yaml service that runs in a container."""
 
     def __init__(self, name: str, file: dict[str, Any], network: Network) -> None:
         self.name = name
@@ -73,16 +75,16 @@ class ComposeService:
 
     @property
     def network(self) -> Any:
-        """The Docker client's own object."""
+        """The Docker SDK's network object."""
         return self._container.get_docker_client().client.networks.get(self._network.name)
 
     @property
     def handle(self) -> Any:
-        """The Docker client's own object."""
+        """The Docker SDK's container object."""
         return self._container.get_wrapped_container()
 
     def is_healthy(self) -> bool:
-        """What the file's health check says."""
+        """Return the result of the health check in compose.yaml."""
         return self._container.exec(["sh", "-c", self.spec["healthcheck"]["test"]]).exit_code == 0
 
 
@@ -92,7 +94,7 @@ def _config_content(config: dict[str, str]) -> bytes:
 
 
 class ComposeNode:
-    """One RabbitMQ of the file."""
+    """One RabbitMQ node of compose.yaml."""
 
     def __init__(self, service: ComposeService) -> None:
         self.name = f"rabbit@{service.spec['hostname']}"
@@ -171,13 +173,13 @@ def compose_node(settings: str = "") -> Iterator[Cluster]:
 
 @contextmanager
 def compose_cluster() -> Iterator[Cluster]:
-    """The file's three RabbitMQ nodes, healthy when the body runs."""
+    """Run the three RabbitMQ nodes of compose.yaml, and wait until they are healthy."""
     with Network() as network, ExitStack() as stack:
         file = load_compose_file()
         for name, service in file["services"].items():
             if name.startswith(
                 "rabbitmq-"
-            ):  # only the first one's management and metrics ports are published by the file
+            ):  # compose.yaml publishes only the first node's management and metrics ports
                 ports = {*service["ports"], "15672:15672", "15692:15692"}
                 service["ports"] = sorted(ports, key=lambda port: port.count(":"))
         names = [name for name in file["services"] if name.startswith("rabbitmq-")]
@@ -191,7 +193,7 @@ def compose_cluster() -> Iterator[Cluster]:
 
 @contextmanager
 def compose_redis() -> Iterator[RedisDatabases]:
-    """The file's Redis, healthy when the body runs."""
+    """Run the Redis of compose.yaml, and wait until it is healthy."""
     with Network() as network, ComposeService("redis", load_compose_file(), network) as service:
         wait_for(service.is_healthy, START_TIMEOUT, "Redis healthy")
         yield RedisDatabases(f"redis://:{PASSWORD}@{LOOPBACK}:{service.ports[6379]}")

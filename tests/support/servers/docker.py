@@ -29,9 +29,9 @@ REDIS_IMAGE: str = _services["redis"]["image"]
 
 @functools.cache
 def is_docker_available() -> bool:
-    """Whether a Docker engine answers."""
+    """Return whether a Docker engine responds."""
     with warnings.catch_warnings():
-        # Where none does, the client drops its sockets without closing them; they go in the collection below.
+        # Without an engine, the client leaks its sockets. The garbage collection below closes them.
         warnings.simplefilter("ignore", ResourceWarning)
         available = _ping_docker()
         gc.collect()
@@ -53,7 +53,7 @@ def _ping_docker() -> bool:
 
 @functools.cache
 def resolve_image(image: str) -> str:
-    """`image`, or its tag alone where this engine has that and not the digest: one that reaches no registry."""
+    """Return `image`, or only its tag if the engine has the tag but not the digest, as an offline engine may."""
     tag, _, digest = image.partition("@")
     if not digest:
         return image
@@ -85,7 +85,7 @@ def pull(image: str) -> None:
 
 
 def docker_run_options(pod: Mapping[str, Any], container: Mapping[str, Any]) -> dict[str, Any]:
-    """What the specs of a pod and of its container say of image, command and rights, as arguments of the Docker client."""
+    """Convert the image, command and security context of a pod's container to Docker SDK arguments."""
     security_context = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
     return {
         "image": resolve_image(container["image"]),
@@ -102,13 +102,13 @@ def docker_run_options(pod: Mapping[str, Any], container: Mapping[str, Any]) -> 
 
 @contextmanager
 def built_image(tag: str, **options: Any) -> Iterator[str]:
-    """An image of this project, as `make image` builds it. It is gone after the body."""
+    """Build one of this project's images as `make image` does, and remove it on exit."""
     build = DockerImage(
         ROOT,
         tag=tag,
         dockerfile_path="sidecar/Dockerfile",
-        network_mode="host",  # because a machine's package index may be on it
-        labels={"tests": tag},  # or two tests could have one image, and the first to end removes it
+        network_mode="host",  # the package index may be on the host
+        labels={"tests": tag},  # otherwise two tests could share an image, and the first to finish would remove it
         rm=True,
         **options,
     )
@@ -117,10 +117,9 @@ def built_image(tag: str, **options: Any) -> Iterator[str]:
 
 
 def create_container(image: str, ports: Mapping[int, int] | None = None) -> DockerContainer:
-    """A container of `image`, not yet started. `ports` are those in the container and what leads to them on this machine's
-    loopback address."""
+    """Create a container without starting it. `ports` maps container ports to loopback ports of the host."""
     container = DockerContainer(resolve_image(image))
-    # Not `with_bind_ports`, which takes every address.
+    # `with_bind_ports` would bind every address.
     published: dict[str, Any] = {f"{inside}/tcp": (LOOPBACK, outside) for inside, outside in (ports or {}).items()}
     container.ports = published
     return container
@@ -131,8 +130,10 @@ SMALL_PLAN_CONFIG = Path(__file__).with_name("small-plan.conf")
 
 @contextmanager
 def rabbitmq_container(image: str, settings: Path) -> Iterator[Cluster]:
-    """One RabbitMQ from `image` with the `settings` of a rabbitmq.conf and no plugin but the management API, taking connections
-    when the body runs."""
+    """Run one RabbitMQ node from `image`, and wait until it accepts connections.
+
+    `settings` is a rabbitmq.conf. Only the management plugin is enabled.
+    """
     amqp, http = free_port(), free_port()
     container = create_container(image, {5672: amqp, 15672: http}).with_env(
         "RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management"
@@ -240,7 +241,7 @@ def redis_container() -> Iterator[RedisServer]:
 
 
 class NetworkedServers(NamedTuple):
-    """Containers of `network` reach them as `rabbitmq` and `redis`, with the ports that these usually have."""
+    """Servers that containers on `network` reach as `rabbitmq` and `redis`, on the default ports."""
 
     network: Network
     management: ManagementClient
@@ -249,7 +250,7 @@ class NetworkedServers(NamedTuple):
 
 @contextmanager
 def networked_servers() -> Iterator[NetworkedServers]:
-    """A RabbitMQ and a Redis, both answering when the body runs."""
+    """Run RabbitMQ and Redis on one Docker network, and wait until both respond."""
     management_port, redis_port = free_port(), free_port()
     broker = create_container(RABBITMQ_IMAGE, {15672: management_port}).with_network_aliases("rabbitmq")
     store = create_container(REDIS_IMAGE, {6379: redis_port}).with_network_aliases("redis")

@@ -1,4 +1,4 @@
-"""A wall clock that the test sets, for one process: by libfaketime, which stands between a program and its clock."""
+"""Controls the wall clock of one process with libfaketime."""
 
 from pathlib import Path
 
@@ -32,5 +32,5 @@ class SteppedClock:
         }
 
     def step(self, seconds: int) -> None:
-        """From now on the clock is so far from the machine's."""
+        """Set the clock's offset from the machine's clock."""
         self._file.write_text(f"{seconds:+d}\n")

@@ -21,16 +21,18 @@ MANAGEMENT_URL_VARIABLE = "MESHQ_TEST_MANAGEMENT_URL"
 PROMETHEUS_URLS_VARIABLE = "MESHQ_TEST_PROMETHEUS_URLS"
 REDIS_URL_VARIABLE = "MESHQ_TEST_REDIS_URL"
 IS_LONG_RUN = bool(os.environ.get("MESHQ_TEST_LONG"))
-"""Whether these are the tests that `make test` leaves out."""
+"""Whether this run includes the long tests that `make test` omits."""
 
 CLIENT_LOCAL_LEADERS = "queue_leader_locator = client-local"
-"""For the cluster that all tests share, which declare thousands of queues on a busy machine. In RabbitMQ 3.10 a new leader crashes if
-its node has not heard of the queue yet, and a few such crashes end that node's `rabbit_fifo_dlx_sup` for good. Tests that break nodes
-have their leaders spread, as broker-config has it."""
+"""Setting for the shared cluster, on which tests declare thousands of queues on a busy machine.
+
+In RabbitMQ 3.10, a new leader crashes if its node does not know the queue yet, and a few such crashes permanently stop
+that node's `rabbit_fifo_dlx_sup`. Tests that stop nodes use balanced leaders, as in broker-config.
+"""
 
 
 def should_use_docker(installed: object) -> bool:
-    """Whether to run a server in a container. `find_installed` is the path of its installed program, or None."""
+    """Whether to run a server in a container. `installed` is the path of its installed program, or None."""
     match os.environ.get(SERVERS_VARIABLE, ""):
         case "":
             return not (IS_LONG_RUN and installed) and is_docker_available()
@@ -54,7 +56,7 @@ def _unavailable_error(server: str, variable: str) -> ServerUnavailableError:
 
 @contextmanager
 def any_rabbitmq(nodes: int = 3) -> Iterator[rabbitmq.Cluster]:
-    """The RabbitMQ for the tests, healthy, with so many nodes where it is started here. Raises ServerUnavailableError."""
+    """Use the RabbitMQ that the environment names, or start one with `nodes` nodes. Raises ServerUnavailableError."""
     if url := os.environ.get(RABBITMQ_URL_VARIABLE):
         cluster = rabbitmq.external_cluster(
             url, os.environ.get(MANAGEMENT_URL_VARIABLE, ""), os.environ.get(PROMETHEUS_URLS_VARIABLE, "")
@@ -84,7 +86,7 @@ def dedicated_rabbitmq(nodes: int = 3, settings: str = "") -> Iterator[rabbitmq.
 
 
 def cluster_environment(cluster: rabbitmq.Cluster) -> dict[str, str]:
-    """The environment in which `any_rabbitmq` is `cluster`."""
+    """Return the environment variables that make `any_rabbitmq` use `cluster`."""
     return {
         RABBITMQ_URL_VARIABLE: cluster.url(""),
         MANAGEMENT_URL_VARIABLE: cluster.management_url,

@@ -1,5 +1,8 @@
-"""A Kubernetes control plane for the tests: etcd and a real API server, and the controllers where a test asks for them. There are no
-nodes, so pods are made but never run. `python -m tests.support.servers.kubernetes` installs the programs where they are missing."""
+"""A Kubernetes control plane for the tests: etcd, a real API server and, on request, the controllers.
+
+There are no nodes, so pods are created but never run. `python -m tests.support.servers.kubernetes` installs missing
+binaries.
+"""
 
 import json
 import os
@@ -18,16 +21,16 @@ from tests.support import ROOT
 from tests.support.servers.processes import LOOPBACK, ServerProcess, ServerUnavailableError, free_port, wait_for
 
 ASSETS_VARIABLE = "KUBEBUILDER_ASSETS"
-"""The folder with the programs, as other projects' tests name it too."""
+"""Names the directory with the binaries, following the convention of other projects' tests."""
 INSTALL_DIR = ROOT / ".venv" / "kubernetes"
-"""Where `make need-kubernetes` puts them."""
+"""Where `make need-kubernetes` installs the binaries."""
 PACKAGES = ("etcd=3.4.16", "kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "kubernetes-helm=4.2.0")
-"""Of conda-forge."""
+"""The conda-forge packages to install."""
 EXECUTABLES = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm")
 GATEWAY_API_CRDS = Path(__file__).parent / "gateway-api.json"
-"""The resource definitions of Gateway API 1.6.3 (standard channel, Apache License 2.0), without descriptions and old versions."""
+"""The CRDs of Gateway API 1.6.3 (standard channel, Apache License 2.0), without descriptions and old versions."""
 START_TIMEOUT = 300
-"""Seconds; all of it takes about four."""
+"""In seconds. Startup normally takes about four."""
 
 
 def require_executable(name: str) -> str:
@@ -50,7 +53,7 @@ def list_missing_executables() -> list[str]:
 
 
 class KubernetesCluster:
-    """`kubeconfig` is the administrator's; `url`, `token` and `ca` are what is in it, the last two as files."""
+    """A control plane. `kubeconfig` is the administrator's, with its `url` and the files `token` and `ca`."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -85,7 +88,7 @@ class KubernetesCluster:
                 "authorization-mode": "RBAC",
                 "allow-privileged": "true",
                 "token-auth-file": folder / "tokens",
-                # Pods need no service account, which only the controllers would make.
+                # Do not require a service account for pods, because only the controllers would create it.
                 "disable-admission-plugins": "ServiceAccount",
             },
         )
@@ -122,14 +125,14 @@ class KubernetesCluster:
         return ServerProcess(command, self._folder / f"{name}.log", folder=self._folder)
 
     def start(self) -> None:
-        """Returns once it answers and its first namespaces are there."""
+        """Start the API server, and wait until it responds and the default namespaces exist."""
         self._etcd.start()
         self._api.start()
         self._wait(self._api, lambda: self._kubectl_output("get", "--raw", "/readyz") == "ok")
         self._wait(self._api, lambda: "default" in self._kubectl_output("get", "namespaces", "-o", "name"))
 
     def start_controllers(self) -> None:
-        """From then on Deployments make ReplicaSets and these make pods, and so on. Does nothing while they run."""
+        """Start the controllers that create ReplicaSets, pods and so on. Does nothing if they are running."""
         self._controllers.start()
         self._wait(self._controllers, lambda: self._kubectl_output("get", "serviceaccount", "default", "-o", "name"))
 
@@ -138,7 +141,7 @@ class KubernetesCluster:
             process.kill()
 
     def kubectl(self, *arguments: str, text: str = "", expect_error: bool = False) -> str:
-        """What it prints; `text` is its standard input. With `expect_error`, what it says of the error that there has to be."""
+        """Run kubectl with `text` as input, and return its output. With `expect_error`, return the expected error."""
         result = self._run(arguments, text)
         if (result.returncode != 0) is not expect_error:
             raise AssertionError(f"kubectl {' '.join(arguments)} ended with {result.returncode}: {result.stderr}")
@@ -149,7 +152,7 @@ class KubernetesCluster:
         self.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
 
     def make_namespaces(self, *names: str) -> None:
-        """Those that are not there yet: tests of several files share a cluster."""
+        """Create the namespaces that do not exist yet. Several test files share one cluster."""
         self.apply(*({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in names))
 
     def install_gateway_api(self) -> None:
@@ -162,7 +165,7 @@ class KubernetesCluster:
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
     def _kubectl_output(self, *arguments: str) -> str:
-        """ "" while it does not answer."""
+        """Return kubectl's output, or an empty string if the API server does not respond."""
         return self._run(arguments).stdout
 
     def _run(self, arguments: tuple[str, ...], text: str = "") -> subprocess.CompletedProcess[str]:
@@ -180,7 +183,7 @@ class KubernetesCluster:
 
 @contextmanager
 def running_cluster() -> Iterator[KubernetesCluster]:
-    """A running one, gone after the body. Raises ServerUnavailableError."""
+    """Run a control plane during the `with` block. Raises ServerUnavailableError."""
     folder = Path(tempfile.mkdtemp(prefix="meshq-kubernetes-"))
     try:
         cluster = KubernetesCluster(folder)
@@ -204,7 +207,7 @@ def main() -> int:
             )
             return 1
         print(f"tests: installing {', '.join(PACKAGES)} from conda-forge into .venv", flush=True)
-        shutil.rmtree(INSTALL_DIR, ignore_errors=True)  # what is left of a run that was broken off
+        shutil.rmtree(INSTALL_DIR, ignore_errors=True)  # remove the remains of an interrupted installation
         command = [micromamba, "create", "-y", "-q", "-p", str(INSTALL_DIR), "-c", "conda-forge", *PACKAGES]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     print(f"tests: Kubernetes is {require_executable('kube-apiserver')}", flush=True)

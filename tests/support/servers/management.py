@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 
 class ManagementApiError(RuntimeError):
-    """The API answered with a status that is no success."""
+    """The API returned an error status."""
 
     def __init__(self, status: int, method: str, path: str, body: str) -> None:
         super().__init__(f"{method} {path}: {status} {body[:500]}")
@@ -18,7 +18,7 @@ class ManagementApiError(RuntimeError):
 
 
 class ManagementClient:
-    """The API of a cluster: whichever node answers first. Environment proxies are not for loopback, so none is used."""
+    """A client of a cluster's management API that uses the first node to respond. It ignores proxy variables."""
 
     def __init__(self, addresses: Sequence[tuple[str, int]], user: str = "guest", password: str = "guest") -> None:
         self.addresses = tuple(addresses)
@@ -27,12 +27,16 @@ class ManagementClient:
         self._headers = {"Authorization": f"Basic {token}", "Content-Type": "application/json"}
 
     def for_node(self, host: str, port: int) -> "ManagementClient":
-        """The same of one node."""
+        """Return a client for a single node."""
         return ManagementClient([(host, port)], *self._credentials)
 
     def request(self, method: str, path: str, body: object = None, timeout: float = 30) -> Any:
-        """Send to `/api/<path>`; returns the decoded answer, None for an empty one. Raises ManagementApiError, and OSError when no
-        node answers."""
+        """Send a request to `/api/<path>`, and return the decoded response, or None if it is empty.
+
+        Raises:
+            ManagementApiError: The API returned an error status.
+            OSError: No node responded.
+        """
         last_error: OSError = OSError("this cluster has no management address")
         for host, port in self.addresses:
             try:
@@ -107,5 +111,5 @@ def _quote(text: str) -> str:
 
 
 def unique_name(prefix: str) -> str:
-    """A name that no earlier run used, on a server that outlives this one too."""
+    """Return a name that no earlier test run has used, even on a long-lived server."""
     return f"{prefix}-{time.time_ns():x}"

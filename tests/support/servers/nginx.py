@@ -34,7 +34,7 @@ class Nginx(NamedTuple):
 
 @contextmanager
 def running_nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
-    """One process that keeps its connections to the app. `folder` gets its files."""
+    """Run a single nginx process with keep-alive connections to the app. Its files are written to `folder`."""
     port, http2_port = free_port(), free_port()
     (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, http2_port=http2_port, app=app_port))
     server = ServerProcess(

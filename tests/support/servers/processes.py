@@ -1,4 +1,4 @@
-"""Starting a server's process, and waiting for what it promises."""
+"""Starts server processes, allocates ports, and polls for conditions."""
 
 import os
 import random
@@ -17,11 +17,11 @@ LOOPBACK = "127.0.0.1"
 
 
 class ServerUnavailableError(RuntimeError):
-    """A server that the tests need cannot be had here; the message is one sentence on what to do."""
+    """A server that the tests need is not available. The message explains how to get it."""
 
 
 def wait_for(predicate: Callable[[], object], timeout: float, description: str, poll: float = 0.1) -> None:
-    """Return once `predicate()` is true. Raises TimeoutError, naming `description` was waited for, after `timeout` seconds."""
+    """Poll until `predicate()` is true. After `timeout` seconds, raise a TimeoutError that names `description`."""
     deadline = time.monotonic() + timeout
     pause = threading.Event()  # never set: its wait is the poll interval
     while not predicate():
@@ -31,17 +31,19 @@ def wait_for(predicate: Callable[[], object], timeout: float, description: str, 
 
 
 _recent_ports = deque[int](maxlen=1000)
-"""Ports that `find_free_port` gave last: whoever has one may not listen on it yet."""
+"""The ports that `free_port` returned most recently. Their users may not be listening yet."""
 _port_rng = random.Random()
 """Not the global generator: the tests seed it, and two test runs on one machine would choose the same ports."""
 PORT_SHARDS = 8
 PORT_SHARD = int(os.environ.get("PYTEST_XDIST_WORKER", "gw7").removeprefix("gw")) % PORT_SHARDS
-"""Processes of one test run are given different ports, for the same reason."""
+"""Gives each test worker its own ports, for the same reason."""
 
 
 def free_port() -> int:
-    """A free loopback port below the range that systems hand out for port 0 and outgoing connections (32768 and up), so
-    that nobody is given it by chance while its server is down between a kill and a start."""
+    """Return a free loopback port below the ephemeral range (32768 and up).
+
+    The system therefore never assigns it to another socket while its server is down between a kill and a restart.
+    """
     for _ in range(10_000):
         port = _port_rng.randrange(20_000 + PORT_SHARD, 32_000, PORT_SHARDS)
         if port in _recent_ports:
@@ -79,7 +81,7 @@ class ServerProcess:
     ) -> None:
         self.log = log
         self._command = [*_die_with_parent_prefix(), *command]
-        self._folder = folder  # where it runs, and would leave a dump of itself
+        self._folder = folder  # the working directory, which receives any crash dump
         self._env = dict(os.environ if env is None else env)
         self._process: subprocess.Popen[bytes] | None = None
         self._log_start = 0
@@ -90,7 +92,7 @@ class ServerProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs and before it was started; negative: the signal that ended it."""
+        """None before the start and while the process runs. A negative value is the signal that ended it."""
         return None if self._process is None else self._process.poll()
 
     @property
@@ -121,13 +123,13 @@ class ServerProcess:
             os.killpg(self.pid, signum)
 
     def kill(self) -> None:
-        """SIGKILL, and gone when this returns; a stopped (paused) process too."""
+        """Send SIGKILL, and wait for the process to exit. Also works on a paused process."""
         self.send_signal(signal.SIGKILL)
         if self._process is not None:
             self._process.wait(60)
 
     def stop(self, timeout: float = 30) -> None:
-        """SIGTERM, and gone when this returns."""
+        """Send SIGTERM, and wait for the process to exit."""
         self.send_signal(signal.SIGCONT)
         self.send_signal(signal.SIGTERM)
         if self._process is not None:
@@ -137,7 +139,7 @@ class ServerProcess:
                 self.kill()
 
     def pause(self) -> None:
-        """Freeze it: connections stay open, nothing answers."""
+        """Freeze the process: its connections stay open, but it does not respond."""
         self.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -150,7 +152,7 @@ class ServerProcess:
             return text.encode() in log.read()
 
     def tail(self, lines: int = 15) -> str:
-        """The end of its output, for a failure's message."""
+        """Return the last lines of the output, for a failure message."""
         text = self.log.read_text(errors="replace") if self.log.exists() else ""
         return "\n".join(text.splitlines()[-lines:])
 

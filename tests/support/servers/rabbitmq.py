@@ -1,7 +1,7 @@
-"""A three-node RabbitMQ cluster for the tests, on this machine: three node names, ports and data folders.
+"""A local three-node RabbitMQ cluster for the tests, with separate node names, ports and data directories.
 
-Nothing here collides with, or is seen by, a RabbitMQ that the machine itself runs: the nodes have a port mapper (epmd) of
-their own, one HOME with their own Erlang cookie, and read none of the system's settings but broker-config/'s.
+It is isolated from any RabbitMQ that the machine already runs: the nodes have their own port mapper (epmd), HOME and
+Erlang cookie, and read only the settings in broker-config/.
 """
 
 import shutil
@@ -31,7 +31,7 @@ from tests.support.servers.wire import ProcessFirewall
 BROKER_CONFIG = ROOT / "broker-config"
 
 START_TIMEOUT = 300
-"""Seconds; a node takes about ten alone on a core."""
+"""In seconds. A node starts in about ten if it has a core to itself."""
 
 STARTUP_COMPLETE_LOG = "Server startup complete"
 
@@ -49,56 +49,62 @@ ERLANG_OPTIONS = {
 }
 
 SELF_HEAL_TIMEOUT_SECONDS = 40
-"""Seconds in which a cluster is whole again by itself, if it ever is."""
+"""Time within which a cluster recovers by itself, if it recovers at all."""
 
 
 class Node(Protocol):
-    """One member of a cluster that the tests started, so they may break it."""
+    """A node of a cluster that the tests started, and may therefore stop or partition."""
 
     @property
     def name(self) -> str:
-        """As RabbitMQ calls it: `meshq1@localhost`."""
+        """The RabbitMQ node name, such as `meshq1@localhost`."""
 
     amqp_port: int
     management_port: int
     prometheus_port: int
 
     def kill(self) -> None:
-        """As if the machine lost power: SIGKILL, data kept. Gone when this returns."""
+        """Simulate a power loss: send SIGKILL and wait for the exit. The data is kept."""
 
     def stop(self) -> None:
-        """Orderly. Gone when this returns."""
+        """Shut the node down gracefully, and wait for the exit."""
 
     def start(self) -> None:
-        """Start it again on its data and ports; does not wait. Does nothing while it runs."""
+        """Restart the node with its data and ports, without waiting. Does nothing if it is running."""
 
     def force_boot(self) -> None:
-        """After all nodes were killed together: start, and wait for no other. Nodes with Mnesia (before 4.2) do not always find out that
-        nobody has later data, and then wait for each other."""
+        """Start the node without waiting for its peers, after all nodes were killed together.
+
+        Nodes with Mnesia (before 4.2) cannot always determine that no peer has newer data, and then wait for each
+        other.
+        """
 
     def pause(self) -> None:
-        """Freeze it: connections stay open, nothing answers (SIGSTOP)."""
+        """Freeze the node with SIGSTOP: its connections stay open, but it does not respond."""
 
     def resume(self) -> None: ...
     def isolate(self) -> None:
-        """Let nothing through between it and the others, its clients too, in both directions: as if its switch had died."""
+        """Drop all traffic between the node and its peers and clients, as if its network switch had failed."""
 
     def reconnect(self) -> None:
-        """Undo `cut`; does nothing where there was none."""
+        """Undo `isolate`. Does nothing if the node is not isolated."""
 
     def rabbitmqctl(self, *arguments: str) -> str:
-        """What `rabbitmqctl <arguments>` says there. Raises RuntimeError."""
+        """Run `rabbitmqctl` on the node, and return its output. Raises RuntimeError."""
 
     def has_persisted_queue(self, vhost: str, queue: str) -> bool:
-        """Whether its disk knows that it holds a replica of the quorum queue (one of that name in another virtual host is another). Its list of them is written some seconds after the
-        declaration; a queue whose nodes are all killed before that never has a leader again (rabbitmq/rabbitmq-server#15725)."""
+        """Return whether the node has recorded on disk that it holds a replica of this quorum queue.
+
+        The list of replicas is written a few seconds after the declaration. A queue whose nodes are all killed before
+        that never elects a leader again (rabbitmq/rabbitmq-server#15725).
+        """
 
     def wait_ready(self, timeout: float = START_TIMEOUT) -> None:
-        """Until it takes AMQP connections. Raises TimeoutError."""
+        """Wait until the node accepts AMQP connections. Raises TimeoutError."""
 
 
 class Cluster:
-    """A RabbitMQ cluster and its management API. `nodes` is empty where somebody else runs the cluster."""
+    """A RabbitMQ cluster and its management API. `nodes` is empty for an external cluster."""
 
     def __init__(
         self,
@@ -115,13 +121,13 @@ class Cluster:
         self.user = user
         self.password = password
         self.prometheus_urls = prometheus_urls or ",".join(f"http://{LOOPBACK}:{n.prometheus_port}" for n in nodes)
-        """Of all nodes: `http://127.0.0.1:25002,http://127.0.0.1:25005,http://127.0.0.1:25008`."""
+        """The comma-separated Prometheus URLs of all nodes."""
         self.users = defaultdict[str, list[str]](list)
-        """By the virtual host with which they go."""
+        """The users to delete together with each virtual host."""
 
     @property
     def management_url(self) -> str:
-        """Of the first node, with credentials: `http://guest:guest@127.0.0.1:25001`."""
+        """The first node's management URL with credentials, such as `http://guest:guest@127.0.0.1:25001`."""
         host, port = self.management.addresses[0]
         return f"http://{_credentials(self.user, self.password)}@{host}:{port}"
 
@@ -132,7 +138,7 @@ class Cluster:
         return f"amqp://{credentials}@{hosts}/{quote(vhost, safe='')}"
 
     def new_vhost(self) -> str:
-        """A new, empty virtual host, running on every node; the cluster's user may do everything in it."""
+        """Create an empty virtual host on every node, with full permissions for the cluster's user."""
         name = unique_name("t")
         self.management.create_vhost(name, self.user)
         wait_for(lambda: self._is_vhost_running(name), 60, f"virtual host {name} on every node")
@@ -143,7 +149,7 @@ class Cluster:
         return len(states) >= len(self.addresses) and all(state == "running" for state in states.values())
 
     def delete_vhost(self, vhost: str) -> None:
-        """With everything in it, and its users."""
+        """Delete a virtual host with its contents and users."""
         self.management.delete_vhost(vhost)
         for user in self.users.pop(vhost, []):
             self.management.delete_user(user)
@@ -156,7 +162,7 @@ class Cluster:
         permissions: tuple[str, str, str],
         topic_permissions: Mapping[str, tuple[str, str]] | None = None,
     ) -> None:
-        """A user of `vhost` only: expressions for (configure, write, read), and for (write, read) by topic exchange."""
+        """Add a user of `vhost`, with (configure, write, read) patterns and (write, read) patterns per topic exchange."""
         self.management.create_user(name, password)
         self.users[vhost].append(name)
         self.management.set_permissions(vhost, name, permissions)
@@ -164,7 +170,7 @@ class Cluster:
             self.management.set_topic_permissions(vhost, name, exchange, write, read)
 
     def wait_healthy(self, timeout: float = START_TIMEOUT) -> None:
-        """Until every node runs in one cluster, takes connections, and no quorum queue would fall with a node more."""
+        """Wait until all nodes are clustered and accept connections, and every quorum queue can survive losing one."""
         for node in self.nodes:
             node.wait_ready(timeout)
         try:
@@ -174,7 +180,7 @@ class Cluster:
             wait_for(self._is_healthy, timeout, "a healthy RabbitMQ cluster", poll=0.25)
 
     def _restart_minority(self) -> None:
-        """Do what an operator has to when a partition was over before the minority noticed it, and so did not pause: restart it."""
+        """Restart minority nodes that did not pause because a partition ended too soon, as an operator would."""
         partitions = {entry["name"]: entry.get("partitions") or [] for entry in self.management.request("GET", "nodes")}
         for node in self.nodes:
             if len(partitions.get(node.name, ())) > len(self.nodes) // 2:  # it has lost the majority
@@ -196,12 +202,12 @@ class Cluster:
         )
 
     def kill_all(self) -> None:
-        """Every node at once."""
+        """Kill all nodes together."""
         for node in self.nodes:
             node.kill()
 
     def start(self) -> None:
-        """Every node, after `kill_all`; does not wait."""
+        """Start all nodes after `kill_all`, without waiting."""
         first, *other_nodes = self.nodes
         first.force_boot()
         for node in other_nodes:
@@ -220,12 +226,14 @@ def _credentials(user: str, password: str) -> str:
     return f"{quote(user, safe='')}:{quote(password, safe='')}"
 
 
-# --- a cluster that somebody else runs -------------------------------------------------------------------------------------
+# --- an external cluster ---
 
 
 def external_cluster(url: str, management_url: str = "", prometheus_urls: str = "") -> Cluster:
-    """The servers of an `amqp://user:password@host[:port],host[:port]` URL. The management API is at `management_url`, by
-    default at port 15672 of the same hosts with the same user, who must be an administrator."""
+    """Return the cluster at an `amqp://user:password@host[:port],host[:port]` URL.
+
+    `management_url` defaults to port 15672 of the same hosts with the same user, who must be an administrator.
+    """
     hosts, user, password = _parse_url(url, 5672)
     api, api_user, api_password = _parse_url(management_url, 15672) if management_url else ([], user, password)
     management = ManagementClient(api or [(host, 15672) for host, _ in hosts], api_user, api_password)
@@ -242,11 +250,11 @@ def _parse_url(url: str, default_port: int) -> tuple[list[tuple[str, int]], str,
     return addresses, unquote(user), unquote(password)
 
 
-# --- a cluster of our own, from an installed RabbitMQ -----------------------------------------------------------------------
+# --- a local cluster, from an installed RabbitMQ ---
 
 
 def find_installed() -> Path | None:
-    """The start script of the first RabbitMQ on the PATH, or of Debian's, which is not on the PATH of every user."""
+    """Return the RabbitMQ start script on the PATH, or else Debian's, which is not on every user's PATH."""
     executable = shutil.which("rabbitmq-server") or shutil.which("/usr/sbin/rabbitmq-server")
     if not executable or not shutil.which("epmd") or not shutil.which("erl"):
         return None
@@ -273,8 +281,11 @@ class LocalNode:
         )
 
     def configure(self, seed: "LocalNode", settings: str) -> None:
-        """Write its settings, with these lines among them. `seed` founds the cluster, alone and at once; the others join it. Started together with the
-        usual full list, all would wait for a lock that one of them holds while it waits for the others: 25 s, not 12."""
+        """Write the node's configuration, including the lines in `settings`.
+
+        `seed` forms the cluster alone, and the others join it. With the usual full peer list, nodes that start together
+        wait for a lock whose holder is waiting for them, which takes 25 s instead of 12 s.
+        """
         peers = "".join(
             f"cluster_formation.classic_config.nodes.{i} = {name}\n"
             for i, name in enumerate(dict.fromkeys([seed.name, self.name]), 1)
@@ -312,10 +323,11 @@ vm_memory_high_watermark.relative = 0.1
             "RABBITMQ_LOG_BASE": str(self.folder / "log"),
             "RABBITMQ_GENERATED_CONFIG_DIR": str(self.folder / "config"),
             "RABBITMQ_PID_FILE": str(self.folder / "pid"),
-            # Figures that a queue's last leader left behind go within 5 s, not 2 min: tests wait for the new one's.
+            # Expire the statistics of a queue's previous leader after 5 s instead of 2 min, because tests wait for the
+            # new leader's.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +A 8 -kernel inet_dist_use_interface {127,0,0,1}"
             " -rabbit core_metrics_gc_interval 5000",
-            # The script then becomes the server, instead of standing between it and our signals.
+            # The script then execs the server, so that signals reach it directly.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
 
@@ -363,7 +375,7 @@ vm_memory_high_watermark.relative = 0.1
         except TimeoutError as error:
             raise TimeoutError(f"{error}; the end of its log:\n{self._process.tail()}") from None
         if not self._process.running and "incompatible_feature_flags" in self._process.tail():
-            # RabbitMQ 3.10 asked another that was just starting too. Whoever watches a node starts it again.
+            # RabbitMQ 3.10 exits if it queries a peer that is also starting. Restart it, as a supervisor would.
             self._process.start()
             wait_for(self._is_ready_or_exited, timeout, f"{self.name} ready")
         if not self._process.running:
@@ -372,14 +384,16 @@ vm_memory_high_watermark.relative = 0.1
     def _is_ready_or_exited(self) -> bool:
         if not self._process.running:
             return True
-        # Its ports listen a little earlier, but a virtual host made just then is never started on this node.
+        # The ports open slightly earlier, but a virtual host created in that window never starts on this node.
         return self._process.has_logged(STARTUP_COMPLETE_LOG) and is_listening(self.amqp_port)
 
 
 @contextmanager
 def local_cluster(script: Path, size: int = 3, settings: str = "") -> Iterator[Cluster]:
-    """A cluster of `size` nodes, healthy when the body runs, gone with its data after it. `settings`: more lines of
-    rabbitmq.conf."""
+    """Run a cluster of `size` nodes, and wait until it is healthy. Its data is deleted on exit.
+
+    `settings` are extra rabbitmq.conf lines.
+    """
     folder = Path(tempfile.mkdtemp(prefix="meshq-rabbitmq-"))
     epmd_port = free_port()
     epmd = ServerProcess(["epmd", "-address", LOOPBACK, "-port", str(epmd_port)], folder / "epmd.log")

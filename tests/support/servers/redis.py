@@ -20,7 +20,7 @@ from tests.support.servers.processes import LOOPBACK, ServerProcess, ServerUnava
 BASE_CONFIG = ROOT / "broker-config" / "redis.conf"
 
 START_TIMEOUT = 60
-"""Seconds; it takes a fraction of one, in a container about two."""
+"""In seconds. Startup takes a fraction of a second, or about two in a container."""
 
 CLAIM_KEY = "meshq-tests:claim"
 """Marks an external Redis as holding only test data, so that a run can clean up after one that crashed."""
@@ -44,7 +44,7 @@ class RedisDatabases:
         return urlsplit(self.url).port or 6379
 
     def new_database(self) -> str:
-        """Reserve an empty database until `release_database` is called, and return its URL: `redis://127.0.0.1:21001/3`."""
+        """Reserve an empty database until `release_database`, and return its URL: `redis://127.0.0.1:21001/3`."""
         if self._free is None:
             with redis.Redis.from_url(self.url) as client:
                 databases = int(client.config_get("databases")["databases"])
@@ -102,7 +102,7 @@ def external_redis(url: str) -> Iterator[RedisDatabases]:
 
 
 class Process(Protocol):
-    """What runs the server: a process, or a container."""
+    """The process or container that runs a server."""
 
     def start(self) -> None: ...
     def kill(self) -> None: ...
@@ -126,7 +126,7 @@ def build_config(options: Mapping[str, str], *, sentinel: bool = False) -> str:
 
 
 class RedisServer(RedisDatabases):
-    """A Redis that the tests started, so they may break it."""
+    """A Redis server that the tests started, and may therefore stop or pause."""
 
     def __init__(self, host: RedisHost, port: int, options: Mapping[str, str] | None = None) -> None:
         super().__init__(f"redis://{LOOPBACK}:{port}")
@@ -135,7 +135,7 @@ class RedisServer(RedisDatabases):
         )
 
     def start(self) -> None:
-        """Returns when it answers. Does nothing while it runs."""
+        """Start the server, and wait until it responds. Does nothing if it is running."""
         self._process.start()
         try:
             wait_for(self.responds_to_ping, START_TIMEOUT, "Redis", poll=0.02)
@@ -143,15 +143,15 @@ class RedisServer(RedisDatabases):
             raise TimeoutError(f"{error}; the end of its log:\n{self._process.tail()}") from None
 
     def kill(self) -> None:
-        """SIGKILL, gone when this returns, and all it held with it."""
+        """Send SIGKILL, and wait for the exit. All data is lost."""
         self._process.kill()
 
     def stop(self) -> None:
-        """SIGTERM, gone when this returns."""
+        """Send SIGTERM, and wait for the exit."""
         self._process.stop()
 
     def pause(self) -> None:
-        """Freeze it: connections stay open, nothing answers."""
+        """Freeze the server: its connections stay open, but it does not respond."""
         self._process.pause()
 
     def resume(self) -> None:

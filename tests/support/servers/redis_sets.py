@@ -86,7 +86,7 @@ class RedisCluster:
 
     @contextmanager
     def migrating_slot(self, key: str) -> Iterator[None]:
-        """The slot of `key` is on its way to another node, with all that is in it, and arrives at the end."""
+        """Move the keys of `key`'s slot to another node, and complete the slot migration on exit."""
         slot = key_slot(key.encode())
         source = self.owner(key)
         target = next(node for node in self.nodes if node is not source)
@@ -143,7 +143,7 @@ def _is_cluster_healthy(node: RedisNode) -> bool:
 
 
 class SentinelDeployment:
-    """A master and a replica, with passwords, and three Sentinels, with one of their own."""
+    """A password-protected master and replica, and three Sentinels with a separate password."""
 
     def __init__(self, servers: list[RedisNode], sentinels: list[RedisNode], host: RedisHost, spare_port: int) -> None:
         self._host = host
@@ -155,7 +155,7 @@ class SentinelDeployment:
 
     @property
     def master(self) -> RedisNode:
-        """That the Sentinels name."""
+        """The master according to the Sentinels."""
         with self.sentinels[0].client() as client:
             address = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER)
         return next(node for node in self.servers if node.port == int(address[1]))
@@ -173,7 +173,7 @@ class SentinelDeployment:
         return RedisNode(self._host, self._spare_port, options, sentinel=True)
 
     def wait_replicated(self) -> None:
-        """Until the replica has all that the master has."""
+        """Wait until the replica has caught up with the master."""
 
         def is_replicated() -> bool:
             with self.master.client() as client:
@@ -190,7 +190,7 @@ class SentinelDeployment:
         )
 
     def restore(self) -> None:
-        """All run, one is the master, the other its replica and seen so by every Sentinel."""
+        """Restart stopped servers, and wait until every Sentinel sees one master with one replica."""
         for node in (*self.servers, *self.sentinels):
             node.start()
         wait_for(self._is_healthy, START_TIMEOUT, "master, replica and Sentinels", poll=0.05)

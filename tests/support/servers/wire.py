@@ -1,5 +1,8 @@
-"""The network of one process on loopback, to be cut: what it sends is recognised by a group of its own, the connections that
-it takes part in by a mark on them, so both directions of each are dropped and everybody else's are left alone."""
+"""Simulates a network partition for one process on loopback.
+
+The process's packets are identified by a dedicated group id, and its connections by a connection mark. Both directions
+of those connections are dropped, and other processes are unaffected.
+"""
 
 import os
 import shutil
@@ -8,11 +11,11 @@ import subprocess
 from tests.support.servers.requirements import require_program, require_root
 
 FIRST_GROUP_ID = 60_000
-"""Group ids that nobody has."""
+"""The start of a range of unused group ids."""
 
 
 class ProcessFirewall:
-    """Of a process that is started by `command_prefix` and what follows it. `number` is this wire's own, below 100,000."""
+    """The firewall rules of a process started with `command_prefix`. `number` must be unique and below 100,000."""
 
     def __init__(self, number: int) -> None:
         self._group = str(FIRST_GROUP_ID + number)
@@ -20,11 +23,11 @@ class ProcessFirewall:
 
     @property
     def command_prefix(self) -> list[str]:
-        """What a command has to begin with; [] where that is not possible, and neither is `block` then."""
+        """The prefix for the process's command. Empty if unsupported, in which case `block` is unavailable too."""
         setpriv = shutil.which("setpriv")
         if setpriv is None or os.geteuid() != 0:
             return []
-        # A change of the group takes away the signal that ends it with its parent: set it anew.
+        # Changing the group clears the parent-death signal, so set it again.
         return [setpriv, "--regid", self._group, "--clear-groups", "--pdeathsig", "KILL", "--"]
 
     def block(self) -> None:
