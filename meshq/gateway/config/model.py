@@ -82,7 +82,7 @@ class GatewayFile(StrictModel):
     trusted_proxies: tuple[Network, ...] = ()
     """The addresses of load balancers whose forwarding headers are trusted."""
     limits: GatewayLimits = GatewayLimits()
-    """Limits for the whole gateway."""
+    """Limits that apply across all routes."""
     status_path: Annotated[UrlPath, matching(".*/", "a path that ends with /")] = DEFAULT_STATUS_PATH
     """The path prefix of the status URLs of `mode: async`."""
 

@@ -301,7 +301,7 @@ class Rule(StrictModel):
     backend_refs: tuple[Annotated[BackendRef, _string_shorthand(BackendRef, "name")], ...] | None = None
     """The services to forward requests to: `[orders]`, or `[{name: orders@1, weight: 90}]`."""
     timeouts: Timeouts = Timeouts()
-    """Time limits for the response."""
+    """Time limits for the responses of this rule."""
     mode: ResponseMode = ResponseMode.WAIT
     """`wait` returns the app's response; `async` returns 202 and a status URL."""
     access: AccessRules | None = None
