@@ -52,7 +52,7 @@ def format_table(plan: Plan) -> Iterable[str]:
 
 
 def _format_call_example(service: str, sidecar_port: int | None, control_option: str) -> str:
-    """Return an example command. `sidecar_port` belongs to an initial replica, or is None if there is none."""
+    """Return a command that calls `service`, through a running sidecar if `sidecar_port` is not None."""
     if sidecar_port is None:
         return f"meshq call {service} /{control_option}"
     return (

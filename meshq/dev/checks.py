@@ -1,4 +1,4 @@
-"""Checks a plan against this machine (directories, commands, free ports), and finds which process uses a port."""
+"""Checks that the directories, commands and ports that `meshq dev` needs are available on this machine."""
 
 import os
 import re
@@ -47,7 +47,7 @@ def check_directories_and_commands(plan: Plan) -> list[SettingError]:
                 SettingError(format_location(spec.app, index, "directory"), f"{spec.directory} is not a directory")
             )
         elif (executable := parse_executable(spec.app.command)) and not _is_on_path(executable, spec):
-            message = f"{executable!r} was not found: is it installed, and in PATH?"
+            message = f"{executable!r} was not found: install it, or add its directory to PATH"
             errors.append(SettingError(format_location(spec.app, index, "command"), message))
     return errors
 
@@ -76,7 +76,7 @@ def build_command_line(command: str) -> str:
 
 
 def parse_executable(command: str) -> str:
-    """Return the executable that a shell command starts, or an empty string if that requires shell expansion."""
+    """Return the executable that a shell command starts, or "" if only a shell could determine its name."""
     try:
         tokens = shlex.split(command)
     except ValueError:
@@ -124,7 +124,7 @@ def _can_listen(host: str, port: int) -> bool:
 
 
 def _describe_port_owner(port: int) -> str:
-    """Return the process that listens on `port`, as in `python3 (process 4711)`, or "" if /proc does not show it."""
+    """Describe the process that listens on `port`, as in `python3 (process 4711)`; return "" if it is unknown."""
     sockets = {socket for socket, listening_port in _read_listening_sockets().items() if listening_port == port}
     for process in _list_processes() if sockets else ():
         if sockets & _read_open_sockets(process):
@@ -134,7 +134,7 @@ def _describe_port_owner(port: int) -> str:
 
 
 def get_listening_ports(session: int) -> list[int] | None:
-    """Return the ports on which the processes of a session listen, or None on a system without /proc."""
+    """Return the ports on which the processes of a POSIX session listen, or None on a system without /proc."""
     if not Path("/proc/net/tcp").exists():
         return None
     listeners = _read_listening_sockets()

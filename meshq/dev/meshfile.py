@@ -55,14 +55,14 @@ APP_KEYS = {
     "intercept": "intercept",
     "subscribe": "subscribe",
 }
-"""Maps a `Settings` field to the app key that sets the same value."""
+"""Maps each `Settings` field that has an equivalent key in an app's entry in mesh.yaml to that key."""
 SHARED_KEYS = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry"}
 """Maps a `Settings` field to the top-level key that sets it for all sidecars."""
 
 
 def _validate_service(text: str) -> str:
     if text == CONTROL_SERVICE:
-        raise ValueError(f"{text!r} is the name of the control API: choose another one")
+        raise ValueError(f"{text!r} is the name of the control API: choose another service name")
     return text
 
 
@@ -79,7 +79,7 @@ def _parse_env_value(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if value is None:
-        raise ValueError('has no value: write "" for an empty one')
+        raise ValueError('has no value: write "" for an empty string')
     if not isinstance(value, str | int | float):
         raise ValueError("must be text or a number")  # noqa: TRY004 - pydantic reports only ValueError
     return str(value)
@@ -92,7 +92,8 @@ def _validate_env_name(name: str) -> str:
 
 
 POD_ONLY_MESSAGE = (
-    "works only in pods: here all apps share one localhost, so name a port in intercept, or use the URL in $ORDERS_URL"
+    "works only in pods, because under `meshq dev` all apps share one localhost: "
+    "list a port under `intercept:`, or use the service's URL variable, such as $ORDERS_URL"
 )
 
 
@@ -133,8 +134,9 @@ class SidecarBlock:
     """The `sidecar:` block of an app. Both mappings are keyed by `Settings` field name."""
 
     values: Mapping[str, Any] = field(default_factory=dict)
-    """The parsed settings."""
+    """The parsed value of each setting in the block."""
     lines: Mapping[str, int | None] = field(default_factory=dict)
+    """The line number of each setting in mesh.yaml."""
 
 
 class AppScaling(ScalingTargets):
@@ -145,7 +147,7 @@ class AppScaling(ScalingTargets):
 
 
 class App(StrictModel):
-    """One entry of `apps`."""
+    """One app in mesh.yaml: the service that it provides, and how to run it and its sidecar."""
 
     service: Annotated[ServiceName, AfterValidator(_validate_service)]
     """The service name: a DNS label such as `orders`. To run two versions, list two apps with the same name."""
@@ -163,11 +165,11 @@ class App(StrictModel):
     By default, the app is given a free port in `$PORT`, as is each additional replica with `scale`.
     """
     replicas: Annotated[int, integer(1, MAX_REPLICAS)] = 1
-    """The number of replicas, each with its own sidecar. Ignored with `scale`."""
+    """The number of replicas, each with its own sidecar. Ignored if `scale` is set."""
     health: Annotated[str, matching(r"(/\S*)?", "a path such as /healthz")] = ""
     """The path of the app's HTTP health probe. By default, the probe is a TCP connect."""
     intercept: dict[Port, ServiceAddress] = Field(default_factory=dict)
-    """Localhost ports that forward to a service: `{8081: billing@1}`. Each port can appear once in the file."""
+    """Maps localhost ports to the services that they forward to: `{8081: billing@1}`. Ports must be unique."""
     subscribe: Annotated[tuple[Subscription, ...], _PARSED_SEPARATELY] = ()
     """Events to post to the app: `{event: orders.placed, path: /on/placed}`.
 
@@ -187,7 +189,7 @@ class App(StrictModel):
     proxy: bool = False
     """Whether to set `HTTP_PROXY` for the app, so that it can reach `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, integer(1, 65533)] | None = None
-    """The port of the first replica's sidecar; each additional replica adds 10. By default, ports start at 3600."""
+    """The port of the first replica's sidecar (default: from 3600). Each further replica uses a port 10 higher."""
 
     @property
     def is_server(self) -> bool:
@@ -195,7 +197,7 @@ class App(StrictModel):
 
     @property
     def initial_replicas(self) -> int:
-        """The number of replicas that run from the start."""
+        """The number of replicas that `meshq dev` starts with."""
         return self.replicas if self.scale is None else self.scale.min
 
     @property
@@ -212,13 +214,13 @@ class MeshFile(StrictModel):
     broker: BrokerUrl = "embedded:"
     """The URL of a RabbitMQ broker, or `embedded` to store the queues in `.meshq/` next to this file."""
     registry: RegistryUrl = "embedded:"
-    """The URL of a Redis server, or `embedded`."""
+    """The URL of a Redis server, or `embedded` to run the service registry inside `meshq dev`."""
     # `parse_mesh_file` validates each app separately, so that one error does not hide another.
     apps: Annotated[tuple[SkipValidation[App], ...], Field(min_length=1)]
-    """The apps. Sidecar ports are assigned in this order."""
+    """The apps to run. Sidecar ports are assigned in the order of this list."""
 
     def with_servers(self, broker: str | None, registry: str | None) -> "MeshFile":
-        """Return a copy with the broker and registry from the command line, where they are not None.
+        """Return a copy with the broker and registry URLs replaced. A None argument keeps the file's URL.
 
         Raises:
             InvalidSettingsError: A URL is invalid.
@@ -309,7 +311,7 @@ def _parse_sidecar_block(
 
 
 def _merge_sidecar(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
-    """Copy each `sidecar:` setting that has an equivalent app key to that key, and report conflicts."""
+    """Copy `sidecar:` settings such as `appPort` to the equivalent app keys (`port`), and report conflicts."""
     fields = {info.alias: name for name, info in App.model_fields.items()}
     update = {}
     for name, value in app.sidecar.values.items():
@@ -319,7 +321,7 @@ def _merge_sidecar(app: App, index: int, written_keys: set[str], errors: list[Se
         elif key is not None:
             update[fields[key]] = value
         elif name == "instance" and app.max_replicas > 1:
-            message = "each replica needs its own instance id: remove it, or run one replica"
+            message = "each replica needs its own instance id: remove this setting, or run one replica"
         if message:
             location = format_location(app, index, f"sidecar.{camel_case(name)}")
             errors.append(SettingError(location, message, app.sidecar.lines[name]))

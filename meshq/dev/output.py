@@ -28,15 +28,15 @@ MAX_QUEUED_LINES = 10_000
 TAIL_LINES = 12
 """Number of recent lines retained per app, to show if the app fails."""
 MAX_LINE_BYTES = 64 * 1024
-"""Lines longer than this are split."""
+"""Output lines longer than this many bytes are split."""
 FLUSH_SECONDS = 2.0
 RUNNER_LABEL = "meshq"
 
 _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
 _DIM, _RED, _BOLD, _RESET = "\033[2m", "\033[31m", "\033[1m", "\033[0m"
 
-current_label: contextvars.ContextVar[str] = contextvars.ContextVar("speaker", default=RUNNER_LABEL)
-"""The label for the current task's log lines. It is needed because all sidecars share this process."""
+current_label: contextvars.ContextVar[str] = contextvars.ContextVar("current_label", default=RUNNER_LABEL)
+"""The prefix for the current task's log lines, which identifies its sidecar among all in this process."""
 
 
 class TerminalOutput:
@@ -68,7 +68,7 @@ class TerminalOutput:
         self.write_line(f"{self._prefix(label, self._app_bar)} {line}")
 
     def write_mesh_line(self, label: str, line: str, is_error: bool = False) -> None:
-        """Write a sidecar's or the runner's message about `label`. Use `RUNNER_LABEL` for the whole mesh."""
+        """Write a message from a sidecar or `meshq dev` under a replica's label (`RUNNER_LABEL` if it is general)."""
         start, end = ((_RED if is_error else _DIM), _RESET) if self._colour else ("", "")
         self.write_line(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
 
@@ -88,7 +88,7 @@ class TerminalOutput:
         return list(self._tails[label])
 
     def close(self) -> None:
-        """Flush the queued lines. Waits up to `FLUSH_SECONDS` for queue capacity, and as long again for the writer."""
+        """Flush the queued lines and stop the writer thread, waiting at most twice `FLUSH_SECONDS`."""
         with contextlib.suppress(queue.Full):
             self._lines.put(None, timeout=FLUSH_SECONDS)
             self._writer.join(FLUSH_SECONDS)
@@ -146,7 +146,7 @@ class TerminalLogHandler(logging.Handler):
 async def open_terminal(
     sidecars: Mapping[str, Settings], on_closed: Callable[[], object]
 ) -> AsyncIterator[TerminalOutput]:
-    """Open a `TerminalOutput` on stdout, and redirect this process's logging to it for the duration."""
+    """Open a `TerminalOutput` on stdout, and redirect this process's logging to it until the context exits."""
     colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
     output = TerminalOutput(sys.stdout, sidecars, colour, on_closed)
     root = logging.getLogger()
@@ -178,7 +178,7 @@ async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None
 
 
 def _decode_line(line: bytes) -> str:
-    """Decode a line, keeping only the text after its last carriage return, as for a progress bar."""
+    """Decode a line, dropping any text that a carriage return would overwrite (as in a progress bar)."""
     return line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2]
 
 

@@ -26,7 +26,7 @@ from meshq.settings.loader import camel_case
 FIRST_PORT = 3600
 PORT_STEP = 10
 APP_PORT_OFFSET = 5
-"""An app without a `port` gets its sidecar's port plus this offset, if that port is free.
+"""Offset from a sidecar's port to the preferred port for its app, used if mesh.yaml sets no `port`.
 
 The port is then stable across runs and below the ephemeral range, so no outgoing connection can take it during a
 restart.
@@ -45,7 +45,7 @@ class PlannedReplica:
     label: str
     """The unique prefix of the replica's lines on the terminal."""
     name: str
-    """The name of its app: the label without the replica number."""
+    """The name of the replica's app, which is `label` without the replica number."""
     app: App
     app_index: int
     ordinal: int
@@ -55,7 +55,7 @@ class PlannedReplica:
     """The app's port, or None for a client-only app."""
     sidecar_port: int
     intercept: Mapping[int, Address]
-    """The ports that the sidecar intercepts: those listed in mesh.yaml, and those used in `urls`."""
+    """Local port to target service, for the `intercept` ports in mesh.yaml and the ports in `urls`."""
     urls: Mapping[str, str]
     """The URLs of the other services, by environment variable name."""
     environment: Mapping[str, str]
@@ -63,7 +63,7 @@ class PlannedReplica:
 
     @property
     def shared_ports(self) -> Mapping[int, Address]:
-        """The intercepted ports that this replica's sidecar serves for all replicas of its app."""
+        """The `intercept` ports in mesh.yaml if this is the app's first replica, which listens on them for all."""
         return self.app.intercept if self.ordinal == 0 else {}
 
     @property
@@ -76,12 +76,12 @@ class PlannedReplica:
 
     @property
     def is_initial(self) -> bool:
-        """Whether the replica runs from the start, regardless of the scaling signal."""
+        """Whether the replica is started with `meshq dev`, rather than on demand by autoscaling."""
         return self.ordinal < self.app.initial_replicas
 
     @property
     def starts_to_subscribe(self) -> bool:
-        """Whether the replica runs briefly at startup, because its app has `min: 0` and must create subscriptions.
+        """Whether the replica runs briefly at startup so that an app with `scale.min: 0` can subscribe to events.
 
         This happens in every run, since the app's code may have changed.
         """
@@ -109,7 +109,7 @@ class Plan:
     replicas: tuple[PlannedReplica, ...]
     warnings: tuple[str, ...]
     drain_seconds: float
-    """The longest drain timeout that the user configured; 0 if there is none."""
+    """The longest sidecar drain timeout that the user configured, in seconds; 0 if none is configured."""
 
     @property
     def replicas_by_app(self) -> list[tuple[PlannedReplica, ...]]:
@@ -126,7 +126,7 @@ class Plan:
 
     @property
     def current_versions(self) -> dict[str, CurrentVersionRecord]:
-        """The initial current major version of each service, for a registry that has none.
+        """The default major version of each service, which is used if the registry does not have one yet.
 
         It is the highest major version in the file, and is marked as scaled to zero if it has no initial replica.
         """
@@ -207,7 +207,7 @@ def make_plan(
 
 
 def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, int]:
-    """Return the sidecar's ports by `Settings` field. Admin and DNS default to the next two ports."""
+    """Return a sidecar's ports by `Settings` field. The admin and DNS ports default to `sidecar_port` + 1 and + 2."""
     ports = {"port": sidecar_port}
     for offset, name in enumerate(("admin_port", "dns_port"), 1):
         first = app.sidecar.values.get(name)
@@ -216,7 +216,7 @@ def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, 
 
 
 def _assign_sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
-    """Return the sidecar ports by app and replica: 3600 + 10n for the n-th, unless `sidecarPort` is set."""
+    """Return each replica's sidecar port, grouped by app: 3600, 3610 and so on, unless `sidecarPort` is set."""
     ports: list[list[int]] = []
     assigned = 0
     for app in apps:
@@ -252,7 +252,7 @@ def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
 def _collect_port_claims(
     apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port: int
 ) -> list[tuple[str, int]]:
-    """Return (owner, port) for every port that is known before anything runs."""
+    """Return (setting that requests the port, port number) for every port that the configuration fixes."""
     claims = [("the control API (--control-port)", control_port)] if control_port else []
     for index, app in enumerate(apps):
         location = format_location(app, index, "sidecarPort")
@@ -277,7 +277,7 @@ def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[S
         SettingError(
             format_location(app, index, "port"),
             f"{app.port} can be used by only one replica, but there are {app.replicas}: "
-            "omit port, and each replica gets its own in $PORT",
+            "omit port, so that each replica gets a free port in $PORT",
         )
         for index, app in enumerate(apps)
         if app.port and app.scale is None and app.replicas > 1
@@ -308,17 +308,17 @@ def _check_subscriptions(mesh: MeshFile) -> Iterable[SettingError]:
     for index, app in enumerate(mesh.apps):
         location = format_location(app, index, "subscribe")
         if app.subscribe and not app.is_server:
-            yield SettingError(location, "events are posted to the app, but port: 0 means that it has no port")
+            yield SettingError(location, "events are posted to the app's port, but it has none: remove `port: 0`")
         for subscription in app.subscribe:
             if subscription.mode is not SubscriptionMode.BROADCAST:
                 first = modes.setdefault((app.service, subscription.name, subscription.source), subscription.mode)
                 if first is not subscription.mode:
-                    hint = "use the same mode or another name"
+                    hint = "use the same mode in all versions, or rename the subscription"
                     yield SettingError(
                         location, f"{subscription.name} is {first.value} in another version of {app.service}: {hint}"
                     )
             if isinstance(subscription.events, ExternalSource) and mesh.broker == "embedded:":
-                hint = "use the RabbitMQ that has it, with broker: amqp://host (or --broker)"
+                hint = "connect to the RabbitMQ server that has it with broker: amqp://host (or --broker)"
                 yield SettingError(location, f"the embedded broker has no {subscription.events}: {hint}")
 
 
@@ -342,7 +342,8 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
             )
         elif not app.scale.min and any(subscription.mode is SubscriptionMode.REPLAY for subscription in app.subscribe):
             yield SettingError(
-                location, "a replay needs a running replica, and min 0 may leave none: set min to 1 or more"
+                location,
+                "a subscription with mode replay needs a running replica, but min is 0: set min to 1 or more",
             )
 
 
@@ -350,11 +351,11 @@ def _collect_warnings(mesh: MeshFile) -> Iterable[str]:
     services = {app.service for app in mesh.apps}
     for app in mesh.apps:
         if app.scale is not None and "replicas" in app.model_fields_set:
-            yield f"replicas of {app.service}: scale determines the replica count, so it has no effect"
+            yield f"replicas of {app.service}: has no effect, because scale determines the replica count"
         if app.scale is not None and "restart" in app.model_fields_set and app.restart is not RestartPolicy.ALWAYS:
-            yield f"restart of {app.service}: replicas of an app with scale are always restarted, so it has no effect"
+            yield f"restart of {app.service}: has no effect, because autoscaled replicas are always restarted"
         if app.health and not app.is_server:
-            yield f"health of {app.service}: with port: 0 there is no port to probe, so it has no effect"
+            yield f"health of {app.service}: has no effect, because an app with port: 0 has no port to probe"
         for port, address in app.intercept.items():
             if address.service not in services:
                 yield f"intercept {port} of {app.service}: no app in this file is named {address.service}"

@@ -17,11 +17,11 @@ from meshq.tasks import BackgroundTasks, wait_for_event
 INITIAL_BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 10.0
 BACKOFF_RESET_SECONDS = 30.0
-"""After this much uptime, the restart delay is reset to `INITIAL_BACKOFF_SECONDS`."""
+"""If a process runs for this many seconds, its restart delay is reset to `INITIAL_BACKOFF_SECONDS`."""
 OUTPUT_DRAIN_SECONDS = 1.0
 """How long to keep reading the output of an exited process, because a child may still hold the pipe open."""
 CHILD_EXIT_TIMEOUT_SECONDS = 10.0
-"""Time allowed for a process's children to exit after it has exited on SIGTERM."""
+"""Time allowed for child processes to exit once their parent has exited on SIGTERM."""
 CLEAN_EXIT_CODES = frozenset({0, -signal.SIGTERM, 128 + signal.SIGTERM})
 """Exit codes that indicate a clean shutdown on SIGTERM."""
 
@@ -49,7 +49,7 @@ class RestartPolicy(Enum):
 
 
 class ProcessReaper:
-    """Runs reaper.py and reports the running process groups to it."""
+    """Runs the watchdog process (reaper.py), and notifies it when an app's process group starts or exits."""
 
     def __init__(self) -> None:
         self._process: asyncio.subprocess.Process | None = None
@@ -86,7 +86,7 @@ class SupervisedProcess:
     on_line: Callable[[str], None]
     """Called with each line of the command's output."""
     on_status: Callable[[str, bool], None]
-    """Called for each exit or failed start, with a message and whether it is an error."""
+    """Called with (message, is_error) when the process exits or fails to start."""
     reaper: ProcessReaper
     clock: Clock
     restart: RestartPolicy
@@ -95,7 +95,7 @@ class SupervisedProcess:
         # State across all runs:
         self.start_count = 0
         self.started = asyncio.Event()
-        """Set on each start. A task that waits for the next start clears it first."""
+        """Set each time the process starts. To wait for the next start, clear the event first."""
         self.exit_code: int | None = None
         """The last exit code; None before the first exit."""
         self.finished = False

@@ -1,9 +1,9 @@
-"""A watchdog process that kills the apps if the runner dies.
+"""A watchdog process that kills the apps if `meshq dev` dies.
 
 It reads `+<group>` from stdin when a process group starts, and `-<group>` when it exits. At end of input, it kills the
 remaining groups.
 
-A pipe is used because it closes however the runner dies, on every platform. Process groups are used because they
+A pipe is used because it closes however `meshq dev` dies, on every platform. Process groups are used because they
 include children that PR_SET_PDEATHSIG misses. For a fast start, this file is run by path, without the package, and uses
 only the standard library.
 """

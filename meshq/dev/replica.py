@@ -24,15 +24,18 @@ MIN_UPTIME_SECONDS = 1.0
 MAX_START_ATTEMPTS = 5
 """Startup fails if an app exits this many times without becoming ready."""
 SIDECAR_DRAIN_TIMEOUT_SECONDS = 5.0
-"""Time allowed for a sidecar to drain after its app has exited. It may be waiting for another stopped app."""
+"""Time allowed for a sidecar to drain after its app has exited.
+
+The limit is needed because the sidecar may be waiting for a response from an app that has already stopped.
+"""
 PORT_CHECK_INTERVAL_SECONDS = 5.0
-"""Time between checks of which ports an unready app listens on."""
+"""Interval at which an app that is not ready is inspected to see if it listens on the wrong port."""
 SUBSCRIBE_SECONDS = 0.2
-"""An app counts as subscribed once it has been ready for this long without changing its subscriptions."""
+"""An app is assumed to have created all its subscriptions once it is ready and changes none for this long."""
 SUBSCRIBE_SECONDS_BEFORE_STOP = 3.0
-"""Like `SUBSCRIBE_SECONDS`, for an app that is then stopped, and so gets no later chance to subscribe."""
+"""A longer `SUBSCRIBE_SECONDS` for an app that is scaled to zero after startup, and cannot subscribe later."""
 MAX_SUBSCRIBE_SECONDS = 15.0
-"""Maximum wait for an app that keeps changing its subscriptions."""
+"""Maximum time that startup waits for an app to stop changing its subscriptions."""
 
 
 @dataclass(eq=False, repr=False)  # the environments may contain secrets
@@ -68,7 +71,7 @@ class Replica:
         self.ready = False
         self.not_ready_reason = "it was not started"
         self.app_is_cause = True
-        """Whether the app, rather than the broker or the registry, keeps the replica from being ready."""
+        """Whether the replica is unready because of its app, and not because of the broker or the registry."""
         self._port_hint = ""
         """A hint for the user if the app does not listen on its port."""
         self.startup_failed = False
@@ -76,7 +79,7 @@ class Replica:
         """Whether the replica is being removed. It stops once its app has finished its in-flight messages."""
         self._tasks = BackgroundTasks()
         self._lifecycle_lock = asyncio.Lock()
-        """Serialises the sidecar's start, drain and close."""
+        """Prevents the sidecar from being started, drained and closed concurrently."""
         self._is_consuming = False
         """Whether the sidecar is running and has not been drained."""
         self._closed = False
@@ -121,7 +124,7 @@ class Replica:
             self._is_consuming = False
 
     async def terminate(self) -> None:
-        """Stop the app, and then the sidecar that it may need while exiting. The caller must apply a timeout."""
+        """Stop the app, then drain its sidecar, which the app may use while exiting. The caller applies a timeout."""
         await self.app.terminate()
         async with self._lifecycle_lock:
             if not self._closed:
@@ -200,7 +203,7 @@ class Replica:
         return self._get_sidecar_error()
 
     def _get_sidecar_error(self) -> str:
-        """Return the sidecar's own failed check, or else the error from its app health check."""
+        """Return why the sidecar is not ready, or "". Its own failures take precedence over the app's health check."""
         errors = self.sidecar.failed_checks
         app_error = errors.pop("app", "")
         self.app_is_cause = not errors
@@ -229,7 +232,7 @@ class Replica:
         )
 
     async def _wait_until_healthy(self, port: int, health: str) -> None:
-        """Wait until the app passes its health probe, or its SDK link has disconnected and reconnected."""
+        """Wait until a restarted app passes its health probe or, if it uses the SDK, has reconnected to its sidecar."""
         was_unavailable, settings = False, self.spec.settings
         while not (await probe(port, health, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)).healthy:
             is_unavailable = bool(self.sidecar.failed_checks)

@@ -1,4 +1,4 @@
-"""The lifecycle of `meshq dev`: sets up the servers, starts the apps, and stops them, callers first."""
+"""The lifecycle of `meshq dev`: sets up the servers, starts the apps, and shuts everything down in order."""
 
 import asyncio
 import os
@@ -33,14 +33,14 @@ DRAIN_SECONDS = 25.0
 IDLE_WAIT_SECONDS = 5.0
 """At shutdown, how long to wait for requests between apps to finish before draining anything."""
 STOP_STAGGER_SECONDS = 2.0
-"""At shutdown, the maximum wait for one app to stop before stopping the next, which it may still call."""
+"""At shutdown, how long to wait for an app to exit before stopping the next app, which the first may call."""
 PORT_RELEASE_TIMEOUT_SECONDS = 3.0
-"""How long to wait for ports that the apps of a killed run may still hold, until reaper.py kills them."""
+"""How long to wait for ports to become free if the previous `meshq dev` was killed and left apps running."""
 
 
 @contextmanager
 def _as_settings_error() -> Iterator[None]:
-    """Convert every error that the user can fix to `InvalidSettingsError`."""
+    """Convert startup errors that the user can fix, such as a port in use, to `InvalidSettingsError`."""
     try:
         yield
     except OSError as error:
@@ -71,7 +71,7 @@ class Runner:
         self._reaper = ProcessReaper()
         self._scaler: ReplicaScaler | None = None
         self._starting: Sequence[Replica] = ()
-        """The initial replicas; empty once all of them are ready."""
+        """The replicas launched at startup. Emptied once all of them are ready."""
         self._failures: list[str] = []
         self._stop_requested = asyncio.Event()
         self._stop_count = 0
@@ -152,7 +152,10 @@ class Runner:
         self._tasks.start(self._announce_ready(), "wait until all apps are ready")
 
     def _build_tokens(self, folder: StateDirectory) -> RegistrationTokens:
-        """Accept the secrets in the environment, and the state directory's, which `meshq control token` uses."""
+        """Build the registration token verifier from MESHQ_CONTROL_SECRET and the secret stored in `.meshq/`.
+
+        `meshq control token` signs tokens with the stored secret.
+        """
         try:
             env_secrets = parse_secrets(os.environ.get("MESHQ_CONTROL_SECRET", ""))
             return RegistrationTokens(self._plan.mesh, (*env_secrets, folder.get_or_create_secret()))
@@ -194,7 +197,7 @@ class Runner:
             await self._scaler.release(replica, self._sampler.activate)
 
     async def _announce_ready(self) -> None:
-        """Print the ready line once all apps have subscribed, and idle apps with `min: 0` are scaled to zero."""
+        """Announce that the mesh is ready, after all apps have subscribed and idle ones are scaled to zero."""
         await asyncio.gather(*map(self._finish_startup, self._starting))
         if self._stop_requested.is_set():
             return
@@ -210,7 +213,7 @@ class Runner:
         self._output.write_mesh_line(RUNNER_LABEL, text)
 
     def _on_startup_failed(self, replica: Replica) -> None:
-        """Stop the run, unless another replica of the same app is ready."""
+        """Shut down `meshq dev`, unless another replica of the same app is ready."""
         if any(other.ready for other in self._replicas.for_app(replica.spec.app_index)):
             self._output.write_mesh_line(replica.label, f"is not ready: {replica.not_ready_reason}", is_error=True)
         else:
@@ -243,7 +246,9 @@ class Runner:
             if self._stop_count < 2:
                 running = [replica.label for replica in self._replicas.all if replica.app.pid is not None]
                 self._output.write_mesh_line(
-                    RUNNER_LABEL, f"still running after {timeout:g} s: {', '.join(running)}", is_error=True
+                    RUNNER_LABEL,
+                    f"apps still running after {timeout:g} s: {', '.join(running)}; killing them",
+                    is_error=True,
                 )
         await asyncio.gather(*(replica.kill() for replica in self._replicas.all))
         self._collect_exit_failures()

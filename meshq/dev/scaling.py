@@ -16,7 +16,7 @@ from meshq_sidecar.api.listeners import PortUnavailableError
 TERMINATION_GRACE_SECONDS = 25.0
 """Time allowed for a drained app to exit after SIGTERM."""
 STOP_WAIT_SECONDS = 5.0
-"""How long `release` waits for a replica to stop, so that an app that ignores SIGTERM cannot delay startup."""
+"""How long startup waits for an idle replica to stop. It bounds the delay if the app ignores SIGTERM."""
 
 
 class ReplicaScaler:
@@ -36,7 +36,7 @@ class ReplicaScaler:
         self._start_errors: dict[str, str] = {}
         """The last reported start error, by replica label."""
         self._subscribing = {replica.spec.app_index for replica in replicas.all if replica.spec.starts_to_subscribe}
-        """Indexes of the apps that keep one replica until `release` is called."""
+        """Indexes of the apps that must not scale to zero yet, because they are still creating their subscriptions."""
         self._tasks = BackgroundTasks()
         self._closed = False
 
@@ -52,12 +52,12 @@ class ReplicaScaler:
         await self._tasks.close()
 
     async def release(self, replica: Replica, activate: Callable[[str], None]) -> None:
-        """Put a replica that was started to subscribe under autoscaling, and stop it now if it has no work.
+        """Hand a replica over to autoscaling once its app has subscribed to events, and stop it if it is idle.
 
         Args:
-            replica: The replica, whose app has subscribed.
-            activate: Called with the app's topic if the replica has received messages, which the signal may not show
-                yet.
+            replica: A replica that was started only so that its app could subscribe.
+            activate: Called with the app's topic if the replica has received messages, which the scaling signal may not
+                show yet.
         """
         (app,) = (app for app in self._apps.values() if replica.spec in app.replicas)
         self._subscribing.discard(replica.spec.app_index)
@@ -117,7 +117,7 @@ class ReplicaScaler:
             self._output.write_mesh_line(RUNNER_LABEL, f"{app.name}: {before} -> {after} replicas: {reason}")
 
     def _add_replica(self, spec: PlannedReplica) -> bool:
-        """Start a replica and return True, or return False on an error. The next decision retries."""
+        """Start a replica, and return whether that succeeded. The next scaling decision retries a failure."""
         if conflicts := checks.check_ports([spec]):
             self._report_start_error(spec, "; ".join(conflicts))
             return False

@@ -1,4 +1,4 @@
-"""Connects a run to its broker and registry, embedded or external, and creates the in-process sidecars."""
+"""Connects `meshq dev` to its broker and registry (embedded or external), and creates the sidecars."""
 
 import os
 from collections.abc import Callable
@@ -27,13 +27,13 @@ EMBEDDED_STATS_INTERVAL_SECONDS = 1.0
 
 
 class Backends(NamedTuple):
-    """The server connections of one run."""
+    """The broker and registry connections of `meshq dev`, and a factory for its sidecars."""
 
     mesh: ControlledMesh
     make_sidecar: Callable[[PlannedReplica], Sidecar]
     """Creates a replica's sidecar. Can raise `StorageUnavailableError`, `ValueError` or `OSError`."""
     registry: Registry
-    """The runner's own registry connection."""
+    """The registry connection of `meshq dev` itself; each sidecar has a separate one."""
     list_queues: ListQueues
     stats_interval: float
     """Time between updates of the queue statistics, in seconds."""

@@ -1,8 +1,8 @@
-"""Assigns the URL variables through which an app reaches the other services.
+"""Assigns the environment variables that give an app the URLs of the other services.
 
 An app finds another service through a variable such as `ORDERS_URL=http://127.0.0.1:3606`, where its own sidecar
-listens for calls to orders. This works with every HTTP client, unlike the alternatives: only curl and browsers
-resolve names under localhost, only some libraries read HTTP_PROXY, and clients that join URLs drop a path prefix.
+listens for calls to orders. This works with every HTTP client, unlike the alternatives: only curl and browsers resolve
+names under localhost, only some libraries read HTTP_PROXY, and clients that join URLs drop a path prefix.
 """
 
 from collections import defaultdict
@@ -21,7 +21,7 @@ URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
 def assign_service_urls(
     apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken: set[int]
 ) -> tuple[dict[str, str], dict[int, Address]]:
-    """Return each other service's URL by variable name, and the additional ports to intercept for them."""
+    """Return the other services' URLs by environment variable, and the extra ports that the sidecar must open."""
     urls: dict[str, str] = {}
     extra_intercepts: dict[int, Address] = {}
     for variable, address in _get_peer_addresses(apps, app).items():
@@ -48,7 +48,7 @@ def _preferred_port(sidecar_port: int, number: int) -> int:
 
 
 def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
-    """Return the address of each other service by variable name.
+    """Return the mesh address of every service except the caller's, by environment variable name.
 
     A service with several major versions gets a variable like ORDERS_V1_URL for each, in addition to ORDERS_URL.
     """

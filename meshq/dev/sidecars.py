@@ -88,7 +88,7 @@ def collect_environment_warnings(environment: Mapping[str, str]) -> Iterator[Set
             yield SettingError(variable, _CONFIG_IGNORED_MESSAGE)
         elif text and variable in VARIABLES and VARIABLES[variable] not in INHERITED_SETTINGS:
             yield SettingError(
-                variable, f"`meshq dev` ignores it in its environment: {_suggest_fix(VARIABLES[variable])}"
+                variable, f"`meshq dev` ignores this environment variable: {_suggest_fix(VARIABLES[variable])}"
             )
 
 

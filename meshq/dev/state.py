@@ -19,14 +19,14 @@ class RunInfo:
     """The contents of `.meshq/dev.json`, which describes a running dev mesh."""
 
     control: str
-    """The URL of its control API."""
+    """The URL of the dev mesh's control API."""
     pid: int
     file: str
     mesh: str = "default"
 
 
 class AlreadyRunningError(Exception):
-    """Another `meshq dev` is using this directory. The message identifies it and gives the fix."""
+    """Another `meshq dev` process is already using this directory."""
 
 
 class StateDirectory:
@@ -90,12 +90,12 @@ class DevMeshLookup:
 
     run_info: RunInfo | None
     hint: str
-    """A note about a killed dev mesh, for use in an error message; empty if there is none."""
+    """If a killed `meshq dev` left its state file behind, a note about that for error messages; otherwise empty."""
     folder: Path | None = None
 
 
 def find_dev_mesh(start: Path) -> DevMeshLookup:
-    """Find the running dev mesh in directory `start` or its nearest ancestor that has one."""
+    """Find a running `meshq dev` by searching directory `start` and then its ancestors."""
     hint = ""
     for folder in (start, *start.parents):
         file = folder / STATE_DIR_NAME / RUN_INFO_FILE

@@ -67,7 +67,7 @@ class AccessGuard:
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
         self._client_limiter = self._address_limiter = self._status_url_limiter = None
         self.limiter_id = ""
-        """ID of this guard in status URLs; empty unless `access.addressRate` is set."""
+        """Identifies this guard's `addressRate` limit in the status URLs of async requests; empty without a limit."""
         if access.rate is not None:
             self._client_limiter = RateLimiter(access.rate, location, f"access.rate of {name}", shared_limits)
         if access.address_rate is not None:
@@ -93,7 +93,7 @@ class AccessGuard:
         return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm}".strip()
 
     def check_failed_attempts(self, client: str, *, record_attempt: bool = False) -> HttpResponse | None:
-        """Rate-limit failed authentication attempts on status URLs.
+        """Rate-limit a client's failed attempts to authenticate at the status URL of an async request.
 
         Args:
             client: The client's address, as returned by `get_client_id`.

@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 CONFIG_POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for changes to the configuration file and the files that it references."""
 RESULT_CONCURRENCY = 512
-"""Overrides MESHQ_APP_CONCURRENCY, from which the sidecar derives its prefetch count for `mode: async` results."""
+"""The gateway's MESHQ_APP_CONCURRENCY, which sets the prefetch count for the results of async requests."""
 MAX_REPORTED_ERROR_CHARS = 1000
 """Maximum length of the error text that the gateway reports in its instance metadata."""
 
@@ -64,7 +64,7 @@ class Gateway:
         registry: The service registry.
         store: Holds the results of `mode: async` requests and the shared rate limit usage.
         clock: The time source.
-        spans: Records trace spans; None disables tracing.
+        tracer: Records trace spans; None disables tracing.
         account: Kubernetes service account. Required if the routes come from Kubernetes objects.
 
     Raises:
@@ -239,7 +239,7 @@ class Gateway:
                 files = sources.files
                 error_message = ""
                 if (sources.config.kubernetes is None) is not (self._controller is None):
-                    error_message = "`kubernetes` was added or removed, which requires a restart"
+                    error_message = "the `kubernetes` section was added or removed, which requires a restart"
                 elif self._controller is not None:
                     self._controller.set_base_config(sources)
                 else:

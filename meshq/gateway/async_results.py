@@ -48,7 +48,7 @@ _ALLOW_ANY_ORIGIN = CorsPolicy(
 _PRIVACY_HEADERS = [(b"Cache-Control", b"no-store"), (b"Referrer-Policy", b"no-referrer")]
 _SANDBOX_CSP = b"sandbox allow-downloads allow-forms allow-popups allow-popups-to-escape-sandbox allow-scripts"
 _IMMEDIATE_REFRESH = '<meta http-equiv="refresh" content="0; url={url}">'
-"""Redirects from the response to a POST, so that back, forward and reload fetch the result instead of resubmitting."""
+"""Redirects the browser to the status URL, so that reloading fetches the result instead of repeating a POST."""
 _NOSCRIPT_REFRESH = '<noscript><meta http-equiv="refresh" content="5; url={url}"></noscript>'
 _PROGRESS_PAGE = Path(__file__).with_name("progress.html").read_text("utf-8")
 _INLINE_CSP_HASHES = " ".join(

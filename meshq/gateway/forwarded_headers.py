@@ -63,7 +63,7 @@ class ForwardingInfo(NamedTuple):
 
     headers: Headers
     client: str
-    """The nearest address in the chain that is not a trusted proxy."""
+    """The client's IP address: the last address in the `X-Forwarded-For` chain that is not a trusted proxy."""
     proto: bytes
     """The client's scheme, `http` or `https`."""
 

@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 CLOCK_LEEWAY_SECONDS = 30
 """Allowed clock skew between the token issuer and the gateway."""
 REFRESH_INTERVAL_SECONDS, UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS = 300.0, 5.0
-"""Intervals between JWKS downloads: the normal one, and the one after an unknown key ID or while no keys are loaded."""
+"""Seconds between JWKS downloads. The shorter interval applies after an unknown key ID, or with no keys loaded."""
 FETCH_TIMEOUT_SECONDS = 5.0
 MAX_JWKS_BYTES = 2**20
 

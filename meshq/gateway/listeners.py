@@ -25,7 +25,7 @@ PORT_DRAIN_TIMEOUT_SECONDS = 30.0
 """Time allowed for in-flight requests to finish on a port that was removed from the configuration."""
 
 IDLE_CLOSE_GRACE_SECONDS = 2.0
-"""Time for which idle connections stay open after their port has stopped listening."""
+"""How long idle connections stay open after the gateway has stopped listening on their port."""
 
 HandlerFactory = Callable[[int, Peer], HttpHandler]
 

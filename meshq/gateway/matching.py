@@ -50,7 +50,7 @@ def normalize_path(path: bytes) -> bytes | None:
 
 
 def normalize_path_leniently(path: bytes) -> bytes | None:
-    """Normalise a path as the most lenient apps would.
+    """Normalise a path as aggressively as any app might, in order to detect access control bypasses.
 
     In addition to what `normalize_path` does, case, a trailing slash and a fragment are ignored, and path parameters
     (`;x`) are removed before percent-decoding.
@@ -88,7 +88,7 @@ class RegexMatch(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def _compile(expression: str) -> Callable[[str], bool]:
-    """Compile a regex with pydantic's linear-time engine. With `re`, a request could block for minutes."""
+    """Compile a regex with pydantic's linear-time engine, because a crafted request could stall `re` for minutes."""
     try:
         schema = core_schema.str_schema(pattern=f"(?is){expression}", regex_engine="rust-regex")
         return SchemaValidator(schema).isinstance_python
@@ -213,7 +213,7 @@ class HostnameMap(Generic[T]):
         self._values = {name.removeprefix("*"): value for name, value in values.items()}
 
     def find(self, host: str) -> Iterator[T]:
-        """Yield all matching values, the most specific first. `host` must be in lower case and have no port."""
+        """Yield the values whose keys match `host` (lower-case, without a port), the most specific first."""
         values = self._values
         if len(host) <= MAX_HOST_CHARS:
             if host in values and host:

@@ -66,7 +66,7 @@ class GatewayProxy:
         self._memory = MemoryBudget(max_pending_bytes)
         self._slots = MemoryBudget(0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
-        """Pending-request slots per service. A service gets a share of all slots, and a client a share of those."""
+        """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
         self.get_handler: Callable[[int, Peer], HttpHandler] = lru_cache(maxsize=1024)(
             lambda port, peer: partial(self._handle, port, peer)
         )
@@ -237,7 +237,7 @@ class GatewayProxy:
 
 
 class _RequestReservation:
-    """Holds a pending request's gateway-wide slot, per-service slot and memory until it is garbage-collected."""
+    """Holds a pending request's share of the request and memory limits, and releases it when garbage-collected."""
 
     __slots__ = ("_client", "_memory", "_service_slots", "_size", "_slots")
 
@@ -291,7 +291,7 @@ class _PendingRequest:
 
 
 def _is_bypass(matched: MatchedRule[CompiledRule], lenient: MatchedRule[CompiledRule] | None) -> bool:
-    """Return whether a lenient app would treat the request as one for a differently restricted rule.
+    """Return whether an app that normalises paths could serve this request from a path with other access rules.
 
     For example, `/Admin` matches a public catch-all rule, but a case-insensitive app serves it as `/admin`.
     """

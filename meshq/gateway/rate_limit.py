@@ -26,11 +26,13 @@ MAX_TRACKED_CLIENTS = 100_000
 MAX_SYNC_BATCH_CLIENTS = 1000
 """Maximum number of clients in one request to the store."""
 SYNC_INTERVAL_SECONDS = 0.01
-"""Delay between requests to the store."""
+"""Delay between reports of rate limit usage to the shared store."""
 
 
 class RateLimiter:
-    """Token bucket that allows each client `limit.requests` per `limit.per`, in a burst or spread out.
+    """A token bucket rate limiter with one bucket per client.
+
+    A client may send `limit.requests` requests in each period of `limit.per` milliseconds, in a burst or spread out.
 
     Args:
         limit: The rate limit.
@@ -48,7 +50,8 @@ class RateLimiter:
         self._key_prefix = f"{location} {limit}"
         self._shared_limits = shared_limits
         self._refilled_at: dict[str, float] = {}
-        """Client to the time at which its bucket is full again, least recently seen client first."""
+        """Maps each client to the time at which its token bucket is full again. Least recently seen clients come first.
+        """
 
     def check(self, client: str, now: float, consume: bool = True) -> HttpResponse | None:
         """Check a request against the limit.
@@ -93,7 +96,12 @@ class RateLimiter:
         return blake2b(f"{self._key_prefix} {client}".encode(), digest_size=16).hexdigest()
 
     def merge_usage(self, client: str, refilled_at: float) -> None:
-        """Merge in the client's usage across all replicas, given as the time at which its bucket is full again."""
+        """Update a client's token bucket with its usage across all replicas.
+
+        Args:
+            client: The client's identity or address.
+            refilled_at: The time at which the bucket is full again, given that usage.
+        """
         if client in self._refilled_at:
             self._refilled_at[client] = max(self._refilled_at[client], refilled_at)
 
@@ -112,13 +120,14 @@ class SharedRateLimits:
         self._service = service
         self._clock = clock
         self._unsynced_usage: dict[tuple[RateLimiter, str], float] = {}
-        """Usage not yet reported to the store, in seconds of bucket refill time."""
+        """Usage not yet reported to the store, by (limiter, client), as the seconds needed to refill the used tokens.
+        """
         self._is_syncing = False
         self._last_error = ""
         self._tasks = BackgroundTasks()
 
     def record_usage(self, limiter: RateLimiter, client: str, seconds: float) -> None:
-        """Queue a client's usage, in seconds of bucket refill time, for the next report to the store."""
+        """Queue a client's usage for the next report to the store. `seconds` is the time to refill the used tokens."""
         self._unsynced_usage[limiter, client] = self._unsynced_usage.get((limiter, client), 0.0) + seconds
         if not self._is_syncing:
             self._is_syncing = True

@@ -33,7 +33,7 @@ class HeaderChange:
     """A compiled header modifier: removes headers, then adds headers."""
 
     names_to_remove: frozenset[bytes] = frozenset()
-    """Header names, in lower case."""
+    """The lower-case names of the headers to remove."""
     headers_to_add: tuple[tuple[bytes, bytes], ...] = ()
 
     def apply(self, headers: Headers) -> Headers:
@@ -86,7 +86,10 @@ class CompiledRule:
         """The rule's name in metrics."""
         access = route.access if rule.access is None else rule.access
         self.restriction: AccessRules | Rule | None = None if access == AccessRules() else access
-        """The access rules, the rule itself if it rejects every request, or None if access is unrestricted."""
+        """Identifies how the rule restricts access, so that rules can be compared.
+
+        It is the `AccessRules`, the `Rule` itself if it rejects every request, or None if access is unrestricted.
+        """
         self.durable = rule.mode is ResponseMode.ASYNC
         self.timeout_ms = rule.timeouts.effective_ms
         self.max_body = rule.max_body
@@ -177,9 +180,9 @@ class CompiledConfig:
     """Tests whether an IP address belongs to a trusted proxy."""
     status_path: bytes
     guards_by_limiter_id: Mapping[str, AccessGuard]
-    """The guards of `mode: async` rules that set `addressRate`, by `AccessGuard.limiter_id`."""
+    """The access guards of the `mode: async` rules that set `addressRate`, by `AccessGuard.limiter_id`."""
     auth_guards: tuple[AccessGuard, ...] = ()
-    """The guards of `mode: async` rules, one for each distinct `AccessGuard.auth_realm`."""
+    """The access guards that authenticate requests for async results, one for each `AccessGuard.auth_realm`."""
     services: frozenset[str] = frozenset()
     """The names of all backend services."""
     lenient_table: RouteTable[CompiledRule] | None = None

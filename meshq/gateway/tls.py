@@ -14,7 +14,7 @@ from meshq.gateway.matching import HostnameMap
 from meshq.settings import InvalidSettingsError, SettingError
 
 TlsContexts = dict[int, ssl.SSLContext]
-"""Port number to the TLS context that selects a listener's certificate by SNI."""
+"""Maps each port number to the TLS context that selects a listener's certificate by SNI."""
 
 
 class CertificateValidity(NamedTuple):

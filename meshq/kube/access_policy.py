@@ -22,7 +22,7 @@ SENTINEL_PORT = 26379
 
 
 class PasswordDeriver:
-    """Derives passwords from root secrets, so that none has to be stored and every run yields the same ones.
+    """Derives user passwords deterministically from root secrets, so that no password has to be stored.
 
     Args:
         secrets: The root secrets. The first yields the current password. For users that can have several passwords

@@ -17,7 +17,7 @@ class AdmissionRequest(BaseModel):
 
     uid: str
     pod: dict[str, Any] = Field(alias="object")
-    """A plain dict instead of a model, because the patch must preserve fields that are unknown to meshq."""
+    """The pod to admit. It is a plain dict, so that the patch preserves fields that are unknown to meshq."""
 
     @field_validator("pod")
     @classmethod
@@ -61,7 +61,10 @@ class ReviewResponse(BaseModel):
 
 
 def admit(request: AdmissionRequest, defaults: SidecarDefaults) -> AdmissionResponse:
-    """Add a sidecar to the pod. If that is impossible, reject the pod only if it has meshq labels or annotations."""
+    """Return a patch that adds a sidecar to the pod.
+
+    If injection fails, a pod with meshq labels or annotations is rejected. Any other pod is admitted with a warning.
+    """
     uid, pod = request.uid, request.pod
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)

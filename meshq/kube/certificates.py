@@ -1,4 +1,4 @@
-"""The webhook's self-managed certificates: all replicas share a certificate authority (CA) that signs one for each.
+"""The webhook's self-managed TLS certificates, which are signed by a CA that all replicas share.
 
 The API server trusts the CAs in the webhook configuration's `caBundle`. A new CA is added well before it signs
 anything, and an old one stays until it expires, so a replica never presents an untrusted certificate.

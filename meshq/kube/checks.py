@@ -45,7 +45,7 @@ class ClusterFacts(NamedTuple):
     """Namespaces whose pods should have sidecars."""
     webhook: KubeResource | None
     dry_run: DryRunResult | None
-    """None if the webhook is not installed."""
+    """The result of a dry-run pod creation that tests the webhook; None if the webhook is not installed."""
     ca_expires_at: datetime | None
     """Expiry time of the webhook's last CA certificate."""
     component_pods: list[KubeResource]
@@ -81,7 +81,8 @@ def check_rbac(allowed: Mapping[str, bool]) -> Finding:
     """Check that the user may install meshq. `allowed` maps each resource to whether the user may create it."""
     missing = [resource for resource, is_allowed in allowed.items() if not is_allowed]
     hint = (
-        f"ask an administrator to install it; verify with `kubectl auth can-i create {missing[0] if missing else ''}`"
+        "ask an administrator to install meshq; "
+        f"verify with `kubectl auth can-i create {missing[0] if missing else ''}`"
     )
     return check_that(
         missing,

@@ -18,7 +18,7 @@ class DetectedValue(NamedTuple):
     """A detected setting and its source."""
 
     value: str
-    """Empty if nothing was found."""
+    """The detected value, or an empty string if nothing was found."""
     source: str
     """Where the value was found, for display; empty if it was set by an annotation."""
 

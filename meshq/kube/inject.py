@@ -20,9 +20,9 @@ TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
     "Job": _TEMPLATE_PATH,
     "CronJob": ("spec", "jobTemplate", *_TEMPLATE_PATH),
 }
-"""Workload kind to the path of its pod template."""
+"""Maps each workload kind to the path of its pod template."""
 WORKLOAD_API_GROUPS = frozenset(["", "apps", "batch", "extensions"])
-"""The API groups of the kinds in `TEMPLATE_PATHS`. Other groups reuse these kind names for different schemas."""
+"""The API groups of the workload kinds in `TEMPLATE_PATHS`. Kinds of the same name in other groups are skipped."""
 
 
 class WorkloadReport(NamedTuple):

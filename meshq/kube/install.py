@@ -66,7 +66,7 @@ def resolve_values(*overrides: Mapping[str, Any], names_only: bool = False) -> d
 
 
 def _format_validation_error(error: "ValidationError") -> str:
-    """Format a schema error. Prefers the schema's example, as the validator's message could quote a password."""
+    """Format a schema error, using the schema's example if it has one: the validator's text could quote a password."""
     examples = error.schema.get("examples")
     return f"expected a value such as {examples[0]}" if examples else error.message
 

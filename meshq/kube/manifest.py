@@ -31,7 +31,7 @@ class InvalidYamlError(ValueError):
 
 
 class AliasedValueError(ValueError):
-    """A value to edit is an alias or comes from a `<<` merge, so editing its anchor would change other values."""
+    """A value cannot be edited because it is a YAML alias or comes from a `<<` merge, and so is shared."""
 
 
 class Resource(NamedTuple):
@@ -47,7 +47,10 @@ class _Edit(NamedTuple):
     end: int
     text: str
     column: int = 0
-    """Indentation of inserted lines. At the same offset, deeper lines go first: they belong to the text above."""
+    """The indentation of the inserted lines.
+
+    Of two edits at the same offset, the more indented one is applied first, because it continues the text above.
+    """
 
 
 class Manifest:
@@ -67,7 +70,7 @@ class Manifest:
         self._text = text + self._newline if self._lacks_final_newline else text
         list_match = _BLOCK_LIST.search(text)
         self._list_indent = max(0, len(list_match[2]) - len(list_match[1])) if list_match else 0
-        """How far this file indents a list relative to its key."""
+        """The number of spaces by which this file indents a list relative to its key."""
         self._edits: list[_Edit] = []
         try:
             self._documents = list(yaml.compose_all(text, _Loader))
@@ -137,7 +140,7 @@ class Manifest:
             self._add_entries(node, next_index, {name: new[name] for name in names})
 
     def _update_sequence(self, node: SequenceNode, old: list[Any], new: list[Any]) -> None:
-        """Update a list. Items are matched by name, and the remaining items keep their order."""
+        """Record the edits that turn list `old` into `new`. Items are matched by name, and keep their order."""
         index_by_key = {name: index for index, name in enumerate(_build_item_keys(old))}
         new_items = dict(zip(_build_item_keys(new), new, strict=True))
         self._remove_entries(node, {index for name, index in index_by_key.items() if name not in new_items})
@@ -198,7 +201,7 @@ class Manifest:
             self._edits.append(_Edit(start, end, ""))
 
     def _get_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
-        """Return the start and end offset of each entry or item. A block item starts at its dash."""
+        """Return the (start, end) text offsets of each child of `node`. A block list item starts at its dash."""
         spans: list[tuple[int, int]] = []
         for child in node.value:
             if isinstance(node, MappingNode):
@@ -280,7 +283,7 @@ def _to_python(node: Node) -> Any:
 
 
 def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
-    """Return a key for each item: its name (or else its JSON) and a counter, because names may repeat."""
+    """Return a unique key for each list item: (its name or else its JSON, the number of earlier duplicates)."""
     keys: list[tuple[str, int]] = []
     for item in items:
         name = str(item["name"]) if isinstance(item, dict) and "name" in item else _format_json(item)

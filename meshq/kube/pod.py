@@ -31,7 +31,7 @@ SETTINGS_DIR = "/etc/meshq"
 SETTINGS_FILE = "sidecar.yaml"
 UNPRIVILEGED_PORT_SYSCTL = "net.ipv4.ip_unprivileged_port_start"
 NULL_SUFFIX = "=null"
-"""Suffix in `meshq.io/kept` that marks a field whose original value was null."""
+"""Marks a field whose original value was null in the `meshq.io/kept` annotation, which `uninject` reads."""
 DRAINED_PATH_PREFIX = "/drained?timeout="
 
 DEFAULT_GRACE_PERIOD_SECONDS = 30
@@ -174,7 +174,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
 
 
 def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved: list[str]) -> list[str]:
-    """Add preStop hooks that keep the app containers running until the sidecar has drained. Return warnings."""
+    """Add preStop hooks that keep the app containers running until the sidecar has drained. Return any warnings."""
     path, port = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s", settings.admin_port
     warnings = []
     for container in containers:

@@ -16,7 +16,7 @@ INJECT_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_KEY = (
     ANNOTATION_PREFIX + name for name in ("inject", "injected", "kept", "service")
 )
 EXIT_MARGIN_SECONDS = 5
-"""Seconds of the grace period reserved for the app and the sidecar to exit after draining."""
+"""Seconds of the pod's termination grace period reserved for the app and the sidecar to exit after draining."""
 
 OPTION_ANNOTATIONS = {
     "inject": "`disabled` skips injection for this pod",
@@ -39,7 +39,7 @@ class Workload(NamedTuple):
 
     kind: str
     name: str
-    """Empty if Kubernetes generates the name."""
+    """The workload's name; empty if Kubernetes generates it."""
 
 
 class SidecarConfig(NamedTuple):
@@ -48,7 +48,7 @@ class SidecarConfig(NamedTuple):
     service: detect.DetectedValue
     version: detect.DetectedValue
     port_description: str
-    """The app port as shown in the summary."""
+    """Describes the app's port for the output of `meshq inject`, such as `port 8080 (http)`."""
     values: dict[str, str]
     """The settings as strings, by `Settings` field name."""
     settings: Settings
@@ -179,7 +179,10 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
 
 
 def _validate_settings(values: dict[str, str]) -> Settings:
-    """Validate settings as the sidecar would, except TLS files (in the pod) and server URLs (in the Secret)."""
+    """Validate settings as the sidecar would at startup.
+
+    TLS files and server URLs are not checked, because they are available only inside the pod.
+    """
     placeholders = {"broker_url": "embedded:", "registry_url": "embedded:"}
     checkable = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:

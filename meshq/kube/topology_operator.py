@@ -11,7 +11,10 @@ from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, 
 from meshq.settings import InvalidSettingsError, SettingError
 
 BUNDLED_RABBITMQ = "meshq-rabbitmq"
-"""The RabbitmqCluster in meshq's chart. Its administrator is the control API's user, which must keep that role."""
+"""The name of the RabbitmqCluster in meshq's Helm chart.
+
+The control API's user is its administrator, so no User resource is generated that would replace that role.
+"""
 
 _SERVICE_URL = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
 

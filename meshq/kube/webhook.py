@@ -42,9 +42,9 @@ logger = logging.getLogger(__name__)
 WEBHOOK_NAME = "meshq-webhook"
 """The name of the webhook's Service, Secret and MutatingWebhookConfiguration."""
 CERTIFICATE_POLL_INTERVAL_SECONDS = 10.0
-"""Interval between checks for a new certificate."""
+"""Interval at which the webhook checks for a renewed TLS certificate."""
 INITIAL_RETRY_DELAY_SECONDS = 1.0
-"""Delay before the first retry at startup. It doubles up to `CERTIFICATE_POLL_INTERVAL_SECONDS`."""
+"""Delay before retrying to load the certificate at startup. It doubles up to the normal poll interval."""
 IDLE_TIMEOUT_SECONDS = 150.0
 """Timeout for idle connections.
 
@@ -136,7 +136,7 @@ def create_app(defaults: SidecarDefaults) -> FastAPI:
 
 
 class Webhook:
-    """One webhook replica. It polls `source` and switches certificates without closing open connections."""
+    """One replica of the injection webhook. It reloads renewed certificates without closing open connections."""
 
     def __init__(self, source: CertificateSource, defaults: SidecarDefaults) -> None:
         self._source = source
@@ -239,16 +239,16 @@ async def _run(listen: str, port: int, defaults: SidecarDefaults, files: Certifi
             bound_port = await webhook.start(listen, port)
         except OSError as error:
             raise InvalidSettingsError(
-                [SettingError("--port", f"{listen} port {port}: {error.strerror or error}")]
+                [SettingError("--port", f"cannot listen on {listen} port {port}: {error.strerror or error}")]
             ) from error
         stop = create_shutdown_event()  # installed late: until now there is nothing to shut down gracefully
         logger.info("webhook listening on %s port %d", listen, bound_port)
         await stop.wait()
-        logger.info("stopping")
+        logger.info("stopping the webhook")
 
 
 async def _create_self_managed_certificate(stack: AsyncExitStack) -> SelfManagedCertificate:
-    """Create the self-managed certificate source. The Kubernetes client is imported here, its only use."""
+    """Create the source of self-managed certificates, which needs access to the Kubernetes API."""
     from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 
     try:

@@ -23,7 +23,7 @@ class ClientRateLimit(RateLimit):
     """A rate limit for each client."""
 
     claim: Text = "sub"
-    """Tokens with the same value for this claim count as one client."""
+    """The JWT claim that identifies a client. Tokens with the same value share one rate limit."""
 
 
 def _validate_jwks_source(text: str) -> str:
@@ -36,13 +36,13 @@ class TokenRules(StrictModel):
     """Requirements for bearer tokens (JWT)."""
 
     issuer: Text
-    """The required `iss` claim."""
+    """The value that a token's `iss` claim must have."""
     audiences: tuple[Text, ...] = ()
     """The accepted values of the `aud` claim. Default: any."""
     jwks: Annotated[Text, AfterValidator(_validate_jwks_source)]
     """The https URL or file path of the issuer's public keys (JWKS)."""
     claims: dict[Text, HeaderName] = Field(default_factory=dict)
-    """The claims to pass to the app, each with its header name: `{sub: X-User}`."""
+    """Maps JWT claims to the request headers in which the app receives them: `{sub: X-User}`."""
 
 
 class AccessRules(StrictModel):
@@ -53,16 +53,16 @@ class AccessRules(StrictModel):
     clients: FilePath | None = None
     """A file of API keys, with a line `name: key` for each client. Requests without valid credentials get 401."""
     tokens: TokenRules | None = None
-    """Accepts bearer tokens (JWT) from this issuer. Requests without valid credentials get 401."""
+    """The requirements for bearer tokens (JWT). Requests without valid credentials get 401."""
     rate: ClientRateLimit | None = None
-    """The rate limit for each authenticated client or, if no authentication is required, for each address."""
+    """The rate limit for each authenticated client, or for each IP address if no authentication is required."""
     address_rate: RateLimit | None = None
     """The rate limit for each client address, applied before authentication."""
 
     @model_validator(mode="after")
     def _check_claim_has_tokens(self) -> Self:
         if self.tokens is None and self.rate is not None and "claim" in self.rate.model_fields_set:
-            raise ValueError("rate.claim refers to a token claim, so tokens must be set too")
+            raise ValueError("rate.claim refers to a token claim, so `tokens` must be set too")
         return self
 
     @property

@@ -28,7 +28,7 @@ def _validate_exact_hostname(text: str) -> str:
 
 def _validate_path(text: str) -> str:
     if not is_valid_path(text.encode()) or "?" in text or normalize_path(text.encode()) is None:
-        raise ValueError(f"{text[:80]!r} is not a path such as /orders, without . or .. segments")
+        raise ValueError(f"{text[:80]!r} is not a path such as /orders (. and .. segments are not allowed)")
     return text
 
 
@@ -37,7 +37,7 @@ def _validate_replacement(text: str) -> str:
 
 
 def _validate_header_name(text: str) -> str:
-    """Accept only headers that a filter may change: those that are forwarded to the app, except Host."""
+    """Reject header names that a filter may not change: Host, and headers that are not forwarded to the app."""
     name = text.encode()
     if (
         not re.fullmatch(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", text, re.ASCII)

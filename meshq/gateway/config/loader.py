@@ -44,7 +44,7 @@ def parse_config(text: str) -> GatewayFile:
 
 
 def _find_empty_values(value: object, location: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
-    """Yield an error for each empty value that could silently remove a restriction.
+    """Yield an error for each null or empty setting, such as `networks: []`, that could disable a restriction.
 
     Such values typically come from a template with an unset variable.
     """
@@ -60,7 +60,10 @@ def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
     if config.kubernetes is None and not config.routes:
         yield ("routes",), "is required"
     if config.kubernetes is not None and config.model_fields_set & {"listeners", "routes"}:
-        yield ("kubernetes",), "listeners and routes come from Kubernetes, so remove them from the file"
+        yield (
+            ("kubernetes",),
+            "listeners and routes come from Kubernetes when this is set, so remove them from the file",
+        )
     first_index: dict[tuple[int, str], int] = {}
     first_by_port = {entry.port: entry for entry in reversed(config.listeners)}
     for index, listener in enumerate(config.listeners):
@@ -89,12 +92,12 @@ def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
                 yield ("routes", index, "listeners"), f"there is no listener with the name {name[:80]!r}"
         for rule_index, rule in enumerate(route.rules):
             for key in _find_keys_ignored_by_redirect(rule):
-                message = "has no effect, because requestRedirect responds before it applies: remove it"
+                message = "has no effect, because a rule with requestRedirect does not forward requests: remove it"
                 yield ("routes", index, "rules", rule_index, key), message
 
 
 def _find_keys_ignored_by_redirect(rule: Rule) -> list[str]:
-    """Return the keys that a redirect rule sets although they apply only to forwarded requests."""
+    """Return the settings of a redirect rule that have no effect, because they apply only to forwarded requests."""
     if not any(rule_filter.request_redirect for rule_filter in rule.filters):
         return []
     is_set = {

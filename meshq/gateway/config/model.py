@@ -19,9 +19,9 @@ class Certificate(StrictModel):
     """The TLS files of a listener."""
 
     cert: FilePath
-    """The certificate chain: a PEM file, relative to this file."""
+    """The PEM file with the certificate chain. A relative path starts at the configuration file's directory."""
     key: FilePath
-    """The private key: a PEM file, relative to this file."""
+    """The PEM file with the private key. A relative path starts at the configuration file's directory."""
     client_ca: FilePath | None = None
     """A CA certificate file. Clients must present a certificate signed by this CA (mutual TLS)."""
 
@@ -36,11 +36,14 @@ class Listener(StrictModel):
     name: Text = ""
     """The name by which routes refer to the listener."""
     port: Port
-    """The TCP port. Listeners with different hostnames may share one."""
+    """The TCP port. Listeners with different hostnames may share a port."""
     hostname: Hostname = ""
-    """The host of the listener, such as `shop.example` or `*.shop.example`. Default: all other hosts."""
+    """The hostname to serve, such as `shop.example` or `*.shop.example`.
+
+    By default, the listener serves every hostname that no other listener on its port matches.
+    """
     tls: Certificate | None = None
-    """Serves HTTPS with this certificate."""
+    """The certificate and key for HTTPS. If omitted, the listener serves plain HTTP."""
     proxy_protocol: bool = False
     """Whether each connection begins with a PROXY protocol header. Requires `trustedProxies`."""
     http2: bool | None = None
@@ -48,7 +51,7 @@ class Listener(StrictModel):
 
     @property
     def is_http2_enabled(self) -> bool:
-        """Whether HTTP/2 is on. By default it is on with TLS (ALPN) and off in cleartext (prior knowledge)."""
+        """Whether the listener serves HTTP/2. Unless `http2` is set, only TLS listeners do."""
         return self.tls is not None if self.http2 is None else self.http2
 
 
@@ -63,9 +66,9 @@ class KubernetesSettings(StrictModel):
     """Settings for reading listeners and routes from Kubernetes objects."""
 
     service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
-    """The gateway's Service, as `namespace/name`."""
+    """The Kubernetes Service that exposes the gateway, as `namespace/name`."""
     service_per_gateway: bool = False
-    """Whether each Gateway gets its own Service."""
+    """Whether to create a separate Kubernetes Service, with its own address, for each Gateway object."""
     ignored_annotations: tuple[Text, ...] = ()
     """Annotations of other ingress controllers that the gateway may ignore."""
 
@@ -74,21 +77,21 @@ class GatewayFile(StrictModel):
     """The configuration of `meshq gateway`: its listeners, and the routes that map requests to services."""
 
     kubernetes: KubernetesSettings | None = None
-    """Reads listeners and routes from Kubernetes objects instead of this file."""
+    """If set, listeners and routes are read from Kubernetes objects instead of from this file."""
     listeners: Annotated[tuple[Listener, ...], Field(min_length=1)] = (Listener(port=8080),)
     """The ports to listen on. Default: port 8080."""
     routes: Annotated[tuple[HttpRoute, ...], Field(min_length=1)] = ()
-    """The routes. Required unless `kubernetes` is set."""
+    """The routes that map requests to services. Required unless `kubernetes` is set."""
     trusted_proxies: tuple[Network, ...] = ()
     """The addresses of load balancers whose forwarding headers are trusted."""
     limits: GatewayLimits = GatewayLimits()
     """Limits that apply across all routes."""
     status_path: Annotated[UrlPath, matching(".*/", "a path that ends with /")] = DEFAULT_STATUS_PATH
-    """The path prefix of the status URLs of `mode: async`."""
+    """The path prefix of the URLs at which clients fetch the results of `mode: async` requests."""
 
     @property
     def access_rules(self) -> list[AccessRules]:
-        """The access rules of all routes and rules."""
+        """Every `access` section in the configuration, at both route and rule level."""
         sections = (
             section for route in self.routes for section in (route.access, *(rule.access for rule in route.rules))
         )
@@ -115,7 +118,7 @@ class LoadedConfig:
     file: Path
     config: GatewayFile
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
-    """(port, hostname) pairs that must not fall through to a broader listener, even if their own is invalid."""
+    """(port, hostname) pairs whose requests no wildcard listener may serve, even if their own listener is invalid."""
 
     @property
     def files(self) -> list[Path]:

@@ -56,7 +56,7 @@ class ValueMatch(StrictModel):
     name: Annotated[Text, Field(min_length=1)]
     """The name of the header or query parameter."""
     value: Text
-    """The required value."""
+    """The value that the header or query parameter must have."""
 
 
 class Match(StrictModel):
@@ -90,7 +90,7 @@ class HeaderModifier(StrictModel):
     set: tuple[HttpHeader, ...] = ()
     """Headers to set, replacing existing values."""
     add: tuple[HttpHeader, ...] = ()
-    """Headers to add to existing values."""
+    """Headers to add, keeping any existing values."""
     remove: tuple[HeaderName, ...] = ()
     """The names of headers to remove."""
 
@@ -99,11 +99,11 @@ class PathModifier(StrictModel):
     """A replacement for the whole path or for its matched prefix."""
 
     type: Literal["ReplaceFullPath", "ReplacePrefixMatch"] | None = None
-    """Optional. If set, it must name the replacement key that is used."""
+    """Optional, for compatibility with HTTPRoute. If set, it must agree with the `replace...` key that is used."""
     replace_full_path: UrlPath | None = None
-    """Replaces the whole path."""
+    """The new path, which replaces the whole request path."""
     replace_prefix_match: PathReplacement | None = None
-    """Replaces the prefix that the rule matched."""
+    """The new prefix, which replaces the path prefix that the rule matched."""
 
     @model_validator(mode="after")
     def _check_single_modifier(self) -> Self:
@@ -181,7 +181,7 @@ class RequestMirror(StrictModel):
 
 def _validate_origin(text: str) -> str:
     if text != "*" and not re.fullmatch(r"https?://(\*\.)?[A-Za-z0-9.:\[\]-]+", text, re.ASCII):
-        raise ValueError(f"{text[:80]!r} is not *, https://shop.example or https://*.shop.example")
+        raise ValueError(f"{text[:80]!r} is not an origin such as https://shop.example, https://*.shop.example or *")
     return text
 
 
@@ -203,10 +203,10 @@ class Cors(StrictModel):
 
 
 class BackendFilter(StrictModel):
-    """A header filter: a mapping with one filter key and, optionally, HTTPRoute's redundant `type`."""
+    """A filter that changes the request or response headers for one backend. Set exactly one filter key."""
 
     type: Text = ""
-    """Optional. If set, it must name the filter that is used."""
+    """Optional, for compatibility with HTTPRoute. If set, it must name the filter that this entry configures."""
     request_header_modifier: HeaderModifier | None = None
     """Changes the request headers."""
     response_header_modifier: HeaderModifier | None = None
@@ -230,7 +230,7 @@ class BackendFilter(StrictModel):
 
 
 class Filter(BackendFilter):
-    """A filter of a rule: a mapping with one filter key and, optionally, HTTPRoute's redundant `type`."""
+    """A filter that applies to all requests that match a rule. Set exactly one filter key."""
 
     request_redirect: Redirect | None = None
     """Responds with a redirect instead of forwarding the request."""
@@ -266,13 +266,16 @@ class Timeouts(StrictModel):
     """Time limits for the response."""
 
     request: DurationMs | None = None
-    """The time limit for the response, including time in the queue. Default: the route policy's, or 30s."""
+    """The time limit for the response, including time in the queue.
+
+    The default is the timeout in the service's route policy, or else 30s.
+    """
     backend_request: DurationMs | None = None
-    """Same as `request`. If both are set, the shorter one applies."""
+    """An alternative to `request`, for compatibility with HTTPRoute. If both are set, the shorter applies."""
 
     @property
     def effective_ms(self) -> int | None:
-        """The shorter of the two timeouts, or None if neither is set.
+        """The shorter of `request` and `backend_request`, in milliseconds, or None if neither is set.
 
         Both limit the same call, because the gateway makes only one. A timeout of 0 means the maximum.
         """
@@ -295,9 +298,9 @@ class Rule(StrictModel):
     name: Text = ""
     """The name of the rule in metrics."""
     matches: Annotated[tuple[Match, ...], Field(min_length=1)] = (Match(),)
-    """The rule applies to requests that match any entry. Default: all requests."""
+    """The rule applies to a request that meets any one of these conditions. Default: all requests."""
     filters: Annotated[tuple[Filter, ...], AfterValidator(_validate_unique_filters)] = ()
-    """Changes to the request and the response."""
+    """The filters to apply, such as header changes, redirects, URL rewrites, mirroring and CORS."""
     backend_refs: tuple[Annotated[BackendRef, _string_shorthand(BackendRef, "name")], ...] | None = None
     """The services to forward requests to: `[orders]`, or `[{name: orders@1, weight: 90}]`."""
     timeouts: Timeouts = Timeouts()
@@ -336,7 +339,7 @@ class RejectingRule(Rule):
 
     backend_refs: tuple[BackendRef, ...] = ()
     conditions: tuple[MatchConditions, ...]
-    """Used instead of `matches`, which cannot represent an invalid match."""
+    """The requests to reject. This replaces `matches`, which cannot represent unsupported conditions."""
 
 
 class HttpRoute(StrictModel):
@@ -345,10 +348,10 @@ class HttpRoute(StrictModel):
     name: Text = ""
     """The name of the route in metrics and error responses."""
     hostnames: tuple[Hostname, ...] = ()
-    """The hosts of the route, such as `shop.example` or `*.shop.example`. Default: all."""
+    """The hostnames that the route serves, such as `shop.example` or `*.shop.example`. Default: any hostname."""
     access: AccessRules = AccessRules()
     """Access control for the route's rules. Default: no restrictions."""
     listeners: tuple[Text, ...] = ()
-    """The names of the listeners that serve the route. Default: all."""
+    """The names of the listeners that serve the route. Default: all listeners."""
     rules: Annotated[tuple[Rule, ...], Field(min_length=1)]
     """The rules that map requests to services."""

@@ -46,7 +46,10 @@ _EDGE_DOMAINS = _any_of(r"""
     zalando\.org openappsec\.io
 """)
 _EDGE_PROXY_KEY = re.compile(rf"([^/]+\.)?{_EDGE_DOMAINS}/.+")
-"""Annotation keys of load balancers, meshes and API gateways. On a Service, they concern non-gateway traffic."""
+"""Annotation keys of load balancers, service meshes and API gateways.
+
+They are ignored on a Service, where they apply only to traffic that does not pass through this gateway.
+"""
 _DESCRIPTIVE_NAMES = _any_of("""
     owners? team (.*-)?contact maintainers? description docs documentation runbook revision version
     (created|generated|managed)-by
@@ -63,7 +66,7 @@ _ACCESS_NAME_WORDS = _any_of("""
     ips? roles? users groups secrets? tokens? certs? certificates? ca private internal public exposed? visibility
     scheme plugins? filters? block(ed)? require[sd]? verify trusted geo countries networks? only
 """)
-"""Words that are matched only after the key's prefix, because domains such as `internal.example.ca` contain them."""
+"""Words that suggest access control in an annotation's name, but not in its domain (`internal.example.ca`)."""
 _ACCESS_KEY = re.compile(rf"{_ACCESS_STEMS}|\b{_ACCESS_WORDS}\b|\b{_ACCESS_NAME_WORDS}\b(?!.*/)")
 _ADDRESS_RANGE = re.compile(r"\b([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]|::/[0-9]")
 _WORD_BREAK = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
@@ -83,7 +86,10 @@ _TUNING_SETTING = re.compile(
     """),
     re.DOTALL,
 )
-"""Settings, as `name=value`, that do not restrict access. cert-manager sets the last one on its HTTP-01 solvers."""
+"""Ingress controller annotations, as `name=value` patterns, that do not restrict access.
+
+cert-manager sets the last one, an allow list of all addresses, on its HTTP-01 solvers.
+"""
 _HTTPS_ONLY_SETTING = re.compile(
     _any_of(r"""
         (force-)?ssl-redirect=true redirect-to-https=true ingress\.allow-http=false

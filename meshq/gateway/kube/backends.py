@@ -22,7 +22,7 @@ MESH_API_GROUP = "meshq.io"
 
 
 ResolvedBackend = tuple[str | None, Condition | None]
-"""A mesh address, and a condition if the reference is unresolved. Without an address, requests get a 500 response."""
+"""(mesh address, error condition). If the address is None, requests to the backend get a 500 response."""
 
 
 class BackendResolver:
@@ -40,14 +40,14 @@ class BackendResolver:
         self.ignored_annotations = ignored_annotations
 
     def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
-        """Check the Kubernetes Service behind a resolved reference, and return (errors, warnings)."""
+        """Check the annotations and ports of the Service that a backend refers to, and return (errors, warnings)."""
         service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
         if ref.get("group") or service is None:
             return [], []
         review = review_annotations(get_annotations(service), self.ignored_annotations, proxy_keys_only=True)
         warnings = review.warnings
         if len(service["spec"].get("ports") or ()) > 1:
-            warnings.append("the port is ignored, because requests go to the sidecar's app port")
+            warnings.append("the backend's port is ignored, because requests go to the sidecar's app port")
         prefix = f"Service {ref['name']}: "
         return [prefix + message for message in review.errors], [prefix + message for message in warnings]
 

@@ -41,9 +41,9 @@ DEBOUNCE_SECONDS = 0.1
 RETRY_DELAY_SECONDS = 1.0
 """Delay before a retry after a Kubernetes API error."""
 MAX_BACKOFF_SECONDS = 60.0
-"""Maximum backoff for a failed write."""
+"""Maximum delay before retrying a failed write to the Kubernetes API."""
 MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
-"""Interval between checks for a resource kind whose CRD is not installed."""
+"""Interval at which the controller checks whether a missing CRD has been installed."""
 EVENT_REFRESH_INTERVAL_SECONDS = 600.0
 """Interval at which warning Events are recreated, because Kubernetes deletes them after an hour."""
 TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -54,7 +54,7 @@ class KubernetesApi(Protocol):
     """The Kubernetes API operations that the controller uses. Every method may raise KubernetesApiError."""
 
     async def list_objects(self, path: str) -> tuple[Sequence[KubeObject], str]:
-        """Return the objects at `path` and the resource version for `watch` (empty if the kind is not installed)."""
+        """Return the objects at `path` and the list's resource version, which is empty if the CRD is not installed."""
 
     def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, KubeObject]]:
         """Yield (event type, object) pairs: `ADDED`, `MODIFIED` or `DELETED`. The watch ends after a few minutes."""
@@ -73,7 +73,7 @@ class KubernetesApi(Protocol):
 
 
 class ReplicaState(NamedTuple):
-    """The state outside Kubernetes that object statuses depend on: the mesh's services and this replica's ports."""
+    """The inputs to object statuses that do not come from Kubernetes: mesh services, port errors and leadership."""
 
     services: frozenset[str]
     port_errors: Mapping[int, str]
@@ -125,11 +125,14 @@ class KubernetesController:
         self._changed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: tuple[GatewayFile, frozenset[tuple[int, str]]] | None = None
-        """The configuration in use, and its reserved hosts."""
+        """The gateway configuration in use, and the (port, hostname) pairs that its listeners have reserved."""
         self._applied_objects: ObjectSnapshot | None = None
-        """The objects that produced `_applied_config`. None while reconciling, when every change is relevant."""
+        """The Kubernetes objects from which `_applied_config` was built.
+
+        It is None during reconciliation, so that any change triggers another reconciliation.
+        """
         self._translation: Translation | None = None
-        """The translation to write back to Kubernetes. None unless this replica is the leader."""
+        """The latest result, with the statuses to write to Kubernetes. None unless this replica is the leader."""
         self._write_needed = asyncio.Event()
         self._created_events: set[tuple[str, str]] = set()
         """The Events already created, as (Ingress uid, message)."""
@@ -184,7 +187,7 @@ class KubernetesController:
         return version
 
     async def _watch(self, kind: Kind) -> None:
-        """Keep the cache of one kind current. Relists whenever the watch ends, to recover any missed change."""
+        """Watch the objects of one kind and update the cache. Relist when the watch ends, to catch missed changes."""
         last_error = ""
         while True:
             try:
@@ -302,7 +305,10 @@ class KubernetesController:
     def _iter_pending_writes(
         self, translation: Translation
     ) -> Iterator[tuple[tuple[str, str], Callable[[], Awaitable[None]]]]:
-        """Yield the pending writes, keyed by path and version so that a new version starts without backoff."""
+        """Yield (key, write function) for each pending Kubernetes API write.
+
+        Backoff is tracked by key. An object's key includes its version, so a changed object is written without delay.
+        """
         cluster = self._cluster
         for item in translation.services_to_apply:
             path = Kind.SERVICE.object_path(get_namespaced_name(item))

@@ -17,11 +17,11 @@ class FrontendService(NamedTuple):
     """The Service's name, as `namespace/name`."""
     exists: bool
     ports: Mapping[int, int]
-    """Service port to the port on which the gateway listens (`targetPort`)."""
+    """Maps each Service port to the port on which the gateway listens (`targetPort`)."""
     port_errors: Mapping[int, str]
-    """Service port to error message, for each target port that the gateway cannot open."""
+    """Maps a Service port to an error message if the gateway cannot listen on its target port."""
     addresses: tuple[tuple[str, str], ...]
-    """(type, address) pairs. The type is `IPAddress` or `Hostname`."""
+    """The Service's addresses, as (type, address) pairs. The type is `IPAddress` or `Hostname`."""
 
 
 def build_frontend(name: str, service: KubeObject | None, port_errors: Mapping[int, str]) -> FrontendService:

@@ -49,7 +49,7 @@ SUPPORTED_FEATURES = (
     *("HTTPRouteRequestMultipleMirrors", "HTTPRouteRequestPercentageMirror", "HTTPRouteRequestTimeout"),
     *("HTTPRouteResponseHeaderModification", "HTTPRouteSchemeRedirect", "ReferenceGrant"),
 )
-"""The supported Gateway API features, sorted as the API requires. `make conformance` tests each."""
+"""The supported Gateway API features, sorted as the API requires. `make conformance` tests each of them."""
 MAX_STATUS_ADDRESSES = 16
 """The Gateway API's limit on the number of addresses in a status."""
 NO_PARAMETERS_MESSAGE = "remove {}: this gateway does not support parameters"
@@ -64,9 +64,9 @@ class GatewayListener:
     gateway: NamespacedName
     spec: KubeObject
     route_kinds: Sequence[KubeObject]
-    """The route kinds that may attach."""
+    """The kinds of route (HTTPRoute) that may attach to the listener."""
     config: Listener | None
-    """None if the listener is invalid. It stays set if the port cannot be opened, because the gateway retries."""
+    """The translated listener, or None if it is invalid. A port that fails to open does not make it invalid."""
     conditions: Sequence[Condition]
     attached_routes: set[NamespacedName] = field(default_factory=set)
     """The HTTPRoutes that are attached to the listener."""
@@ -275,7 +275,7 @@ def _check_listener(gateway: KubeObject, listener_spec: KubeObject, frontend: Fr
 
 
 def _has_unusable_addresses(gateway: KubeObject, frontend: FrontendService) -> bool:
-    """Return whether the Gateway requests an address that the Service lacks. Entries without a value match any."""
+    """Return whether the Gateway's `spec.addresses` requests an address that its Service does not have."""
     requested = {address["value"] for address in gateway["spec"].get("addresses") or () if address.get("value")}
     return not requested <= {value for _, value in frontend.addresses}
 
@@ -290,7 +290,7 @@ def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> C
     }
     if not protocols >= {"HTTP", "HTTPS"}:
         return None
-    detail = f"the Gateway has both HTTP and HTTPS on port {listener_spec['port']}: move one to another port"
+    detail = f"the Gateway has both HTTP and HTTPS on port {listener_spec['port']}: move one listener to another port"
     return rejected_condition("ProtocolConflict", detail)
 
 

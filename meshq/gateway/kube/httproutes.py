@@ -102,12 +102,12 @@ def parse_rules(
 
 
 def build_rejecting_rule(matches: Sequence[KubeObject]) -> RejectingRule:
-    """Build a rule that rejects at least the requests selected by these HTTPRoute matches, even invalid ones."""
+    """Build a rule that rejects every request that these possibly invalid HTTPRoute matches could select."""
     return RejectingRule(conditions=tuple(map(_build_covering_conditions, matches)))
 
 
 def _build_covering_conditions(match: KubeObject) -> MatchConditions:
-    """Convert a match to conditions. Any that cannot be interpreted are dropped, which only widens the match."""
+    """Convert an HTTPRoute match to `MatchConditions`, dropping unsupported parts so that it matches more requests."""
     patterns: list[RegexMatch] = []
 
     def exact_values(key: str, part: Literal["header", "query"]) -> Iterator[tuple[bytes, bytes]]:
@@ -269,7 +269,7 @@ def _select_listeners(
     namespace: str,
     objects: ObjectSnapshot,
 ) -> tuple[Sequence[GatewayListener], Condition]:
-    """Return the listeners that the route may attach to, and the `Accepted` condition for this parent."""
+    """Return the listeners that a route may attach to through parentRef `ref`, and its `Accepted` condition."""
     referenced = [
         listener
         for listener in listeners

@@ -25,11 +25,11 @@ from meshq.gateway.kube.objects import (
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 INGRESS_OWNER = "ingress"
-"""The owner name in `PortOwners` that all Ingresses share."""
+"""The name under which all Ingresses jointly claim ports and hostnames in `PortOwners`."""
 CLASS_ANNOTATION = "kubernetes.io/ingress.class"
-"""The predecessor of `ingressClassName`."""
+"""The legacy annotation that selects an ingress class; `ingressClassName` replaced it."""
 _HOST_WIDE_ANNOTATION = re.compile(r"auth-tls|client-ca|mtls|mutual|tls\.options|passthrough|server-snippet|mergeable")
-"""Annotations that other controllers apply to every Ingress of the host."""
+"""Annotations that other ingress controllers apply to all Ingresses with the same hostname."""
 _PATTERN_SYNTAX = re.compile(r"[*?+|^$\\()\[\]{}]")
 _HTTPS_REDIRECT = Filter.model_validate({"requestRedirect": {"scheme": "https", "statusCode": 308}})
 
@@ -70,7 +70,7 @@ class IngressTranslator:
         """Listeners by name. Ingresses with the same host share a listener."""
         self.routes: list[HttpRoute] = []
         self.default_routes: list[HttpRoute] = []
-        """Routes for default backends. They must come after `routes`, or they would shadow another Ingress's `/`."""
+        """Routes to default backends. They must be ordered after `routes`, so as not to shadow a `/` path."""
         self.statuses: list[StatusUpdate] = []
         self.warnings: list[IngressWarning] = []
         self._host_errors = {
@@ -160,7 +160,10 @@ class IngressTranslator:
         return False
 
     def _add_listener(self, port: int, host: str, certificate: Certificate | None, warnings: list[str]) -> None:
-        """Add a listener, or a warning if that is not possible. A host's first certificate serves all Ingresses."""
+        """Add a listener for a port and host, or append to `warnings` if that is not possible.
+
+        If several Ingresses have a certificate for one host, the first certificate is used for all of them.
+        """
         name = _listener_name(port, host)
         if port in self._frontend.port_errors:
             warnings.append(f"port {port}: {self._frontend.port_errors[port]}")
@@ -201,7 +204,7 @@ def _build_routes(
 
 
 def _group_paths_by_host(spec: KubeObject) -> dict[str, list[KubeObject]]:
-    """Group an Ingress's paths by host. A default backend adds the host "", which matches all other hosts."""
+    """Group an Ingress's paths by host. A default backend adds the catch-all host ""."""
     paths: dict[str, list[KubeObject]] = {"": []} if spec.get("defaultBackend") else {}
     for rule in spec.get("rules") or ():
         paths.setdefault(rule.get("host") or "", []).extend((rule.get("http") or {}).get("paths") or ())

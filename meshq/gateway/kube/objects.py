@@ -16,7 +16,7 @@ GATEWAY_API_GROUP = "gateway.networking.k8s.io"
 GATEWAY_CLASS_CRD = f"gatewayclasses.{GATEWAY_API_GROUP}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
 MAX_MESSAGE_CHARS = 32_768
-"""The API's limit on the length of a condition message."""
+"""The Kubernetes API's limit on the length of a status condition's message."""
 
 
 class Kind(Enum):
@@ -64,7 +64,7 @@ def check_unknown_fields(spec: KubeObject, known_fields: str, prefix: str) -> li
 
 
 def is_set(value: object) -> bool:
-    """Return whether a field is set. An empty map counts, because it can enable a feature with its defaults."""
+    """Return whether a field has a value. `{}` counts as a value, because it can enable a feature with its defaults."""
     return value not in (None, "", [])
 
 
@@ -73,7 +73,7 @@ def creation_order_key(obj: KubeObject) -> tuple[str, NamespacedName]:
 
 
 class ObjectSnapshot:
-    """A snapshot of the watched objects, which records the objects that are looked up.
+    """A snapshot of the watched Kubernetes objects. It records lookups, to track which objects are dependencies.
 
     Args:
         objects_by_kind: The objects of each kind. Kinds that are not installed in the cluster are absent.
@@ -91,7 +91,7 @@ class ObjectSnapshot:
         return self._objects_by_kind.get(kind, {}).get((namespace, name))
 
     def is_dependency(self, kind: Kind, name: NamespacedName) -> bool:
-        """Return whether a change to this object can affect the translation.
+        """Return whether a change to this object can affect the gateway's routes or the objects' statuses.
 
         A cluster has many Services, Secrets and Namespaces, so they count only if they were looked up with `get`.
         """

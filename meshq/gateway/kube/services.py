@@ -65,13 +65,14 @@ class ServiceProvisioner:
         self._service_names = {
             get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1] for service in self._existing
         }
-        """Gateway to the name of its Service, which keeps its name and address even if the template is renamed."""
+        """Maps each Gateway to the name of its existing Service, which is kept even if the template Service is renamed.
+        """
         self._assigned_ports = set(build_frontend(template_name, self._template, {}).ports.values())
         """The pod ports assigned so far."""
         self._reserved_ports = self._assigned_ports.union(
             *(_get_target_ports(service).values() for service in self._existing)
         )
-        """`_assigned_ports` plus the ports of existing Services, which their Gateways may still claim."""
+        """The pod ports that are not free: those assigned so far, and those that existing Services use."""
         self.services_to_apply: list[KubeObject] = []
         """Services to create or update."""
 
@@ -98,7 +99,7 @@ class ServiceProvisioner:
         return build_frontend(f"{self._namespace}/{name}", merged, self._port_errors)
 
     def _assign_pod_ports(self, ports: set[int], previous: Mapping[int, int]) -> Mapping[int, int]:
-        """Map Gateway ports to pod ports, keeping `previous` assignments. A port is omitted if none is free."""
+        """Map each Gateway port to a free pod port, keeping `previous` assignments. Omit ports if none is left."""
         assigned = {}
         for port in sorted(ports):
             target = previous.get(port)

@@ -1,4 +1,4 @@
-"""Translates a snapshot of all objects into this gateway's listeners and routes, and into the objects' statuses."""
+"""Translates Kubernetes objects into the gateway's listeners and routes, and computes the objects' statuses."""
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,7 +33,7 @@ class Translation(NamedTuple):
     listeners: Sequence[Listener] = ()
     routes: Sequence[HttpRoute] = ()
     statuses: Sequence[StatusUpdate] = ()
-    """The statuses that differ from those in the cluster."""
+    """The object statuses that must be written, because they differ from those in the cluster."""
     warnings: Sequence[IngressWarning] = ()
     services_to_apply: Sequence[KubeObject] = ()
     """Services to create or update."""

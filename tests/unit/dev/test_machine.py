@@ -70,7 +70,7 @@ def test_missing_executable_and_directory_are_reported(tmp_path: Path) -> None:
     assert [
         str(error)
         for error in checks.check_directories_and_commands(build_plan(tmp_path, command="no-such-program-here x"))
-    ] == ["apps[0] (a).command: 'no-such-program-here' was not found: is it installed, and in PATH?"]
+    ] == ["apps[0] (a).command: 'no-such-program-here' was not found: install it, or add its directory to PATH"]
     assert [
         str(error) for error in checks.check_directories_and_commands(build_plan(tmp_path, directory="nowhere"))
     ] == [f"apps[0] (a).directory: {tmp_path / 'nowhere'} is not a directory"]

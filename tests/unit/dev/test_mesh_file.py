@@ -144,8 +144,8 @@ def test_every_key_is_parsed() -> None:
         (f"registry: h\napps:\n{APP}}}\n", "line 1: registry: must be embedded, or a URL such as redis://host:6379/0"),
         (
             mesh_with_app("hostPorts: [80]"),
-            ("line 2: apps[0] (orders).hostPorts: works only in pods: here all apps share one localhost, so name a port in intercept, "
-            "or use the URL in $ORDERS_URL"),
+            ("line 2: apps[0] (orders).hostPorts: works only in pods, because under `meshq dev` all apps share one localhost: "
+            "list a port under `intercept:`, or use the service's URL variable, such as $ORDERS_URL"),
         ),
         (mesh_with_app("comand: x"), "line 2: apps[0] (orders).comand: no such key; did you mean command?"),
         (mesh_with_app("sidecar_port: 1"), "line 2: apps[0] (orders).sidecar_port: no such key; did you mean sidecarPort?"),
@@ -157,7 +157,7 @@ def test_every_key_is_parsed() -> None:
         (mesh_with_app("health: healthz"), "line 2: apps[0] (orders).health: 'healthz' is not a path such as /healthz"),
         (mesh_with_app("proxy: maybe"), "line 2: apps[0] (orders).proxy: give true or false"),
         (mesh_with_app("env: [A]"), "line 2: apps[0] (orders).env: give a map"),
-        (mesh_with_app("env: {A: }"), 'line 2: apps[0] (orders).env.A: has no value: write "" for an empty one'),
+        (mesh_with_app("env: {A: }"), 'line 2: apps[0] (orders).env.A: has no value: write "" for an empty string'),
         (mesh_with_app("env: {A: [1]}"), "line 2: apps[0] (orders).env.A: must be text or a number"),
         (mesh_with_app("env: {A-B: x}"), "line 2: apps[0] (orders).env.A-B: 'A-B' is not a valid environment variable name"),
         (mesh_with_app("intercept: {web: billing}"), "line 2: apps[0] (orders).intercept.web: give a whole number"),
@@ -182,7 +182,7 @@ def test_every_key_is_parsed() -> None:
         ("apps:\n  - {service: a, version: 1.0.0, command: ''}\n", "line 2: apps[0] (a).command: is empty"),
         (
             "apps:\n  - {service: meshq-control, version: 1.0.0, command: x}\n",
-            "line 2: apps[0] (meshq-control).service: 'meshq-control' is the name of the control API: choose another one",
+            "line 2: apps[0] (meshq-control).service: 'meshq-control' is the name of the control API: choose another service name",
         ),
     ],
 )  # fmt: skip
@@ -286,9 +286,7 @@ def test_sidecar_ports_are_assigned_in_file_and_replica_order() -> None:
 
 @pytest.mark.parametrize("variable", ["MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE"])
 def test_pod_only_variables_are_rejected(variable: str) -> None:
-    with pytest.raises(
-        InvalidSettingsError, match=f"{variable}: works only in pods.*name a port in intercept.*unset it"
-    ):
+    with pytest.raises(InvalidSettingsError, match=f"{variable}: works only in pods.*list a port under.*unset it"):
         build_plan(TWO_AND_A_CALLER, {variable: "80"})
     assert build_plan(TWO_AND_A_CALLER, {"MESHQ_DNS_CAPTURE": "0"})
 
@@ -448,7 +446,7 @@ def test_embedded_registry_can_be_combined_with_external_broker() -> None:
 def test_external_queue_subscription_is_rejected_with_embedded_broker() -> None:
     subscribed = mesh_with_app("subscribe: [{from: {queue: invoices}, path: /invoices}]")
     (error,) = plan_errors(subscribed)
-    assert error.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: use the RabbitMQ")
+    assert error.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: connect to")
 
 
 def test_versions_of_a_service_must_agree_on_the_mode_of_a_subscription() -> None:
@@ -661,7 +659,7 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_app_timeout() -> None:
     ("more", "error"),
     [
         ("port: 0, scale: {}", "scale: a client-only app (port: 0) receives no messages"),
-        ("scale: {}, subscribe: [{event: x, path: /x, mode: replay}]", "scale: a replay needs a running replica, and min 0"),
+        ("scale: {}, subscribe: [{event: x, path: /x, mode: replay}]", "scale: a subscription with mode replay needs a running replica"),
     ],
 )  # fmt: skip
 def test_scale_is_rejected_for_client_only_app_and_for_replay_with_min_zero(more: str, error: str) -> None:
@@ -674,7 +672,7 @@ def test_scale_overrides_replicas_and_first_replica_gets_fixed_port() -> None:
     assert [(spec.port, spec.environment["PORT"], spec.is_initial) for spec in result.replicas] == [
         (8001, "8001", False), (3615, "3615", False), (3625, "3625", False),
     ]  # fmt: skip
-    assert result.warnings == ("replicas of orders: scale determines the replica count, so it has no effect",)
+    assert result.warnings == ("replicas of orders: has no effect, because scale determines the replica count",)
 
 
 def test_scale_is_rejected_when_two_apps_serve_one_topic() -> None:

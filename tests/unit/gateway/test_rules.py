@@ -65,7 +65,7 @@ def test_httproute_rules_parse_unchanged_in_config_file() -> None:
 def test_config_errors_give_location_and_fix() -> None:
     name, key = get_config_errors("routes:\n  - name: shop\n    rules:\n      - {backendRefs: [Orders], mod: wait}\n")
     assert name.startswith(
-        "line 4: routes[0] (shop).rules[0].backendRefs[0].name: 'Orders' is not a service name: up to"
+        "line 4: routes[0] (shop).rules[0].backendRefs[0].name: 'Orders' is not a service name: use up to"
     )
     assert key == "line 4: routes[0] (shop).rules[0].mod: no such key; did you mean mode?"
 
@@ -90,7 +90,10 @@ def test_config_errors_give_location_and_fix() -> None:
             "either",
         ),
         ("{backendRefs: [a], filters: [{}]}", "must contain exactly one filter"),
-        ("{backendRefs: [a], filters: [{cors: {allowOrigins: ['https://*a.example']}}]}", "or https://*.shop.example"),
+        (
+            "{backendRefs: [a], filters: [{cors: {allowOrigins: ['https://*a.example']}}]}",
+            "https://*.shop.example or *",
+        ),
         ("{backendRefs: [a], filters: [{urlRewrite: {path: {}}}]}", "set exactly one of replaceFullPath and"),
         ("{backendRefs: [a], filters: [{requestHeaderModifier: {remove: [Meshq-Caller]}}]}", "is not a header that"),
         ("{backendRefs: [a], filters: [{requestHeaderModifier: {remove: [Connection]}}]}", "is not a header that"),
