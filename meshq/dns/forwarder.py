@@ -32,14 +32,14 @@ from meshq.tasks import BackgroundTasks, resolve_future
 logger = logging.getLogger(__name__)
 
 ServerAddress = tuple[str, int]
-"""IP address and port."""
+"""A resolver's IP address and port."""
 
 EDNS_PAYLOAD_BYTES = 1232
 """The UDP payload size that avoids fragmentation on practically any network (DNS Flag Day 2020)."""
 TOTAL_TIMEOUT_SECONDS = 4.0
-"""Timeout for all attempts together. Clients retry after 5 s (resolv.conf(5), RES_TIMEOUT)."""
+"""Timeout for all upstream attempts together. It is below the 5 s after which clients retry (resolv.conf(5))."""
 FIRST_ATTEMPT_TIMEOUT_SECONDS = 1.0
-"""Timeout for each resolver in the first round. In the second round, they share the remaining time."""
+"""Timeout for the first attempt at each resolver. Second attempts share the rest of the total timeout."""
 MAX_IN_FLIGHT_QUERIES = 256
 MAX_WAITING_CLIENTS = 4096
 """Maximum number of client queries waiting for upstream responses. Further queries fail immediately."""
@@ -142,7 +142,7 @@ async def query_server(server: ServerAddress, question: Question, timeout: float
                 # Retry for an old server without EDNS (RFC 6891 section 7).
                 response = await _send_query(server, question, edns=False)
     except TimeoutError:
-        raise UpstreamError(f"no response within {timeout:.1f} s") from None
+        raise UpstreamError(f"the resolver did not respond within {timeout:.1f} s") from None
     except (OSError, EOFError, DNSException) as error:
         raise UpstreamError(str(error) or type(error).__name__) from error
     if response.rcode() not in (Rcode.NOERROR, Rcode.NXDOMAIN) or response.flags & dns.flags.TC:
@@ -248,7 +248,7 @@ class Forwarder:
                 try:
                     response = await query_server(self.servers[index], question, timeout)
                 except UpstreamError as error:
-                    logger.debug("query to resolver %s failed: %s", self.servers[index], error)
+                    logger.debug("DNS query to upstream resolver %s failed: %s", self.servers[index], error)
                     continue
                 self._preferred_index = index
                 self._cache.put(question, response, self._clock.monotonic())

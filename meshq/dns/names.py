@@ -39,11 +39,11 @@ from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.dns.resolv import LOOPBACK, Zone
 
 TTL_SECONDS = 5
-"""TTL of mesh records. Registry changes arrive within 1-2 s; a longer TTL would keep removed instances visible."""
+"""TTL of mesh DNS records. It is short so that removed instances disappear soon after the registry changes."""
 NEGATIVE_TTL_SECONDS = 1
 """TTL of negative responses. It is short because a new service is often called soon after it registers."""
 MAX_RECORDS = 200
-"""Maximum number of records in an answer. This many TXT records take at most 50 KiB of a 64 KiB TCP message."""
+"""Maximum number of records in a DNS answer. This many TXT records (50 KiB at most) fit into a TCP message."""
 LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK
 
 
@@ -209,7 +209,7 @@ class MeshResolver:
         return response
 
     def _soa_record(self, zone: str) -> Rdata:
-        """Return the SOA record. The zone is never transferred, so its refresh timers are arbitrary valid values."""
+        """Return the zone's SOA record. The zone is never transferred, so the refresh timers are arbitrary."""
         serial = max(self.snapshot.revision, 0) & 0xFFFFFFFF
         names = dns.name.from_text(zone), dns.name.from_text(f"hostmaster.{zone}")
         return _build_rdata(SOA, *names, serial, 3600, 600, 86_400, NEGATIVE_TTL_SECONDS)
@@ -241,7 +241,7 @@ def _txt_record(instance: Instance) -> Rdata:
 
 
 def get_instance_ips(instance: Instance) -> list[str]:
-    """Return the distinct IP addresses of an instance's endpoints or, if there are none, of its sidecar.
+    """Return the distinct IP addresses of an instance's endpoints, or its sidecar's address if they have none.
 
     Host names are ignored rather than resolved.
     """
@@ -270,7 +270,7 @@ def _split_host_port(endpoint: str) -> tuple[str, int | None]:
 
 
 def _normalize_ip(host: str) -> str:
-    """Return the IP address in canonical form, or "" if it is invalid, unspecified, multicast or scoped."""
+    """Return the IP address in canonical form, or "" if it is invalid, unspecified, multicast or has a zone ID."""
     try:
         ip = parse_ip_address(host)
     except ValueError:

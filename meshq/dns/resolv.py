@@ -8,9 +8,9 @@ from meshq.core.ip import parse_ip_address
 from meshq.core.registry.instances import Snapshot
 
 MAX_NAMESERVERS = 3
-"""glibc uses only this many nameservers (resolv.conf(5), MAXNS), so the app would never query a later one."""
+"""Number of resolv.conf nameservers that are used. glibc ignores any further ones (resolv.conf(5), MAXNS)."""
 DEFAULT_CLUSTER_DOMAIN = "cluster.local"
-"""The default in kubeadm and in managed Kubernetes clusters."""
+"""The default cluster DNS domain in kubeadm and in managed Kubernetes clusters."""
 DNS_PORT = 53
 LOOPBACK = ("127.0.0.1", "::1")
 
@@ -19,7 +19,7 @@ class ResolvConf(NamedTuple):
     """The nameservers and search domains from resolv.conf."""
 
     servers: tuple[str, ...] = ()
-    """IP addresses; an IPv6 address may end in `%interface`."""
+    """The nameservers' IP addresses. An IPv6 address may end in `%interface`."""
     search: tuple[str, ...] = ()
 
 
@@ -27,26 +27,26 @@ class ClusterZone(NamedTuple):
     """The pod's namespace and the cluster's DNS domain."""
 
     namespace: str | None
-    """None if the search list does not reveal it. Names with `.svc` then match in any namespace."""
+    """The pod's namespace, or None if unknown, in which case `<service>.<namespace>.svc` matches any namespace."""
     domain: str = DEFAULT_CLUSTER_DOMAIN
 
 
 class Zone(NamedTuple):
-    """The names that this sidecar resolves itself."""
+    """The configuration of the DNS names that this sidecar resolves itself instead of forwarding them."""
 
     domain: str
     port: int
-    """The local port on which the sidecar accepts host-based calls."""
+    """The loopback port on which the sidecar accepts calls and routes them by their Host header."""
     has_ipv6: bool
     cluster: ClusterZone | None = None
-    """The Kubernetes cluster whose Service names are captured (MESHQ_DNS_CAPTURE), or None if capture is off."""
+    """The cluster whose Kubernetes Service names resolve to this sidecar, or None if MESHQ_DNS_CAPTURE is off."""
     excluded_services: frozenset[str] = frozenset()
-    """Service names that are never captured: those of the broker and the registry."""
+    """Kubernetes Service names that never resolve to this sidecar: those of the broker and the registry."""
 
     def match_captured_service(self, name: str, snapshot: Snapshot) -> str | None:
-        """Return the mesh service for a lowercase Kubernetes host name, or None if the name is not captured.
+        """Return the mesh service that a lowercase Kubernetes host name refers to, or None to resolve it upstream.
 
-        Nothing is captured before the first registry snapshot, because the broker and the registry are resolved by such
+        No name matches before the first registry snapshot, because the broker and the registry are resolved by such
         names.
         """
         service = None if self.cluster is None else parse_cluster_name(name, self.cluster)

@@ -42,7 +42,7 @@ MAX_TCP_BYTES = 65_535
 """Maximum size of a message over TCP, which has a 16-bit length prefix (RFC 1035 section 4.2.2)."""
 MAX_CACHE_ENTRIES = 4096
 MAX_CACHE_BYTES = 4 * 2**20
-"""The response cache is cleared when it reaches either limit. Rebuilding a response takes 0.3 ms."""
+"""Size limit of the response cache, which is cleared when full. Rebuilding one response takes 0.3 ms."""
 
 
 class _CachedResponse(NamedTuple):
@@ -77,7 +77,7 @@ class Responder:
         self._get_snapshot = get_snapshot
         self._resolver = MeshResolver(zone, get_snapshot())
         self._cache: dict[tuple[bytes, bool], _CachedResponse] = {}
-        """Keyed by the query without its message ID, and by whether it arrived over TCP."""
+        """Cached responses, keyed by the query's bytes without the message ID and by whether it arrived over TCP."""
         self._cache_bytes = 0
         self._counts = counts
 
@@ -170,10 +170,10 @@ class Responder:
 def _parse_query(packet: bytes) -> Message:
     """Parse a standard query with exactly one question. Raise `DNSException` for any other packet."""
     if packet[2] & OPCODE_MASK:
-        raise FormError("the opcode is not QUERY")
+        raise FormError("the DNS opcode is not QUERY")
     query = dns.message.from_wire(packet, keyring=False)
     if len(query.question) != 1 or query.question[0].rdtype == OPT:
-        raise FormError("expected exactly one question")
+        raise FormError("a DNS query must have exactly one question")
     return query
 
 

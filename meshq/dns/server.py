@@ -52,7 +52,7 @@ RESULT_LABELS = (
 MAX_TCP_CONNECTIONS = 64
 """Maximum number of concurrent TCP connections. Further ones are closed immediately."""
 MAX_BIND_RETRIES = 5
-"""Retries when binding port 0, in case the port that the kernel picked for TCP is in use for UDP."""
+"""How often to retry listening on port 0 if the port that the kernel picked for TCP is in use for UDP."""
 RESOLV_CONF = Path("/etc/resolv.conf")
 
 

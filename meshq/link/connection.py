@@ -46,7 +46,7 @@ HELLO_TIMEOUT_SECONDS = 10.0
 WRITE_STALL_TIMEOUT_SECONDS = 60.0
 """The link is aborted if the peer reads nothing for this long."""
 MAX_PIPELINED_PINGS = 64
-"""Allowance for unread PONGs and unread responses to cancelled requests, on top of the request limit."""
+"""Extra unread responses allowed beyond the peer's request limit, for PONGs and for cancelled requests."""
 
 _LINK_CLOSED = RequestFailure(FailureKind.CONNECTION_REFUSED, "the link is closed")
 _LINK_BROKEN = RequestFailure(FailureKind.CONNECTION_BROKEN, "the link was disconnected before the response arrived")
@@ -151,9 +151,9 @@ class Link(asyncio.Protocol):
         """Requests waiting until they can be sent to the peer, in FIFO order."""
         self._pings: dict[int, asyncio.Future[Pong | None]] = {}
         self._goodbye_ping_id = 0
-        """ID of the PING that follows the local GOODBYE."""
+        """ID of the PING that is sent after the local GOODBYE. Its PONG acknowledges the GOODBYE."""
         self._is_goodbye_acked = False
-        """Whether the PONG for that PING has arrived, after which the peer sends no more requests."""
+        """Whether the peer has acknowledged the local GOODBYE with a PONG, and will therefore send no more requests."""
         # Inbound requests.
         self._exchanges: dict[int, LinkExchange] = {}
         # Output buffering.
@@ -165,7 +165,7 @@ class Link(asyncio.Protocol):
         self._write_paused = False
         self._read_paused = False
         self._unread_responses: deque[tuple[int, MemoryReservation | None]] = deque()
-        """End offset (as in `_written_bytes`) and reservation of each unsent response that is tracked.
+        """The end offset in the output stream and the memory reservation of each tracked response that is unsent.
 
         A response is tracked if it is large, or if it was queued while writing was paused.
         """
@@ -192,7 +192,7 @@ class Link(asyncio.Protocol):
             self.abort()
 
     def eof_received(self) -> None:
-        """Let the transport close. EOF means the peer is gone: a graceful shutdown waits for all responses."""
+        """Close the transport on EOF. The peer is gone, because a peer that is shutting down never half-closes."""
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -360,7 +360,7 @@ class Link(asyncio.Protocol):
         except DecodeError as error:
             response = RequestFailure(FailureKind.CONNECTION_BROKEN, str(error))
         if isinstance(response, HttpResponse) and len(response.body) > self._max_body:
-            detail = f"the response is over {self._max_body} bytes"
+            detail = f"the response is over the limit of {self._max_body} bytes"
             response = RequestFailure(FailureKind.TOO_LARGE, detail, response.status)
         self._complete(pending, response)
 

@@ -69,13 +69,13 @@ PROTOCOL = "meshq-link/1"
 PATH = b"/v1/link"
 UNHANDLED_HEADER = (b"Meshq-Unhandled", b"1")
 MAX_FRAME_BYTES = 17 * 2**20
-"""Large enough for the largest configurable body (15 MiB) and its headers."""
+"""Maximum frame size. It fits the largest configurable body (15 MiB) and its headers."""
 MAX_BODY_BYTES = 16 * 2**20
 MAX_HEADER_BYTES = 128 * 1024
-"""The HTTP adapters accept 64 KiB of headers, and the mesh adds some of its own."""
+"""Maximum total size of a frame's headers: the 64 KiB that HTTP clients may send, plus the mesh's own headers."""
 MAX_TARGET_BYTES = 8 * 1024
 MAX_NON_BODY_BYTES = 256 * 1024
-"""Maximum size of a frame excluding its largest bin element.
+"""Maximum size of a frame excluding its body, which is taken to be its largest msgpack bin element.
 
 No valid request or response needs more, and decoding many small objects would take a lot of memory.
 """
@@ -223,14 +223,15 @@ def _unpack(packed: memoryview) -> list[Any]:
     except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
         raise DecodeError(f"a frame is not msgpack: {str(error)[:200]}") from error
     if not isinstance(elements, list) or not elements or not _is_uint(elements[0]):
-        raise DecodeError("a frame is not an array that begins with its kind")
+        raise DecodeError("a frame is not an array that begins with an integer frame kind")
     return elements
 
 
 def _check_non_body_size(packed: memoryview) -> None:
-    """Raise `DecodeError` if a frame exceeds `MAX_NON_BODY_BYTES` outside its largest bin element.
+    """Raise `DecodeError` if the frame, not counting its body, is larger than `MAX_NON_BODY_BYTES`.
 
-    Each of those bytes could decode to a Python object that takes far more memory.
+    The body is taken to be the largest msgpack bin element. Every other byte could decode to a Python object that takes
+    far more memory.
     """
     reader = msgpack.Unpacker(max_buffer_size=len(packed))
     reader.feed(packed)
@@ -257,47 +258,47 @@ def decode_id(frame: list[Any]) -> int:
 def decode_hello(frame: list[Any]) -> Hello:
     options = frame[1] if len(frame) > 1 else None
     if not isinstance(options, dict) or not _is_uint(options.get("requests")):
-        raise DecodeError("HELLO has no valid `requests` limit")
+        raise DecodeError("the HELLO frame has no valid `requests` limit")
     return Hello(options["requests"], options.get("serves") is True, options.get("port") is True)
 
 
 def decode_request(frame: list[Any]) -> HttpRequest:
     if len(frame) < 6:
-        raise DecodeError("REQUEST has too few elements")
+        raise DecodeError("the REQUEST frame has too few elements")
     _, _, method, target, flat_headers, body = frame[:6]
     if not isinstance(method, bytes) or not is_valid_method(method):
-        raise DecodeError("REQUEST has no valid method")
+        raise DecodeError("the REQUEST frame has no valid method")
     if not isinstance(target, bytes) or len(target) > MAX_TARGET_BYTES or not is_valid_target(target, method):
-        raise DecodeError(f"REQUEST has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
+        raise DecodeError(f"the REQUEST frame has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
     if body is not None and not isinstance(body, bytes):
-        raise DecodeError("the body of a REQUEST is neither bin nor nil")
+        raise DecodeError("the body of a REQUEST frame is neither msgpack bin nor nil")
     headers = _decode_headers(flat_headers)
     if sum(map(_is_host, flat_headers[::2])) > 1:
-        raise DecodeError("REQUEST has more than one Host")
+        raise DecodeError("the REQUEST frame has more than one Host header")
     return HttpRequest(method, target, headers, body)
 
 
 def decode_response(frame: list[Any]) -> HttpResponse:
     if len(frame) < 5:
-        raise DecodeError("RESPONSE has too few elements")
+        raise DecodeError("the RESPONSE frame has too few elements")
     _, _, status, flat_headers, body = frame[:5]
     if not _is_status(status):
-        raise DecodeError("RESPONSE has no valid status")
+        raise DecodeError("the RESPONSE frame has no valid status")
     if not isinstance(body, bytes):
-        raise DecodeError("the body of a RESPONSE is not bin")
+        raise DecodeError("the body of a RESPONSE frame is not msgpack bin")
     return HttpResponse(status, _decode_headers(flat_headers), body)
 
 
 def decode_failed(frame: list[Any]) -> RequestFailure:
     if len(frame) < 4 or not isinstance(frame[2], str) or not isinstance(frame[3], str):
-        raise DecodeError("FAILED has no valid failure kind and detail")
+        raise DecodeError("the FAILED frame has no valid failure kind and detail")
     status = frame[4] if len(frame) > 4 and _is_status(frame[4]) else None
     return RequestFailure(_FAILURES.get(frame[2], FailureKind.CONNECTION_BROKEN), frame[3], status)
 
 
 def decode_pong(frame: list[Any]) -> Pong:
     if len(frame) < 4 or not isinstance(frame[2], str):
-        raise DecodeError("PONG is malformed")
+        raise DecodeError("the PONG frame is malformed")
     return Pong(frame[2], frame[3] is True)
 
 
@@ -306,7 +307,7 @@ def _decode_headers(flat: Any) -> Headers:
     if not headers:
         return headers
     if len(headers) > MAX_HTTP_HEADERS:
-        raise DecodeError(f"{len(headers)} headers exceed the limit of {MAX_HTTP_HEADERS}")
+        raise DecodeError(f"the frame's {len(headers)} headers exceed the limit of {MAX_HTTP_HEADERS}")
     if sum(map(len, flat)) > MAX_HEADER_BYTES:
         raise DecodeError(f"the headers exceed {MAX_HEADER_BYTES} bytes in total")
     return headers

@@ -28,7 +28,10 @@ EXIT_INVALID_SETTINGS = 64
 
 
 def with_instance_defaults(settings: Settings) -> Settings:
-    """Fill in a missing workload and instance id from the host name. The id also gets six random characters."""
+    """Return `settings` with a missing workload name and instance ID derived from the host name.
+
+    A derived instance ID ends in six random characters.
+    """
     host, random = socket.gethostname(), b32encode(secrets.token_bytes(5)).decode()
     workload = settings.workload or names.infer_workload(settings.instance or host)
     return replace(settings, workload=workload, instance=settings.instance or names.make_instance_id(host, random))

@@ -34,7 +34,10 @@ def find_unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingEr
 def find_unused_variables(
     environment: Mapping[str, str], command: str, used: Collection[str]
 ) -> Iterator[SettingError]:
-    """Yield warnings for unknown variables, and for sidecar settings other than the `Settings` fields in `used`."""
+    """Yield a warning for each `MESHQ_*` variable that `command` ignores.
+
+    These are unknown variables, and sidecar settings whose `Settings` field is not in `used`.
+    """
     yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
         if text and (variable == "MESHQ_CONFIG" or (variable in VARIABLES and VARIABLES[variable] not in used)):
@@ -42,7 +45,7 @@ def find_unused_variables(
 
 
 def find_misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield (variable, `Settings` field) for each app variable that is, or resembles, a sidecar setting."""
+    """Yield the app's environment variables that look like sidecar settings, each with its `Settings` field."""
     for variable in app_environment:
         if (
             variable.startswith("MESHQ_")

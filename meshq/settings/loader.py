@@ -19,7 +19,7 @@ from meshq.core.validation import parse_each
 from meshq.settings.model import InvalidSettingsError, SettingError, Settings
 
 MAX_APP_TIMEOUT_SECONDS = 20 * 60.0
-"""The upper bound of MESHQ_APP_TIMEOUT. It leaves time to settle within RabbitMQ's 30-minute consumer timeout."""
+"""The upper bound of MESHQ_APP_TIMEOUT, so that messages are settled within RabbitMQ's 30-minute timeout."""
 
 BROKER_SCHEMES = ("amqp", "amqps", "embedded")
 REGISTRY_SCHEMES = (
@@ -142,7 +142,7 @@ def _parse_majors(value: Any) -> tuple[int, ...]:
 
 
 def _parse_address(text: str) -> Address:
-    """Parse an address, allowing a space after a comma, as in `orders@>=2, <3`."""
+    """Parse a service name with an optional version selector, allowing a space after a comma: `orders@>=2, <3`."""
     return parse_address(re.sub(r",\s+", ",", text.strip()))
 
 
@@ -172,7 +172,7 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
     for text, address in pairs:
         port = _parse_port(text)
         if port in intercepts:
-            raise ValueError(f"port {port} is named twice")
+            raise ValueError(f"port {port} is listed twice")
         intercepts[port] = _parse_address(address)
     return intercepts
 
@@ -331,11 +331,14 @@ _REQUIRED_PLACEHOLDERS: dict[str, Any] = {
     "broker_url": "embedded:",
     "registry_url": "embedded:",
 }
-"""Placeholders for required settings that are missing or invalid, so that other conflicts are still found."""
+"""Stand-in values for required settings that are missing or invalid, so that validation can continue."""
 
 
 def parse_values(raw_values: Mapping[str, Any], errors: list[SettingError], from_file: bool = False) -> dict[str, Any]:
-    """Parse raw values by `Settings` field name. Omit empty and invalid values, and append errors to `errors`."""
+    """Parse `raw_values`, which is keyed by `Settings` field name, and return the valid, non-empty values.
+
+    An error is appended to `errors` for each invalid value.
+    """
     values = {}
     for name, value in raw_values.items():
         if value is None or value == "":  # Kubernetes manifests use an empty value for "not set"
@@ -363,7 +366,7 @@ def camel_case(name: str) -> str:
 
 
 def find_conflicts(settings: Settings) -> list[SettingError]:
-    """Return the errors in combinations of individually valid settings, and for unreadable TLS files."""
+    """Return an error for each conflict between settings, and for each unreadable TLS file."""
     errors = []
     if settings.tls_key is not None and settings.tls_cert is None:
         errors.append(SettingError("MESHQ_TLS_KEY", "needs MESHQ_TLS_CERT: set both for a client certificate"))

@@ -20,7 +20,10 @@ class SettingError(NamedTuple):
     """An error or warning about an environment variable, a command-line option or a file."""
 
     location: str
-    """For example `MESHQ_PORT`, `--port` or `apps[0] (orders).port`; "" for a whole file or if the message names it."""
+    """The source of the error, such as `MESHQ_PORT`, `--port` or `apps[0] (orders).port`.
+
+    It is "" if the error concerns a whole file, or if `message` already names the source.
+    """
     message: str
     line: int | None = None
 

@@ -47,7 +47,7 @@ def load_server_settings(environment: Mapping[str, str], extra_errors: list[Sett
 
 
 def warn_about_unused(environment: Mapping[str, str], command: str) -> None:
-    """Log each `MESHQ_*` variable that has no effect on the server `command`."""
+    """Log a warning for each `MESHQ_*` environment variable that `command` ignores."""
     log_warnings(
         find_unused_variables(environment, command, [*TLS_FIELDS, *(field.name for field in fields(ServerSettings))])
     )

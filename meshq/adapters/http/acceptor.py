@@ -22,10 +22,10 @@ HANDSHAKE_TIMEOUT_SECONDS = 10.0
 """Timeout for the PROXY header and, separately, for the TLS handshake."""
 LISTEN_BACKLOG = 1024
 ACCEPT_RETRY_SECONDS = 0.1
-"""Delay before accepting again after the process or the host has run out of file descriptors."""
+"""Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
 
 ProtocolFactory = Callable[[str | None], asyncio.Protocol]
-"""Creates the protocol for a connection, given the client address from the PROXY header, or None."""
+"""Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
 
 
 class PendingHandshakes:
@@ -143,6 +143,6 @@ class Acceptor:
         self._socket.close()
 
     async def close(self) -> None:
-        """Call `stop`, and cancel the pending handshakes."""
+        """Stop accepting connections, and cancel the pending handshakes."""
         self.stop()
         await self._tasks.close()

@@ -6,7 +6,7 @@ from typing import Any
 
 LOCALHOST = "localhost"
 _LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
-"""An app that listens on `localhost` binds one or both of these. Node.js binds only the resolver's first result."""
+"""An app that listens on `localhost` binds one or both of these. Node.js binds only the first that resolves."""
 
 
 class HttpAddress:

@@ -46,11 +46,11 @@ class AsgiServer:
         self._state = ServerState()
 
     async def listen(self, host: str, port: int, app: ASGIApp, tls: ssl.SSLContext | None = None) -> int:
-        """Serve `app` on one more address, and return the port.
+        """Start serving `app` on an address, in addition to any earlier ones, and return the bound port.
 
         Args:
             host: The address to bind.
-            port: 0 selects a free port.
+            port: The port to bind; 0 selects a free port.
             app: The application.
             tls: Enables HTTPS. A certificate loaded into the context later applies to new connections.
 
@@ -137,7 +137,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
     def eof_received(self) -> bool:  # type: ignore[override]
         """Keep the connection open for a client that half-closes after its request, as `nc -N` does.
 
-        A half-close looks like a disconnect, so it counts as one for an application that waits for a disconnect.
+        A half-close cannot be distinguished from a disconnect. If the application is waiting for an `http.disconnect`
+        message, the connection is therefore closed.
         """
         is_running = not (self.is_evictable or self.cycle.more_body or self._awaits_disconnect)
         self._is_half_closed = is_running and self.scheme == "http"  # TLS has no half-close
@@ -178,12 +179,16 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         except (ClientDisconnect, asyncio.CancelledError):
             pass  # the connection is closed, and uvicorn would log either as a failure of the application
         except Exception:
-            logger.exception("%s %s failed", scope["method"], scope["raw_path"].decode("latin-1"))
+            logger.exception(
+                "unhandled error in the ASGI application (method=%s, path=%s)",
+                scope["method"],
+                scope["raw_path"].decode("latin-1"),
+            )
 
     async def _read_request(self, receive: Receive) -> tuple[HttpRequest, MemoryReservation | None]:
-        """Return the whole request, and the memory reservation of a large body."""
+        """Read the whole request, and return it with its body's memory reservation (None if the body is small)."""
         limits, loop = self._limits, self.loop
-        # h11 is more lenient than the mesh, and these requests may be forwarded into it.
+        # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
         head = parse_head(self.conn.head, limits)
         body, reservation, more_body = bytearray(), None, head.length is not None
         if not more_body:
@@ -195,18 +200,18 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                     message = await receive()
             except TimeoutError:
                 raise MalformedRequestError(
-                    408, f"the body arrived slower than {limits.min_body_rate} bytes/s"
+                    408, f"the request body arrived slower than the minimum rate of {limits.min_body_rate} bytes/s"
                 ) from None
             if message["type"] == "http.disconnect":
                 raise ClientDisconnect
             body += message["body"]
             more_body = message["more_body"]
             if len(body) > limits.max_body:
-                raise MalformedRequestError(413, f"the body is larger than {limits.max_body} bytes")
+                raise MalformedRequestError(413, f"the request body is larger than {limits.max_body} bytes")
             if reservation is None and len(body) >= LARGE_BODY_BYTES:
                 reservation = await self._reserve(limits.max_body if head.length == CHUNKED else head.length or 0)
                 deadline = loop.time() + limits.body_grace_period
-            # Cap the credit from a fast start at one grace period.
+            # Each received byte extends the deadline, but never to more than one grace period from now.
             deadline = min(
                 deadline + len(message["body"]) / limits.min_body_rate, loop.time() + limits.body_grace_period
             )
@@ -254,7 +259,9 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                 self.abort()
         elif is_in_head and stalled_seconds >= self._limits.header_timeout:
             self._reject(
-                rejection_response(408, f"the request head was incomplete after {self._limits.header_timeout:g} s")
+                rejection_response(
+                    408, f"the request line and headers were still incomplete after {self._limits.header_timeout:g} s"
+                )
             )
         elif self.is_evictable and stalled_seconds >= self._limits.idle_timeout:
             self.transport.close()

@@ -39,16 +39,16 @@ from meshq.tasks import BackgroundTasks, noop
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_TIMEOUT_SECONDS = 5.0
-"""A local app accepts a connection immediately or, if its listen backlog is full, not at all."""
+"""Timeout for connecting to the app, which either accepts immediately or has a full listen backlog."""
 BACKLOG_CHECK_SECONDS = 0.1
 """How long to wait for a response before checking whether the app has accepted a new connection.
 
-A single-threaded server serves one connection until it closes, while all others wait in its listen backlog. For such an
-app, the client switches to short keep-alive mode, in which this is also the maximum age of a reused connection.
+A single-threaded server serves one connection until it closes, while other connections wait in its listen backlog. For
+such an app, the client switches to short keep-alive mode, in which it reuses a connection for at most this long.
 """
 _ACCEPT_POLL_SECONDS = 0.002
 SHORT_KEEPALIVE_MODE_SECONDS = 60.0
-"""How long short keep-alive mode lasts after a connection was found waiting in the app's listen backlog."""
+"""How long the client shortens keep-alive after it finds a connection stuck in the app's listen backlog."""
 MIN_LIMIT_PROBE_SECONDS, MAX_LIMIT_PROBE_SECONDS = 0.2, 5.0
 """Bounds of the backoff between attempts to raise `Client.app_connection_limit`."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
@@ -61,7 +61,7 @@ connection instead, even though its response indicates keep-alive.
 """
 
 _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
-"""These schemes authenticate the connection, not the request (RFC 4559 section 6)."""
+"""HTTP authentication schemes that apply to the whole connection, not to one request (RFC 4559 section 6)."""
 _CHALLENGE_HEADERS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
@@ -79,14 +79,14 @@ class _PendingRequest:
     has_large_body: bool
     """Whether the body is so large that the app may close the connection rather than drain it."""
     uses_connection_auth: bool
-    """Whether the request authenticates its connection."""
+    """Whether the request uses NTLM or Negotiate, which authenticate the whole connection."""
     connection: "_ClientConnection | None" = None
     send_count: int = 0
     """How many times the request has been sent."""
     timer: asyncio.TimerHandle | None = None
 
     def detach(self) -> None:
-        """Stop the timer and release the connection, so that a timeout or cancellation can no longer close it."""
+        """Stop the timeout timer and unlink the connection, so that a timeout or cancellation cannot close it."""
         if self.timer is not None:
             self.timer.cancel()
         self.timer = self.connection = None
@@ -244,7 +244,7 @@ class _ClientConnection(asyncio.Protocol):
         return not self._transport.is_closing()
 
     def close(self) -> None:
-        """Close the connection and free its slot, aborting any request in flight and any unsent request body."""
+        """Close the connection and stop counting it toward the limit. A request in flight is aborted."""
         self._client.on_connection_closing(self)
         pending, self._pending = self._pending, None
         if pending is not None or self._transport.get_write_buffer_size():
@@ -337,7 +337,7 @@ class Client:
         return pending.cancel
 
     def schedule_completion(self, pending: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
-        """Run the callback in the next event-loop iteration. The connection can be reused before then."""
+        """Schedule the request's callback for the next event-loop iteration, and detach it from its connection."""
         self.response_count += 1
         pending.detach()
         asyncio.get_running_loop().call_soon(pending.finish, outcome)
@@ -353,7 +353,7 @@ class Client:
         if connection is not None:
             connection.send(pending)
         elif self._closed:
-            loop.call_soon(pending.fail, FailureKind.CONNECTION_REFUSED, "the client is closed")
+            loop.call_soon(pending.fail, FailureKind.CONNECTION_REFUSED, "the HTTP client is closed")
         elif len(self._open_connections) + len(self._connecting) >= self._max_connections:
             loop.call_soon(
                 pending.fail,
@@ -386,13 +386,13 @@ class Client:
 
     def connect(self, pending: _PendingRequest) -> None:
         if self._closed:
-            pending.fail(FailureKind.CANCELLED, "the client is closed")
+            pending.fail(FailureKind.CANCELLED, "the HTTP client is closed")
             return
         self._connecting.add(pending)
         self._tasks.start(self._connect(pending), "connect to the app")
 
     def cancel_connect(self, pending: _PendingRequest) -> None:
-        """Release the connection slot of a request that ended while it was still connecting."""
+        """Stop counting a request toward the connection limit, because it ended while still connecting."""
         self._connecting.discard(pending)
 
     async def _connect(self, pending: _PendingRequest) -> None:
@@ -461,7 +461,7 @@ class Client:
             self._sibling._close_idle_connections()
 
     def _close_idle_connections(self) -> None:
-        """Close idle connections and enter short keep-alive mode: the app may be blocked on an idle connection."""
+        """Close idle connections and temporarily shorten keep-alive, because an idle one may be blocking the app."""
         self._short_keepalive_until = asyncio.get_running_loop().time() + SHORT_KEEPALIVE_MODE_SECONDS
         idle, self._idle_connections = self._idle_connections, []
         for connection in idle:
@@ -472,7 +472,7 @@ class Client:
         return sum(connection.is_accepted is True for connection in self._open_connections)
 
     def _record_limit(self, limit: int) -> None:
-        """Record that the app serves only `limit` connections concurrently, and back off the next probe."""
+        """Record that the app serves only `limit` concurrent connections, and wait longer before trying more."""
         if limit:  # 0 means that the app is busy with another client's connection
             self._set_limit(limit)
         self._probe_backoff = min(2 * self._probe_backoff, MAX_LIMIT_PROBE_SECONDS)
@@ -563,7 +563,7 @@ def _encode_head(request: HttpRequest) -> bytes | None:
 
 
 def _uses_connection_auth(headers: Headers) -> bool:
-    """Return whether the request authenticates its connection, which then must not be reused for other callers."""
+    """Return whether the request uses NTLM or Negotiate, so that other callers must not reuse its connection."""
     credentials = get_header(headers, b"authorization")
     return credentials is not None and credentials.lstrip().lower().startswith(_CONNECTION_AUTH_SCHEMES)
 

@@ -7,7 +7,10 @@ T = TypeVar("T")
 
 
 class ClientIndex(Generic[T]):
-    """Items in insertion order, indexed by client for fair eviction. Items whose client is "" are in no group."""
+    """An insertion-ordered set of items, grouped by client ID so that the largest group can be evicted first.
+
+    An item with an empty client ID belongs to no group.
+    """
 
     def __init__(self) -> None:
         self._client_by_item: dict[T, str] = {}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 LARGE_BODY_BYTES = 256 * 1024
 """A body of this size or more needs a reservation in the server's memory budget before it is read."""
 MIN_CONTENDED_BYTES_PER_SECOND = 64 * 1024
-"""Minimum upload rate for a body that holds a memory reservation while other requests are waiting for one.
+"""Minimum upload rate for a large body while other requests are waiting for the memory that it has reserved.
 
 A body can be slower if it still completes within `Limits.idle_timeout`. The rate applies only to untrusted clients: a
 sidecar's own app delays only its own requests.
@@ -27,12 +27,12 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The HTTP/2 connection preface (RFC 9113 section 3.4). No HTTP/1 request starts like this."""
 LINGER_SECONDS = 30.0
 LINGER_IDLE_SECONDS = 5.0
-"""A lingering close discards input for at most `LINGER_SECONDS`, or until the client has been idle for this long.
+"""A lingering close, which discards input after the last response, ends when the client is idle for this long.
 
-These correspond to nginx's `lingering_time` and `lingering_timeout`.
+It also ends after `LINGER_SECONDS` in total. The two correspond to nginx's `lingering_timeout` and `lingering_time`.
 """
 SHUTDOWN_LINGER_SECONDS = 1.0
-"""Replaces `LINGER_SECONDS` while the server is shutting down."""
+"""Maximum time to discard a client's input after its last response while the server is shutting down."""
 TOO_MANY_SLOW_REQUESTS = Problem(Code.UNAVAILABLE, "too many slow requests are in progress: retry later")
 
 
@@ -48,15 +48,15 @@ class HttpConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def count_slow_request_bytes(self, now: float) -> int:
-        """Return the buffered bytes of slow requests, which count against `Limits.max_slow_request_bytes`."""
+        """Return the bytes buffered for slowly arriving requests (see `Limits.max_slow_request_bytes`)."""
 
     @abstractmethod
     def reject_slow_requests(self) -> None:
-        """Reject the requests that `count_slow_request_bytes` counts. Dispatched requests still get responses."""
+        """Reject this connection's slowly arriving requests. Requests already at the handler still get responses."""
 
 
 class ConnectionOwner(Protocol):
-    """The part of the server that its connections use."""
+    """The interface that a connection uses to access its server."""
 
     limits: Limits
     closing: bool
@@ -81,7 +81,7 @@ class ClientContext(NamedTuple):
 
     handler: HttpHandler
     client_id: str = ""
-    """Identifies the client across all its connections, for `MemoryBudget.has_capacity`."""
+    """Identifies the client across all its connections, so that the memory budget can limit each client's share."""
 
 
 Http2Factory = Callable[[ConnectionOwner, ClientContext], UpgradedConnection]

@@ -195,9 +195,9 @@ class Http1Connection(HttpConnection):
         self._read_paused = False
         self._is_advancing = False
         self._has_discarded_input = False
-        """Whether input was discarded after the last request, or more input may follow a rejected one."""
+        """Whether the client sent, or may still send, input after its last request. Such input is discarded."""
         self._last_discard_at = 0.0
-        """When bytes were last discarded."""
+        """Event-loop time at which input after the last request was most recently discarded."""
         # Timeout tracking: the current phase, when it started, and the progress seen by the last timeout check.
         self._phase = _IDLE
         self._phase_started_at = 0.0
@@ -329,7 +329,7 @@ class Http1Connection(HttpConnection):
         return self._state is _CLOSED
 
     def is_response_blocked(self, exchange: _Http1Exchange) -> bool:
-        """Return whether a response would have to wait, behind earlier responses or for a slow reader."""
+        """Return whether the exchange's response must wait for earlier responses or for the client to read."""
         return self._write_paused or self._exchanges[0] is not exchange
 
     def _can_read(self) -> bool:
@@ -531,7 +531,7 @@ class Http1Connection(HttpConnection):
         self.advance()
 
     def _close_or_linger(self) -> None:
-        """Close the connection after its last response, or start a lingering close if more input may arrive."""
+        """Close the connection after its last response. If more input may arrive, discard that input first."""
         if not self._has_discarded_input or self._eof or self._transport.is_closing():
             self._close()
             return
@@ -569,7 +569,7 @@ class Http1Connection(HttpConnection):
             self._phase_received_bytes = 0
 
     def check_timeouts(self, now: float) -> None:
-        """Enforce the timeout of the current state and phase."""
+        """Enforce the timeout that currently applies: idle, request head, request body, write or lingering close."""
         limits = self._limits
         elapsed = now - self._phase_started_at
         self._release_sent_responses()
@@ -592,7 +592,7 @@ class Http1Connection(HttpConnection):
                 self._check_body_rate(now, elapsed)
         elif self._phase is _HEAD:
             if elapsed >= limits.header_timeout:
-                detail = f"the request head was incomplete after {limits.header_timeout:g} s"
+                detail = f"the request line and headers were still incomplete after {limits.header_timeout:g} s"
                 self._reject(rejection_response(408, detail))
         elif elapsed >= limits.idle_timeout:
             self._close()
@@ -603,7 +603,11 @@ class Http1Connection(HttpConnection):
             return
         min_rate = get_min_body_rate(self._server, 0 if self._body_reservation is None else self._reader.max_body_bytes)
         if self._phase_received_bytes < elapsed * min_rate:
-            self._reject(rejection_response(408, f"the body arrived slower than {min_rate:.0f} bytes/s"))
+            self._reject(
+                rejection_response(
+                    408, f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
+                )
+            )
             return
         self._phase_started_at = now
         self._phase_received_bytes = 0

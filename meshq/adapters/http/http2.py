@@ -71,9 +71,12 @@ MAX_FRAME_BYTES = 16 * 1024
 MAX_WRITE_BUFFER_BYTES = 4 * TLS_WRITE_CHUNK_BYTES
 """Reading pauses while the transport buffers this many bytes."""
 RAPID_RESET_SECONDS = 1.0
-"""A client's reset counts against the flood budget only within this time. Later resets can be genuine timeouts."""
+"""A client's RST_STREAM counts toward flood protection only if the stream is younger than this.
+
+Later resets can be genuine timeouts.
+"""
 REFILL_PER_SWEEP, REFILL_PER_RESPONSE = 33, 2
-"""Number of frames credited to the flood budget at each timeout check and for each response."""
+"""Credit added to the allowance for useless frames (`FLOOD_BUDGET`), per timeout check and per response."""
 
 _NO_REQUEST = method_only_request(b"")
 _EMPTY = memoryview(b"")
@@ -86,7 +89,7 @@ class _Stream(BaseHttpExchange):
     _connection: "Http2Connection | None"
     id: int
     opened_at: float
-    # At the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.
+    # Values at the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.
     checked_at: float
     checked_received: int
     checked_progress: int = 0
@@ -94,7 +97,7 @@ class _Stream(BaseHttpExchange):
     rejection: HttpResponse | None = None
     is_receiving: bool = True  # the request is incomplete and not rejected
     has_ended: bool = False  # the client has sent END_STREAM
-    length: int | None = None  # as RequestHead.length
+    length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
     max_body: int = 0
     body: bytearray = field(default_factory=bytearray)
     body_reservation: MemoryReservation | None = None
@@ -192,7 +195,7 @@ class Http2Connection(HttpConnection):
 
     @property
     def _is_stalled(self) -> bool:
-        """Whether the client has stopped reading. A slow reader is not stalled: its responses wait in `_sending`."""
+        """Whether the client has stopped reading altogether, so that the transport's write buffer is full."""
         return self._write_paused and self._transport.get_write_buffer_size() >= MAX_WRITE_BUFFER_BYTES
 
     def _regulate_reading(self) -> None:
@@ -245,7 +248,7 @@ class Http2Connection(HttpConnection):
             return
         stream.request = HttpRequest(head.method, head.target, head.headers, None)
         stream.length = head.length
-        # One byte more, so that the client can exceed the limit and get a 413.
+        # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
         stream.max_body = self._limits.max_body + 1 if head.length == CHUNKED else head.length or 0
         if head.expects_continue:
             self._session.send_headers(stream.id, [(b":status", b"100")])
@@ -258,7 +261,7 @@ class Http2Connection(HttpConnection):
         if len(stream.body) > self._limits.max_body:
             raise body_too_large_error(self._limits.max_body)
         if len(stream.body) > stream.max_body:
-            raise MalformedRequestError(400, "the body is longer than Content-Length")
+            raise MalformedRequestError(400, "the request body is longer than its Content-Length")
         if event.stream_ended is None:
             if padding := event.flow_controlled_length - len(event.data):
                 self._session.increment_flow_control_window(padding, stream.id)
@@ -266,7 +269,7 @@ class Http2Connection(HttpConnection):
                 self._reserve_body(stream)
 
     def _reserve_body(self, stream: _Stream) -> None:
-        """Open the stream's window for the whole body, now or when memory is available."""
+        """Reserve memory for the whole request body, waiting if necessary, and then open the flow-control window."""
         if stream.body_reservation is not None or stream.awaits_memory:
             return
         body_budget = self._server.body_budget
@@ -287,7 +290,7 @@ class Http2Connection(HttpConnection):
 
     def _on_request_end(self, stream: _Stream) -> None:
         if stream.length not in (None, CHUNKED, len(stream.body)):
-            raise MalformedRequestError(400, "the body is shorter than Content-Length")
+            raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
         method, target, headers, _ = stream.request
         body = None if stream.length is None else bytes(stream.body)
         stream.request = HttpRequest(method, target, join_cookie_headers(headers), body)
@@ -344,7 +347,7 @@ class Http2Connection(HttpConnection):
         return max(0, min(MAX_FRAME_BYTES, self._session.local_flow_control_window(stream.id)))
 
     def _send(self) -> None:
-        """Write the queued frames, and as much of the response bodies as the windows and the transport allow."""
+        """Write the queued frames, and as much response data as flow control and the write buffer allow."""
         blocked = frames = 0
         while blocked < len(self._sending) and not (self._write_paused or self._is_scheduled):
             stream = self._sending.popleft()
@@ -375,7 +378,7 @@ class Http2Connection(HttpConnection):
             self._transport.write(output)
 
     def _finish(self, stream: _Stream) -> None:
-        """Close a stream whose whole response is queued."""
+        """Close a stream after the last frame of its response has been queued for writing."""
         if stream.rejection is not None and stream.rejection.status == 400:  # malformed (RFC 9113 section 8.1.1)
             self._session.send_stream_error(stream.id)
             self._session.charge()
@@ -416,7 +419,7 @@ class Http2Connection(HttpConnection):
     # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """Send GOAWAY and finish the open streams. The client can safely retry later streams on another connection."""
+        """Send GOAWAY and let the open streams finish. New streams are rejected, and the client can retry them."""
         if not (self._is_draining or self._is_closed):
             self._is_draining = True
             self._session.send_goaway(ErrorCodes.NO_ERROR)
@@ -451,7 +454,7 @@ class Http2Connection(HttpConnection):
         self._transport.abort()
 
     def check_timeouts(self, now: float) -> None:
-        """Enforce the header, body, write and idle timeouts, and refill the flood budget."""
+        """Enforce the header, body, write and idle timeouts, and refill the connection's `FLOOD_BUDGET`."""
         limits, session = self._limits, self._session
         session.refill(REFILL_PER_SWEEP)
         if self._is_closed:
@@ -462,7 +465,8 @@ class Http2Connection(HttpConnection):
         elif (
             not self._read_paused and session.awaits_header and now - session.incomplete_since >= limits.header_timeout
         ):
-            self._close(f"a header was incomplete after {limits.header_timeout:g} s", ErrorCodes.ENHANCE_YOUR_CALM)
+            reason = f"a frame or header block was still incomplete after {limits.header_timeout:g} s"
+            self._close(reason, ErrorCodes.ENHANCE_YOUR_CALM)
         elif not self._streams and now - self._idle_since >= limits.idle_timeout:
             self.drain()
         else:
@@ -487,7 +491,8 @@ class Http2Connection(HttpConnection):
                 body_count = sum(other.is_receiving for other in self._streams.values())
                 is_slow = self._received - stream.checked_received < elapsed * min_rate * body_count
             if is_slow:
-                self._reject(stream, rejection_response(408, f"the body arrived slower than {min_rate:.0f} bytes/s"))
+                detail = f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
+                self._reject(stream, rejection_response(408, detail))
                 return
         stream.checked_at, stream.checked_received, stream.checked_progress = now, self._received, progress
 

@@ -34,17 +34,20 @@ logging.getLogger("hpack").setLevel(logging.INFO)
 MAX_STREAMS = 100
 """Concurrent requests per connection. RFC 9113 section 6.5.2 recommends no fewer."""
 CONNECTION_WINDOW_BYTES = 1024 * 1024
-"""The connection's receive window, in bytes. It is always reopened, so that no body blocks another."""
+"""The connection-level receive window. It is replenished unconditionally, so no upload blocks another."""
 MAX_FRAMES_PER_ITERATION = 100
 """Maximum number of frames that a connection reads, and of DATA frames that it writes, per event-loop iteration."""
 FLOOD_BUDGET = 1000
-"""Maximum burst of frames that do not advance a request. nghttp2 allows the same burst of resets."""
+"""Maximum burst of useless frames, such as pings and empty DATA, before the connection is closed.
+
+nghttp2 allows the same burst of resets.
+"""
 
 _FRAME_HEADER = Struct(">IBI")  # length and type, flags, stream ID
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 _END_STREAM, _END_HEADERS = 0x1, 0x4
 _KNOWN_SETTINGS = frozenset(SettingCodes)
-# A header block needs at most two (RFC 7541 section 4.2). hpack would process any number.
+# A header block needs at most two table size updates (RFC 7541 section 4.2). hpack would process any number.
 _MANY_TABLE_SIZE_UPDATES = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
 # h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
 # stream.
@@ -58,7 +61,7 @@ class _CompressionError(ProtocolError):
 
 
 class _RequestDecoder(Decoder):
-    """An HPACK decoder that hides the headers from h2.
+    """An HPACK decoder that stores the decoded headers in `headers` instead of returning them to h2.
 
     Even with validation off, h2 would close the whole connection on an invalid Content-Length.
     """
@@ -78,7 +81,10 @@ class _RequestDecoder(Decoder):
 
 
 class _ResponseEncoder(Encoder):
-    """An HPACK encoder without a dynamic table (the client controls its size) or Huffman coding (quadratic time)."""
+    """An HPACK encoder that uses neither the dynamic table nor Huffman coding.
+
+    The client controls the size of the dynamic table, and hpack's Huffman coding takes quadratic time.
+    """
 
     header_table_size = 0  # replaces the property, through which h2 applies the client's setting
 
@@ -97,7 +103,7 @@ class Http2Session(H2Connection):
     Use `feed`, `read_events` and `take_output` instead of `receive_data` and `data_to_send`.
 
     Args:
-        max_header: The advertised limit of a request's headers, in bytes. Twice as much is a connection error.
+        max_header: The advertised size limit for a request's headers, in bytes. Twice that size closes the connection.
     """
 
     MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
@@ -115,7 +121,7 @@ class Http2Session(H2Connection):
         del self.local_settings[SettingCodes.MAX_CONCURRENT_STREAMS]
         self._reopen_window()
         self.has_backlog = False
-        """Whether the input may contain more complete frames."""
+        """Whether the input buffer may still contain complete frames that have not been processed."""
         self.incomplete_since = 0.0
         """When the first byte of the incomplete frame or header block arrived."""
         self._input = bytearray()
@@ -133,7 +139,7 @@ class Http2Session(H2Connection):
         self.has_backlog = True
 
     def read_events(self, now: float) -> Iterator[Event]:
-        """Process the frames of one event-loop iteration.
+        """Process up to `MAX_FRAMES_PER_ITERATION` buffered frames, and yield their events.
 
         Raises:
             ProtocolError: The client violated the protocol or a limit, and the connection must be closed.
@@ -141,7 +147,7 @@ class Http2Session(H2Connection):
         work = 0
         while work < MAX_FRAMES_PER_ITERATION:
             if self._budget < 0:
-                raise DenialOfServiceError("too many frames that do not advance a request")
+                raise DenialOfServiceError("the client sent too many frames that do not advance a request")
             header = self._peek() if self._read_preface() else None
             if header is not None and header[0] > self.max_inbound_frame_size:
                 raise FrameTooLargeError(f"a frame is larger than {self.max_inbound_frame_size} bytes")
@@ -232,12 +238,12 @@ class Http2Session(H2Connection):
 
     @property
     def awaits_header(self) -> bool:
-        """Whether a header block, or a frame other than DATA, is incomplete. It blocks all other input."""
+        """Whether a header block or a non-DATA frame is only partly received, which blocks all further frames."""
         header = self._peek()
         return bool(self._header_bytes) or (bool(self._input) if header is None else header[1] != _DATA)
 
     def partial_data_bytes(self, stream_id: int) -> int:
-        """Return the bytes received so far of the stream's incomplete DATA frame."""
+        """Return how many bytes of the stream's incomplete DATA frame have arrived, or 0 if there is none."""
         header = self._peek()
         return len(self._input) if header is not None and (header[1], header[3]) == (_DATA, stream_id) else 0
 
@@ -245,14 +251,18 @@ class Http2Session(H2Connection):
         self._input, self._header_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
 
     def charge(self, frames: int = 1) -> None:
-        """Charge frames to the flood budget. Once it is exhausted, `read_events` raises `DenialOfServiceError`."""
+        """Deduct useless frames from the connection's `FLOOD_BUDGET`. When it is exhausted, `read_events` raises."""
         self._budget -= frames
 
     def refill(self, frames: int) -> None:
         self._budget = min(FLOOD_BUDGET, self._budget + frames)
 
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
-        """Send one DATA frame. Each KiB exempts two window updates (stream and connection) from the flood budget."""
+        """Send one DATA frame.
+
+        For each KiB sent, the client may send two WINDOW_UPDATE frames (stream and connection) that do not count
+        against its `FLOOD_BUDGET`.
+        """
         self.send_data(stream_id, data, end_stream)
         # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
         # few KiB.
@@ -281,7 +291,10 @@ class Http2Session(H2Connection):
 
 
 def _is_request_event(event: Event) -> bool:
-    """Return whether the event advances or ends a request. The caller charges for resets, based on stream age."""
+    """Return whether the event advances or ends a request, so that its frame does not count as useless.
+
+    `Http2Connection` decides separately, from the stream's age, whether a reset counts.
+    """
     if isinstance(event, DataReceived):
         return bool(event.data or event.stream_ended)
     return isinstance(event, RequestReceived | TrailersReceived | StreamReset)

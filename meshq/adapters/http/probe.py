@@ -34,7 +34,7 @@ async def probe(
         timeout: Timeout for the probe, in seconds.
         host: Value of the Host header; `localhost:<port>` by default.
         token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
-        sibling: See `Client`.
+        sibling: The app's main client. Its idle connections are closed if they block the probe's connection.
     """
     if not path:
         return await _probe_tcp(port, timeout)

@@ -26,7 +26,7 @@ from meshq.core.http import (
 )
 
 CHUNKED = -1
-"""The `length` of a request with a chunked body."""
+"""Sentinel value of `RequestHead.length` for a request with a chunked body."""
 
 HEAD_END = b"\r\n\r\n"
 
@@ -61,9 +61,9 @@ class Limits:
     Responses that clients have not read yet have a separate budget of the same size.
     """
     max_header: int = 64 * 1024
-    """Maximum size of the request line (414), of all headers together (431), and of all trailers (431)."""
+    """Size limit for the request line (status 414) and, separately, for all headers and all trailers (431)."""
     max_headers: int = 128
-    """Maximum number of headers in a request. More get a 431."""
+    """Maximum number of headers in a request. A request with more gets a 431."""
     header_timeout: float = 10.0
     """Time allowed from the first byte of a request to the end of its head. A slower request gets a 408."""
     min_body_rate: int = 1024
@@ -72,9 +72,9 @@ class Limits:
     For untrusted clients, a higher rate applies to large bodies while other uploads are waiting for memory.
     """
     body_grace_period: float = 5.0
-    """The window over which the upload rate is measured. No body is rejected as slow before the first one ends."""
+    """The period over which the upload rate is averaged. No upload is rejected as slow during its first period."""
     idle_timeout: float = 60.0
-    """Timeout for a connection without a request, and for a client that stops reading its response."""
+    """Timeout for an idle keep-alive connection, and for a client that stops reading its response."""
     max_connections: int = 10_000
     """Maximum number of open connections across all listeners, capped at half of the file descriptor limit.
 
@@ -82,7 +82,7 @@ class Limits:
     client. If there is neither, it gets a 503.
     """
     max_slow_request_bytes: int | None = None
-    """Maximum total size of slow requests; above it, the largest get a 503. None if clients are trusted.
+    """Memory limit for slowly arriving requests, or None if clients are trusted. Above it, the largest get a 503.
 
     A request is slow if it has been incomplete for two sweep intervals and has no reservation in `max_buffered_bytes`.
     """
@@ -213,7 +213,7 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
     _check_target(method, target, _check_host(hosts, 1))
     length = _check_lengths(framing.get(b"content-length", []), limits)
     if length and not has_body:
-        raise MalformedRequestError(400, "the request ends before its body")
+        raise MalformedRequestError(400, "the request has a nonzero Content-Length but no body")
     if length is None and has_body and method != b"CONNECT":
         length = CHUNKED
         regular_headers.append((b"transfer-encoding", b"chunked"))
@@ -278,7 +278,7 @@ def join_cookie_headers(headers: Headers) -> Headers:
 
 
 def _set_host_header(authority: bytes, scheme: bytes, headers: Headers, hosts: list[bytes]) -> Headers:
-    """Set Host to `authority`, after checking that it matches `hosts`, the lowercased existing Host values."""
+    """Return `headers` with Host set to `authority`. Reject the request if an existing Host header differs."""
     if hosts:
         if [_without_default_port(host, scheme) for host in hosts] != [
             _without_default_port(authority.lower(), scheme)
@@ -289,7 +289,7 @@ def _set_host_header(authority: bytes, scheme: bytes, headers: Headers, hosts: l
 
 
 def check_partial_head(data: bytes, checked_bytes: int, limits: Limits) -> None:
-    """Reject an incomplete head that cannot become valid, instead of waiting for the timeout.
+    """Reject a partly received request head that is already invalid, instead of waiting for its timeout.
 
     Args:
         data: The bytes of the head received so far.
@@ -332,7 +332,7 @@ def _split_comma_list(values: list[bytes]) -> list[bytes]:
 
 def _check_size(raw: bytes, count: int, line_end: int, limits: Limits) -> None:
     if count > limits.max_headers:
-        raise MalformedRequestError(431, f"{count} headers exceed the limit of {limits.max_headers}")
+        raise MalformedRequestError(431, f"the request has {count} headers, over the limit of {limits.max_headers}")
     if len(raw) - line_end > limits.max_header:
         raise MalformedRequestError(431, f"the headers exceed {limits.max_header} bytes in total")
     if len(raw) > MAX_HEADER_NAME_BYTES and any(
@@ -344,7 +344,7 @@ def _check_size(raw: bytes, count: int, line_end: int, limits: Limits) -> None:
 def _check_host(hosts: list[bytes], minor_version: int) -> bytes | None:
     if len(hosts) != 1:
         if hosts:
-            raise MalformedRequestError(400, "more than one Host header")
+            raise MalformedRequestError(400, "the request has more than one Host header")
         if minor_version:
             raise MalformedRequestError(400, "the request has no Host header")
         return None
@@ -370,7 +370,7 @@ def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | N
         return None
     if target == b"*":
         if method != b"OPTIONS":
-            raise MalformedRequestError(400, "only OPTIONS may have the target *")
+            raise MalformedRequestError(400, "the request target * is allowed only with the OPTIONS method")
         return None
     absolute = _ABSOLUTE_TARGET.fullmatch(target)
     if absolute is None:
@@ -404,7 +404,7 @@ def _check_lengths(lengths: list[bytes], limits: Limits) -> int | None:
     if not lengths:
         return None
     if len(lengths) > 1:
-        raise MalformedRequestError(400, "more than one Content-Length header")
+        raise MalformedRequestError(400, "the request has more than one Content-Length header")
     if not _CONTENT_LENGTH.fullmatch(lengths[0]):
         raise MalformedRequestError(400, f"Content-Length {_format_value(lengths[0])} is not a number of bytes")
     length = int(lengths[0])
@@ -414,7 +414,7 @@ def _check_lengths(lengths: list[bytes], limits: Limits) -> int | None:
 
 
 def body_too_large_error(max_body: int) -> MalformedRequestError:
-    return MalformedRequestError(413, f"the body is over the limit of {max_body} bytes")
+    return MalformedRequestError(413, f"the request body is over the limit of {max_body} bytes")
 
 
 def _check_codings(codings: list[bytes], minor_version: int, has_length: bool) -> None:
@@ -441,7 +441,7 @@ def _expects_continue(lowercase_head: bytes, minor_version: int) -> bool:
 def _check_expectations(expectations: list[bytes]) -> bool:
     if any(expectation != b"100-continue" for expectation in expectations):
         raise MalformedRequestError(
-            417, f"the expectation {_format_value(expectations[0])} is not supported: only 100-continue is"
+            417, f"the Expect value {_format_value(expectations[0])} is not supported: use 100-continue"
         )
     return bool(expectations)
 
@@ -460,7 +460,7 @@ def _reject_request_line(raw: bytes, limits: Limits) -> NoReturn:
     if _TOKEN_PATTERN.fullmatch(method) is None:
         raise MalformedRequestError(400, f"the method {_format_value(method)} is malformed")
     if _VERSION.fullmatch(version) is None:
-        raise MalformedRequestError(400, f"the version {_format_value(version)} is not HTTP/1.1")
+        raise MalformedRequestError(400, f"the HTTP version {_format_value(version)} is malformed: use HTTP/1.1")
     if version not in (b"HTTP/1.0", b"HTTP/1.1"):
         raise MalformedRequestError(505, f"{version.decode()} is not supported: use HTTP/1.1 or 1.0")
     raise MalformedRequestError(400, f"the target {_format_value(target)} has a byte that must be percent-encoded")

@@ -201,7 +201,7 @@ class RequestReader:
 
     @property
     def received_body_bytes(self) -> int:
-        """The bytes received so far of the body being read."""
+        """The number of body bytes received so far for the current request."""
         return len(self._body if self._chunked is None else self._chunked.body)
 
     @property

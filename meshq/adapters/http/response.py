@@ -71,9 +71,10 @@ def _encode_head(response: HttpResponse, method: bytes, minor_version: int, clos
 
 @lru_cache(maxsize=4096)
 def _get_header_prefix(name: bytes) -> bytes | None:
-    """Return `b"<name>: "`, or b"" for a framing header (which is skipped), or None for an invalid name.
+    """Return the start of a header line, `b"<name>: "`.
 
-    The result is cached because the same names occur in every response.
+    The result is b"" for a framing header, which is skipped, and None for an invalid name. It is cached because the
+    same names occur in every response.
     """
     if not are_valid_header_names([name]):
         return None

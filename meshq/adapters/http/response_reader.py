@@ -69,7 +69,7 @@ class ResponseReader:
 
     def _clear(self) -> None:
         self.status = 0
-        """Set once the headers are complete."""
+        """The response's status code, or 0 until its headers are complete."""
         self._unparsed = b""
         self._headers: Headers = []
         self._keep_alive = False
@@ -116,7 +116,7 @@ class ResponseReader:
                 self._complete(bytes(self._body), self._keep_alive and not surplus)
 
     def on_eof(self) -> None:
-        """Handle EOF from the app, which completes a body without a declared length and fails any other response."""
+        """Handle EOF from the app. It completes a response without a declared length, and fails any other response."""
         self.is_reusable = False
         if self.outcome is not None:
             return
@@ -128,7 +128,7 @@ class ResponseReader:
             self._fail("the app closed the connection in the middle of its response")
 
     def on_reset(self) -> None:
-        """Handle a connection reset during a large upload by accepting a truncated 4xx response without its body.
+        """Handle a connection reset during a large upload: if a 4xx head has arrived, return it with an empty body.
 
         An app that rejects a request and closes the socket without reading the body causes a reset, and its kernel
         discards the unsent part of the response (RFC 9112 section 9.6).

@@ -28,21 +28,21 @@ from meshq.tasks import noop, wait_for_event
 __all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
 
 MAX_OVERFLOW_CONNECTIONS = 256
-"""Maximum number of connections over the limit that can be receiving a 503. Further ones are closed immediately."""
+"""How many connections over the limit are accepted in order to send a 503. Further ones are closed immediately."""
 MAX_PENDING_HANDSHAKES = 512
 """Maximum number of concurrent TLS and PROXY handshakes. Legitimate clients complete theirs quickly."""
 GUARANTEED_CONNECTIONS_PER_CLIENT = 100
-"""A client with at most this many connections never has a busy one evicted, even when the server is full."""
+"""The server never evicts a busy connection of a client that has at most this many connections."""
 
 IdentifyClient = Callable[[asyncio.Transport, str | None], ClientContext]
-"""Identifies the client of a new connection, given its transport and the address from the PROXY header, or None."""
+"""Identifies a new connection's client from its transport and its PROXY header address (None if absent)."""
 
 
 class ManagedConnection(Protocol):
     """A connection whose limits the server enforces."""
 
     def reject_over_limit(self, limit: int) -> None:
-        """Respond with 503, because `limit` connections are open."""
+        """Respond with 503, because the server has reached its limit of `limit` connections."""
 
     def check_timeouts(self, now: float) -> None: ...
     def drain(self) -> None: ...
@@ -92,7 +92,7 @@ class Server:
         self._all_closed = asyncio.Event()
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: ssl.SSLContext | None = None) -> int:
-        """Serve `handler` on one more address, over HTTPS if `tls` is given, and return the bound port."""
+        """Start serving `handler` on an address, over HTTPS if `tls` is given, and return the bound port."""
         context = ClientContext(handler)
         return await self.listen_with_context(host, port, lambda *_: context, None if tls is None else lambda: tls)
 

@@ -1,4 +1,4 @@
-"""Socket helpers: the state of a local peer, quick ACKs, and half-closing.
+"""Socket helpers for querying a local peer's state, sending immediate TCP ACKs, and half-closing.
 
 A sidecar runs on the same host as its app and its clients, so the kernel has both ends of their connections. On Linux,
 sock_diag(7) reports the peer socket's inode, which is nonzero from `accept` until `close`. For a remote peer, on
@@ -25,7 +25,7 @@ _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
 _INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
 
 _QUICKACK = getattr(socket, "TCP_QUICKACK", None)
-"""Available only on Linux. Other systems delay ACKs for less time."""
+"""The TCP_QUICKACK socket option, or None outside Linux. Other systems delay ACKs for less time."""
 
 
 def is_peer_closed(sock: Any) -> bool:

@@ -64,7 +64,7 @@ class RedisUserAdmin:
         return differences
 
     async def get_info(self) -> tuple[dict[str, Any], bool]:
-        """Return a master's INFO fields, and whether it accepts clients without a password."""
+        """Return the master's INFO fields, and whether it accepts clients without a password."""
         async with self._operation_timeout():
             master = (await self._discover_servers())[0]
             async with self._create_client(master) as client:

@@ -7,7 +7,7 @@ several items (lua/store/common.lua).
 Calls on the same key take effect in order, except while Redis has not loaded the functions yet. A call waits for at
 most two round trips, the previous one and its own, so each gets half of the timeout.
 
-After a failed round trip, Redis is marked unavailable. Calls then fail immediately until a background probe succeeds,
+After a failed round trip, Redis is marked unavailable. Calls then fail immediately until a background ping succeeds,
 so that messages are not delayed by connection attempts.
 """
 
@@ -37,7 +37,7 @@ MAX_ITEMS = 1000
 A function blocks all other Redis clients while it runs. 1,000 items take about 5 ms.
 """
 MIN_PROBE_INTERVAL_SECONDS, MAX_PROBE_INTERVAL_SECONDS = 0.1, 1.0
-"""Bounds of the exponential backoff between probes while Redis is unavailable."""
+"""Bounds of the exponential backoff between health checks while Redis is unavailable."""
 CLOSED_MESSAGE = "the store is closed"
 ESTIMATED_KEY_BYTES = 100
 """Estimated size of one key together with its small arguments."""
@@ -135,7 +135,7 @@ class RedisBatcher:
         size = ESTIMATED_KEY_BYTES * len(call.keys) + sum(len(arg) for arg in call.args if type(arg) is bytes)
         if self._pending and self._pending_bytes + size > MAX_PENDING_BYTES:
             raise StoreUnavailableError(
-                f"{self._pending_bytes} bytes are already waiting to be stored in Redis at {self._url.location}"
+                f"the write queue for Redis at {self._url.location} is full ({self._pending_bytes} bytes are waiting)"
             )
         self._pending.append(call)
         self._pending_bytes += size
@@ -219,9 +219,9 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
     """
     groups: list[list[_PendingCall]] = []
     last_group_by_script: dict[tuple[str, str], tuple[int, int]] = {}
-    """(script, slot) to the index of its latest group and that group's item count."""
+    """Maps (script, hash slot) to the index of its latest group and that group's item count."""
     last_group_by_key: dict[str, int] = {}
-    """Key to the index of the latest group that uses it."""
+    """Maps each Redis key to the index of the latest group that uses it."""
     for call in calls:
         group, item_count = last_group_by_script.get((call.script, call.slot), (-1, MAX_ITEMS))
         if item_count + call.item_count > MAX_ITEMS or any(last_group_by_key.get(key, -1) > group for key in call.keys):

@@ -21,9 +21,9 @@ from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.scripts import ScriptRunner
 
 SWEEP_LEASE_MS = 1000
-"""Time allowed for a sweep before another process can take it over."""
+"""Time that a process has to finish its sweep for expired leases before another process can take over."""
 MAX_INSTANCES_PER_ENTRY = 20
-"""If more instances of a service change together, the log entry names only the service, which readers reread."""
+"""Maximum number of instances listed in one change-log entry. Above it, readers reread the whole service."""
 _CHANGE_ID = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
 
 
@@ -36,13 +36,20 @@ class MeshState(NamedTuple):
     self_preservation: bool
     now_ms: int
     sweep_due_ms: int | None
-    """Milliseconds until the next sweep: 0 if this process must sweep now, None if it has no sweep to wait for."""
+    """Milliseconds until the next sweep for expired leases.
+
+    It is 0 if this process must sweep now, and None if no sweep is scheduled or this process cannot run the one that is
+    due.
+    """
     is_full: bool
     """Whether `subjects` lists all services rather than only the changed ones."""
     subjects: tuple[str, ...]
-    """Service names. A list of changes can also hold `<service>/<id>`, and `<service>/` for service-level data."""
+    """The services to read, or the changed records: `<service>`, `<service>/<instance ID>` or `<service>/`.
+
+    `<service>/` means that only service-level data, such as the route policy, has changed.
+    """
     can_sweep: bool
-    """Whether this Redis user can write the leases of all services, and therefore takes part in sweeping."""
+    """Whether this Redis user may write all services' leases, and can therefore evict expired instances."""
     is_truncated: bool
     """Whether `subjects` omits services because the mesh has more than one reply can list."""
 
@@ -52,7 +59,10 @@ class MeshState(NamedTuple):
 
 
 def format_subjects(service: str, instances: Sequence[str]) -> list[str]:
-    """Return the change-log subjects for the given instances. An instance ID of "" means the whole service."""
+    """Return the names under which changes to `instances` appear in the change log.
+
+    An instance ID of "" means the whole service.
+    """
     return (
         [service]
         if len(instances) > MAX_INSTANCES_PER_ENTRY or "" in instances
@@ -90,13 +100,13 @@ class ChangeLog:
         self._scripts = scripts
         self._keys = keys
         self._unlogged: dict[str, int] = {}
-        """Subjects not yet appended to the log, each with the time of its next lease or pause expiry (-1 for none)."""
+        """Maps each changed record that is not in the log yet to its next lease or pause expiry time (-1 for none)."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
-        """Return the mesh-wide state and, optionally, the changed subjects.
+        """Return the mesh-wide state and, if `since` is given, the services and instances changed since then.
 
         Args:
-            service: The service that has just sent a heartbeat, or "". It is listed again if Redis has lost its name.
+            service: The service that has just sent a heartbeat, or "". It is added to the service list if missing.
             since: Position after which changes are listed. If None, no subjects are returned.
         """
         if self._unlogged:
@@ -153,7 +163,7 @@ class ChangeLog:
     async def finish_sweep(
         self, changed_subjects: Sequence[str], due_ms: int, self_preservation: bool, empty_services: Sequence[str]
     ) -> None:
-        """Log the changes found by a sweep, and schedule the next sweep.
+        """Append the changes found by a lease sweep to the change log, and schedule the next sweep.
 
         Args:
             changed_subjects: The changed services and instances (see `format_subjects`).
@@ -168,7 +178,7 @@ class ChangeLog:
         self._mark_logged(unlogged)
 
     async def new_epoch(self, epoch: str) -> None:
-        """Start a new epoch to signal data loss, unless `epoch` has already been replaced."""
+        """Start a new registry epoch, which signals data loss to readers, if `epoch` is still the current one."""
         await self._run("new_epoch", epoch)
 
     async def reserve_evictions(self, count: int, max_per_second: int) -> int:

@@ -46,7 +46,7 @@ MAX_CONNECTIONS = 100
 """Maximum number of connections to each server."""
 MAX_REPLY_BYTES = 16 * 1024 * 1024
 MAX_REPLY_PARTS = 100_000
-"""Maximum number of lines and strings in one reply: several times the largest reply that meshq requests."""
+"""Maximum number of lines and strings in one Redis reply. Valid replies have several times fewer."""
 
 
 class RedisCommand(NamedTuple):
@@ -132,7 +132,7 @@ class ServerConnection:
             raise reply
         if self._is_demoted and reply[0] != b"master":
             await self.close_idle()
-            raise ReadOnlyError("it is a replica")
+            raise ReadOnlyError("the Redis server is a replica")
         self._is_demoted = False
 
     async def get_slot_ranges(self) -> Any:
@@ -168,7 +168,7 @@ class _DynamicTlsConnection(Connection):
 
 
 class ReplyTooLargeError(RedisError):
-    """A reply exceeds the size of any data that meshq writes, so another application must have written it.
+    """A Redis reply is larger than any data that meshq writes, so another application must have written it.
 
     The connection is closed, because the rest of the reply is not read.
     """
@@ -179,7 +179,7 @@ class BoundedParser(_AsyncRESP2Parser):
 
     async def _read(self, length: int) -> bytes:
         if self._pos + length > MAX_REPLY_BYTES or len(self._chunks) > MAX_REPLY_PARTS:
-            raise ReplyTooLargeError(f"a reply exceeds {MAX_REPLY_BYTES} bytes or {MAX_REPLY_PARTS} parts")
+            raise ReplyTooLargeError(f"a Redis reply exceeds {MAX_REPLY_BYTES} bytes or {MAX_REPLY_PARTS} parts")
         data: bytes = await super()._read(length)
         return data
 
@@ -258,9 +258,9 @@ async def gather_responsive(requests: Iterable[Awaitable[T]], grace_seconds: flo
 
 CLUSTER_SLOTS = 16384
 MAX_REDIRECTS = 5
-"""Maximum number of times that one command is routed. Keys migrate rarely, and one slot at a time."""
+"""Maximum number of attempts for a command that Redis Cluster redirects. Keys migrate rarely, a slot at a time."""
 CONNECT_TIMEOUT_FRACTION = 0.5
-"""Fraction of the call timeout allowed for connecting to a node, so that a call can detect a dead host in time."""
+"""Fraction of the call timeout allowed for connecting to a cluster node, so that a dead host is detected early."""
 SLOT_MIGRATION_DELAY_SECONDS = 0.05
 """Delay before retrying after TRYAGAIN. During a slot migration, Redis rejects multi-key calls with missing keys."""
 
@@ -272,7 +272,7 @@ class _RoutedCommand:
     command: RedisCommand
     server: Address
     asking: bool = False
-    """Whether to send ASKING first: an ASK redirect moved this command, but not its slot."""
+    """Whether to send ASKING before the command, because Redis redirected it with ASK rather than MOVED."""
     reply: Any = None
 
 
@@ -400,7 +400,10 @@ SENTINEL_GRACE_SECONDS = 0.1
 
 class _MasterConnection(SentinelManagedConnection, _DynamicTlsConnection):
     async def on_connect_check_health(self, check_health: bool = True) -> None:
-        """Also verify that the server is a master, because a partitioned Sentinel can report a former one."""
+        """Run the connection handshake, and verify that the server is a master.
+
+        A partitioned Sentinel can report a former master.
+        """
         await super().on_connect_check_health(check_health)
         await self.send_command("ROLE", check_health=False)
         try:
@@ -431,13 +434,13 @@ class SentinelClient:
         states = [reply for reply in await gather_responsive(requests, SENTINEL_GRACE_SECONDS) if reply is not None]
         if not states:
             raise MasterNotFoundError(
-                f"the Sentinels report no running master {name!r}: check the name after the / of the URL"
+                f"the Sentinels report no running master {name!r}: check the master name in the URL's path"
             )
         latest = max(states, key=lambda state: int(state[b"config-epoch"]))
         return latest[b"ip"].decode(), int(latest[b"port"])
 
     async def _query_sentinel(self, host: Address, name: str) -> dict[bytes, bytes] | None:
-        """Return one Sentinel's state of the master, or None if the master is unknown or down."""
+        """Return one Sentinel's information about the master, or None if the master is unknown or down."""
         url = self._url
         try:
             return await self._fetch_master_state(host, name, url.sentinel_user, url.sentinel_password)

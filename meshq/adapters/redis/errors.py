@@ -23,11 +23,11 @@ ACL_HINT = "`meshq policy apply` grants them to every service in the access poli
 
 
 class FunctionMissingError(exceptions.ResponseError):
-    """A function is missing from Redis, and the library could not be loaded."""
+    """A Lua function is missing from Redis, and meshq's function library could not be loaded."""
 
 
 class NotAClusterError(exceptions.ResponseError):
-    """The server rejected CLUSTER SLOTS."""
+    """The Redis server is not in cluster mode: it rejected CLUSTER SLOTS."""
 
 
 def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
@@ -95,7 +95,7 @@ def is_generic_error(reply: object) -> bool:
 
 
 def is_data_error(reply: object) -> bool:
-    """Return whether a function failed because of invalid data in its keys. It may still work for other keys."""
+    """Return whether the reply reports that a Lua function failed because its keys hold invalid data."""
     # redis-py leaves an unrecognised error code at the start of the message.
     return isinstance(reply, exceptions.ResponseError) and str(reply).startswith("BADDATA ")
 

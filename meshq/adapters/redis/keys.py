@@ -11,7 +11,7 @@ from meshq.interfaces import BroadcastChannel
 
 
 class RegistryKeys:
-    """The names of a mesh's registry keys. The methods return them in the order of the scripts' KEYS."""
+    """The Redis key names of a mesh's registry. Each method returns the KEYS list for a Lua script."""
 
     def __init__(self, mesh: str) -> None:
         self._mesh = mesh
@@ -19,13 +19,14 @@ class RegistryKeys:
         self.log = self.mesh[1]
         self.services = self.mesh[2]
         self.leases = f"mq:{{{mesh}:}}:lease"
-        """A lease key that belongs to no service. lua/mesh/read_changes.lua tests the user's ACL against it."""
+        """A dummy lease key. read_changes.lua checks write access to it to find out if the user can write all leases.
+        """
         self.broadcasts = {
             BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
             BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
             BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
         }
-        """Broadcast streams, accessed without a Lua function. Services can write only to the activations stream."""
+        """The stream key of each broadcast channel. A service's Redis user can write only to the activations stream."""
 
     def service(self, service: str) -> list[str]:
         names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")

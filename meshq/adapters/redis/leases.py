@@ -28,7 +28,7 @@ from meshq.core.registry.instances import (
 from meshq.interfaces import RegistryUnavailableError
 
 MAX_CONSECUTIVE_SWEEPS = 3
-"""Maximum number of sweeps in one call to `LeaseSweeper.read_changes`."""
+"""Maximum number of lease sweeps that one call to `LeaseSweeper.read_changes` runs."""
 
 
 class EvictionCandidate(NamedTuple):
@@ -50,7 +50,7 @@ class EvictionCandidate(NamedTuple):
 
 
 class LeaseSweeper:
-    """Runs lease sweeps when the mesh-wide state assigns one to this process."""
+    """Scans all services for expired leases and pauses, and evicts instances, when it is this process's turn."""
 
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys, change_log: ChangeLog, ttl_ms: int) -> None:
         self._scripts = scripts
@@ -60,7 +60,7 @@ class LeaseSweeper:
         """How long evictions are suspended after a Redis restart or failover, or after an expired lease is renewed."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
-        """Run any sweeps that are assigned to this process, and return the result of `ChangeLog.read_changes`."""
+        """Read the change log like `ChangeLog.read_changes`, first running any lease sweep that is due."""
         state = await self.change_log.read_changes(service, since)
         for _ in range(MAX_CONSECUTIVE_SWEEPS):
             if state.sweep_due_ms != 0:

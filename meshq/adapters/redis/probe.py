@@ -22,7 +22,7 @@ from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_lis
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20
-"""The default of MESHQ_MAX_BODY."""
+"""Size of the test value that is sent to Redis. It equals the default of MESHQ_MAX_BODY."""
 KEY_PLACEHOLDER = "<key>"
 COMMANDS = (
     "PING",
@@ -35,12 +35,12 @@ COMMANDS = (
     "ZRANGE <key> 0 1; ZRANGEBYSCORE <key> 0 1; ZRANGEBYLEX <key> - +",
     "XADD <key> MAXLEN ~ 1 * a 1; XRANGE <key> - +; XREVRANGE <key> + -; XREAD BLOCK 1 STREAMS <key> 0",
 )
-"""The commands that the ACL rules in core/acl/permissions.py allow. The key is deleted after each line."""
+"""Sample uses of the commands that meshq's ACL rules allow. The test key is deleted after each line."""
 _SERVER_HINT = "meshq needs Redis 7 or later, or Valkey, with these commands enabled (see rename-command in redis.conf)"
 
 
 async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -> list[Finding]:
-    """Return one finding for each group of operations.
+    """Test the Redis commands, Lua functions and value size that meshq needs, and return the findings.
 
     Raises:
         OSError: Redis is unavailable, is a replica, or rejects the login.
@@ -68,7 +68,7 @@ class _Probe:
             f"mq:{{{mesh}:{self._name}}}:key",
             f"meshq:{mesh}:offset:{{{self._name}}}",
         )
-        """One key for each prefix: the mesh's records, a service's records, and the store."""
+        """One test key for each of meshq's key prefixes: mesh-wide records, a service's records, and the store."""
 
     async def check_commands(self) -> Finding:
         # Check that the keys can be deleted before writing to them.
@@ -99,7 +99,7 @@ class _Probe:
         if denied:
             return denied
         if isinstance(delete, NoPermissionError):
-            hint = "they are not loaded yet, and this user cannot delete a test copy: run the check as an administrator"
+            hint = "the functions are not loaded, and this user cannot delete a test copy: run as a Redis administrator"
             return [Finding(CheckStatus.WARNING, "meshq's functions were not tested", hint)]
         try:
             errors = await self._collect_errors(
@@ -112,7 +112,7 @@ class _Probe:
             await self._execute([self._function_command("DELETE", self._name)])
 
     async def check_large_value(self) -> Finding:
-        """Send a value as large as a stored response can be. Redis closes the connection if it exceeds a limit."""
+        """Check that Redis accepts a value as large as a stored response. If not, Redis closes the connection."""
         operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
         with suppress(*REDIS_ERRORS):
             if not await self._collect_errors([RedisCommand(self._keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):

@@ -24,7 +24,7 @@ from meshq.core.subscriptions import records
 from meshq.core.subscriptions.records import SubscriptionRecord
 
 CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
-"""Flag name as stored in Redis, to the boolean field of `CurrentVersionRecord`."""
+"""Maps each flag name stored in Redis to the corresponding boolean field of `CurrentVersionRecord`."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 T = TypeVar("T")
 
@@ -41,13 +41,13 @@ class InstanceRecord(NamedTuple):
 
 
 class InstanceEntry(NamedTuple):
-    """A decoded instance, with the lease status that determines whether a sweep is needed."""
+    """A decoded instance, with flags that show whether its lease or pause has expired."""
 
     instance: Instance
     is_expired: bool
     """Whether the lease has expired but the instance has not been evicted."""
     has_unlogged_change: bool
-    """Whether a lease or pause has expired and no sweep has recorded that yet."""
+    """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
     is_evictable: bool
     """Whether the lease expired at least one TTL ago and the instance has not been evicted."""
 
@@ -276,7 +276,7 @@ def _unpack_map(packed: bytes) -> dict[Any, Any]:
 
 
 def operators_only_policy(service: str) -> Policy:
-    """Return the fail-closed substitute for a policy whose `allow` list cannot be parsed."""
+    """Return a route policy that allows only operators, for use when the stored `allow` list cannot be parsed."""
     return Policy(service, allow=frozenset({OPERATOR_NAME}))
 
 

@@ -53,14 +53,14 @@ from meshq.interfaces import (
 log = logging.getLogger(__name__)
 CALLERS_TTL_MS = 24 * 3_600_000
 MAX_TRACKED_INSTANCES = 10_000
-"""Maximum number of instances for which a client tracks write counts. The least recently written is dropped."""
+"""Maximum number of instances whose write counts are tracked. The least recently updated one is dropped first."""
 MAX_SERVICES = 10_000
-"""Same as the limit on the services in a snapshot (lua/mesh/read_changes.lua)."""
+"""Maximum number of services whose load reports are read. Snapshots have the same limit (read_changes.lua)."""
 STREAM_READ_COUNT = 1000
 ONLY_NEW_ENTRIES = "$"
 """The stream id that makes XREAD return only new entries."""
 _CHANGE_LOG_OPS = {"set_metadata": "describe", "request_drain": "order_drain", "put_current_version": "keep_current"}
-"""Script name to the `op` value stored in the change log, where the two differ."""
+"""Maps a Lua script's name to the `op` value that it stores in the change log, if the two differ."""
 
 
 class RedisRegistry:
@@ -91,13 +91,13 @@ class RedisRegistry:
         self._keys = RegistryKeys(mesh)
         self._scripts = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls, single_connection=True))
         self._blocking_scripts = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
-        """Uses separate connections, so that blocking reads do not delay other calls."""
+        """Runs blocking reads on separate connections, so that they do not delay other calls."""
         self._change_log = ChangeLog(self._scripts, self._keys)
         self._sweeper = LeaseSweeper(self._scripts, self._keys, self._change_log, ttl_ms)
         self._snapshot_reader = SnapshotReader(self._scripts, self._blocking_scripts, self._keys, self._sweeper)
         self._unreadable_reports = LogDeduplicator()
         self._write_counts: dict[tuple[str, str, int], int] = {}
-        """(service, instance ID, generation) to the number of writes, for the instances that this process owns.
+        """The number of writes to each instance that this process owns, keyed by (service, instance ID, generation).
 
         A lower count in Redis means that writes were lost in a failover or crash.
         """

@@ -32,7 +32,7 @@ from meshq.interfaces import RegistryPermissionError, RegistryUnavailableError
 
 log = logging.getLogger(__name__)
 PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
-"""Script directory to the file that is prepended to each of its scripts."""
+"""Maps each Lua script directory to the shared file that is prepended to its scripts."""
 READ_ONLY_FUNCTIONS = frozenset(
     ("service/snapshot", "service/read_instances", "service/reports", "store/get_request", "store/get"),
 )
@@ -149,7 +149,7 @@ MAX_LOGGED_BYTES = 100
 
 
 class UnreadableReplyError(RegistryUnavailableError):
-    """A reply exceeds the size of any data that meshq writes.
+    """A Redis reply is larger than any data that meshq writes.
 
     Stream readers skip such a reply. Otherwise, the client that wrote the data could block all of them.
     """
@@ -168,7 +168,7 @@ class LogDeduplicator:
         self._seen: set[Hashable] = set()
 
     def is_new(self, *error_key: Hashable) -> bool:
-        """Return True the first time an error is seen. Always return False after `MAX_LOGGED_ERRORS` errors."""
+        """Return True the first time that `error_key` is seen, unless `MAX_LOGGED_ERRORS` keys are already tracked."""
         if error_key in self._seen or len(self._seen) >= MAX_LOGGED_ERRORS:
             return False
         self._seen.add(error_key)
@@ -213,7 +213,10 @@ class ScriptRunner:
         return replies
 
     def filter_valid_subjects(self, subjects: Iterable[bytes], key: str) -> Iterator[str]:
-        """Yield the subjects that start with a valid service name. Log the others as invalid data in `key`."""
+        """Yield the change-log names (`<service>[/<instance ID>]`) whose service name is valid.
+
+        Each invalid name is logged once, as invalid data in the Redis key `key`.
+        """
         for subject in subjects:
             try:
                 text = subject.decode()
@@ -257,5 +260,8 @@ class ScriptRunner:
 
 
 def mark_reported_call(keys: RegistryKeys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:
-    """Build the call that marks changes up to `until_ms` as logged. An instance ID of "" means the whole service."""
+    """Build the Lua call that marks a service's changes up to `until_ms` as appended to the change log.
+
+    An instance ID of "" means the whole service.
+    """
     return FunctionCall("service/mark_reported", keys.service(service), (until_ms, *instances))

@@ -39,7 +39,7 @@ MAX_LOGGED_CHARS = 100
 
 
 class ServiceSnapshot(NamedTuple):
-    """One service's part of the snapshot. The lease statistics date from the last full read of the service."""
+    """One service's part of the registry snapshot. Its lease counts are updated only when all its data is read."""
 
     service: ServiceRecord
     policy: Policy | None
@@ -49,7 +49,7 @@ class ServiceSnapshot(NamedTuple):
     """The number of instances that have not been evicted."""
     expired_count: int
     has_unlogged_change: bool
-    """Whether a lease or pause has expired and no sweep has recorded that yet."""
+    """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
     has_evictable_instance: bool
     created_at: bytes
     """When the first instance registered. A changed value means that the service's data was lost."""
@@ -59,7 +59,7 @@ class ServiceSnapshot(NamedTuple):
 
     @property
     def has_data(self) -> bool:
-        """Whether the service has any data besides its name, which any user can add to the list of services."""
+        """Whether the service has major versions, instances or a route policy, rather than just a listed name."""
         return bool(self.service.majors or self.service.instances or self.policy_ms)
 
 
@@ -175,19 +175,22 @@ class ServiceDecoder:
 
 
 def _parse_recovered_at(text: bytes, now_ms: int) -> int:
-    """Parse the time of the last lease recovery. A future time would block all evictions, so it is read as 0."""
+    """Parse the time at which an expired lease was last renewed, or return 0 if it is invalid or in the future.
+
+    A future time would block all evictions.
+    """
     is_valid = text.isdigit() and len(text) < MAX_LOGGED_CHARS
     return recovered_at_ms if is_valid and (recovered_at_ms := int(text)) <= now_ms else 0
 
 
 MAX_INSTANCE_READS_PER_SECOND = 40_000
-"""Budget for full reads, in instance records per second across all watchers.
+"""Target load on Redis from full snapshot reads, in instance records per second across all watchers.
 
 Each record costs Redis about 7 us. A watcher does a full read every 0.25 s in a mesh of 100 instances, every 25 s with
 1,000 instances, and about once a minute with 1,500.
 """
 MAX_FULL_READ_INTERVAL_SECONDS = 600.0
-"""Maximum interval between a watcher's full reads, and thus the maximum age of load values and heartbeat times.
+"""Maximum interval between a watcher's full snapshot reads, which refresh load values and heartbeat times.
 
 With 5,000 instances, full reads take 30 % of Redis's time, and more in a larger mesh. The limit is doubled for a read
 that follows a change, because all watchers are notified together and would do their full reads simultaneously.
@@ -197,16 +200,16 @@ POLLING_THRESHOLD_INSTANCES = 3000
 POLL_INTERVAL_RANGE_SECONDS = (0.5, 1.1)
 """The range from which each polling interval is drawn at random."""
 MAX_INSTANCES_FOR_SWEEP_TIMER = 500
-"""Up to this number of instances, every watcher sets a timer for the next sweep.
+"""In a mesh of up to this many instances, every watcher sets a timer for the next sweep for expired leases.
 
 In a larger mesh, heartbeats are frequent enough to trigger the sweep on time.
 """
 MIN_NOTIFY_INTERVAL_SECONDS = 0.1
 """Minimum interval between two change notifications to a watcher."""
 COOLDOWN_FACTOR = 10
-"""Notifications are also spaced by this multiple of the last read's duration, to limit the load on a busy Redis."""
+"""Change notifications are spaced by this multiple of the last snapshot's read time, to spare a busy Redis."""
 MAX_COOLDOWN_SECONDS = 0.5
-"""Upper bound of the delay that results from `COOLDOWN_FACTOR`."""
+"""Upper bound of the delay between change notifications when snapshot reads are slow."""
 
 
 class SnapshotReader:
@@ -340,10 +343,11 @@ def _group_by_service(
 
 
 def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], guard_ms: int) -> bool:
-    """Return whether a full read shows unlogged expiries, overdue evictions or a stale self-preservation flag.
+    """Return whether the registry data shows that a sweep for expired leases is overdue.
 
-    This happens while another process is sweeping, after a process crashed during its sweep, or when many instances
-    recover at the same time.
+    The signs are expiries missing from the change log, overdue evictions, and a stale self-preservation flag. They
+    occur while another process is sweeping, after a process crashed during its sweep, or when many instances recover at
+    the same time. The result is False after an incremental read.
     """
     if not state.is_full:
         return False

@@ -54,7 +54,7 @@ While Redis is marked unavailable, operations fail immediately.
 TRANSFER_TIMEOUT_FACTOR = 10
 """Multiplier applied to the timeout for the transfer of a large response."""
 REFERENCE_PREFIX = b"@"
-"""Marks a stored value as a reference to a large response. An encoded response starts with a hex digit."""
+"""Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
 QUOTA_HASH_TAG, BYTES_QUOTA = "room", "bytes"
 EVICTED_MESSAGE = (
     "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
@@ -94,7 +94,7 @@ class RedisStore:
         self._retention = retention or RetentionLimits()
 
     async def open(self) -> None:
-        """Check that Redis is available. If it is not, keep probing it in the background."""
+        """Check that Redis is available. If it is not, keep checking in the background."""
         await self._batcher.open()
 
     async def close(self) -> None:
@@ -287,12 +287,15 @@ class RedisStore:
                 )
 
     def _quota_keys(self, kind: str, service: str) -> list[str]:
-        """Return the mesh-wide and per-service counter keys. For a kind without shares, both are the mesh-wide key."""
+        """Return the keys of the mesh-wide and per-service quota counters.
+
+        Only the byte quota is tracked per service. For any other kind, both keys are the mesh-wide key.
+        """
         mesh_key = f"{self._prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
         return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA else mesh_key]
 
     def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
-        """Return the Redis keys for the whole scope, for this request's digest only, and for the retry state."""
+        """Return the three Redis keys of an idempotency key: without and with the request digest, and retry state."""
         name = f"{self._prefix}:once:{{{key.service}}}:{key.scope}"
         return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
 

@@ -45,7 +45,7 @@ class RedisUrl:
     """The master's name in the Sentinel configuration."""
     sentinel_user: str = ""
     sentinel_password: str = ""
-    """Password for the Sentinels. If they require one and this is empty, `user` and `password` are tried."""
+    """Password for the Sentinels. If it is empty and they require one, the master's credentials are tried."""
 
     @property
     def location(self) -> str:
@@ -93,7 +93,7 @@ def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
     path = [unquote(part) for part in parts.path.split("/") if part]
     master = path.pop(0) if kind is RedisKind.SENTINEL and path else ""
     if kind is RedisKind.SENTINEL and not master:
-        raise ValueError(f"the registry URL does not name the master: use {EXAMPLE_URLS[kind]}")
+        raise ValueError(f"the registry URL does not name the Sentinel master: use {EXAMPLE_URLS[kind]}")
     default_port = DEFAULT_SENTINEL_PORT if kind is RedisKind.SENTINEL else DEFAULT_PORT
     addresses = tuple(_parse_host(host, default_port) for host in (hosts or "localhost").split(","))
     if kind is RedisKind.SERVER and len(addresses) > 1:

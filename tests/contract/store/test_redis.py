@@ -280,7 +280,7 @@ async def test_calls_are_rejected_when_pending_bytes_exceed_limit(stores: RedisS
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     errors = [outcome for outcome in outcomes if outcome is not None]
     assert 1 <= len(errors) <= 10
-    assert all(isinstance(outcome, StoreUnavailableError) and "already waiting" in str(outcome) for outcome in errors)
+    assert all(isinstance(outcome, StoreUnavailableError) and "write queue" in str(outcome) for outcome in errors)
     assert await store.get_request("shop", "r0") == RequestRecord(result, "orders")
 
 

@@ -59,7 +59,7 @@ def test_valid_redis_url_is_parsed(url: str, parsed: RedisUrl, where: str) -> No
         ("redis://redis/zero", "must be a database number"),
         ("redis://redis/0/1", "must be a database number"),
         ("redis://redis?ssl_cert_reqs=none", "MESHQ_TLS_CA"),
-        ("redis+sentinel://s1,s2", "does not name the master"),
+        ("redis+sentinel://s1,s2", "does not name the Sentinel master"),
         ("redis+sentinel://s1,s2/main/zero", "must be a database number"),
         ("redis+sentinel://s1/main?password=s3cret", "sentinel_password"),
         ("redis+cluster://c1,c2/3", "a Redis cluster has only database 0"),

@@ -131,12 +131,12 @@ def test_large_frame_may_have_extra_elements_after_body() -> None:
 @pytest.mark.parametrize(
     ("read", "elements", "message"),
     [
-        (frames.decode_hello, [0, {}], "HELLO has no valid `requests` limit"),
+        (frames.decode_hello, [0, {}], "HELLO frame has no valid `requests` limit"),
         (frames.decode_id, [4, "x"], "a frame of kind 4 has no valid ID"),
         (frames.decode_request, [1, 1, b"GET", b"orders", [], None], "no origin-form target of at most 8192 bytes"),
         (frames.decode_request, [1, 1, b"GET", b"/", [b"Host", b"a"] * 2, None], "more than one Host"),
         (frames.decode_request, [1, 1, b"GET", b"/", [b"X", b"y"] * 513, None], "513 headers exceed the limit of 512"),
-        (frames.decode_response, [2, 1, 99, [], b""], "RESPONSE has no valid status"),
+        (frames.decode_response, [2, 1, 99, [], b""], "RESPONSE frame has no valid status"),
     ],
 )
 def test_decode_error_names_the_cause(read: Callable[[list[Any]], object], elements: list[Any], message: str) -> None:

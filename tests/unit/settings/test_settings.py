@@ -161,7 +161,7 @@ INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("DNS_PORT", "70000", "65535"),
     ("INTERCEPT", "8081", "address|service"),
     ("INTERCEPT", "99999=orders", "'99999' is not a whole number from 1 to 65535"),
-    ("INTERCEPT", "8081=a,8081=b", "named twice"),
+    ("INTERCEPT", "8081=a,8081=b", "listed twice"),
     ("INTERCEPT", "8081=orders@x", "not a version selector"),
     ("HOST_PORTS", "80,x", "'x' is not a whole number"),
     ("PASSTHROUGH", "a.example,https://b.example", "'https://b.example' is not a host such as example.com"),

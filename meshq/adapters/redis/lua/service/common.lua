@@ -21,7 +21,7 @@
 --   7 unsaid   zset    <id>, or '' for the whole service, scored by the time of a change that may be missing from the
 --                      mesh's change log.
 --   8 reports  hash    <id>: "<time> <load report>" (core/registry/load_reports.py)
---                      :<queue>: the same for a replay subscription's progress, whichever instance reported it
+--                      :<queue>: the same format, for a subscription's progress in replaying a stream
 --   9 paused   hash    <id> of a deregistered or deleted instance: its operator pause (msgpack), retained until the
 --                      time in the field `kept`.
 --

@@ -1,4 +1,4 @@
--- Stores or deletes the progress of a replay subscription.
+-- Stores or deletes a subscription's progress in replaying an event stream.
 -- KEYS: see common.lua.
 -- ARGV: the subscription's queue, the encoded progress report ('' to delete it).
 -- Returns: 0.

@@ -1,4 +1,4 @@
--- Lists the load reports of instances that are not evicted, and the progress of replay subscriptions.
+-- Lists the load reports of instances that are not evicted, and subscriptions' stream replay progress.
 -- KEYS: see common.lua.
 -- ARGV: none.
 -- Returns: msgpack of a flat list of fields and values from the hash `reports`.
