@@ -1,4 +1,4 @@
-"""Administrator access to RabbitMQ and Redis: `meshq check` inspects them, and `meshq policy` changes their users."""
+"""Administrator access to RabbitMQ and Redis, for `meshq check` (diagnostics) and `meshq policy` (user management)."""
 
 import asyncio
 import os
@@ -62,7 +62,7 @@ class ServerAdmin:
             exit_with_error(EXIT_INVALID_SETTINGS, str(error))
 
     def check_broker(self, size: MeshSize) -> Iterator[Finding]:
-        """Check RabbitMQ's certificates and configuration, and probe the operations that meshq needs."""
+        """Check RabbitMQ's certificates and configuration, then test each broker operation that meshq needs."""
         url = self._broker_url
         yield from _check_certificates(url.hosts if url.tls else ())
         try:
@@ -73,7 +73,7 @@ class ServerAdmin:
             yield from check_broker(facts, url.vhost, size)
             has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in facts.nodes)
             if has_alarm or url.vhost not in {vhost["name"] for vhost in facts.vhosts}:
-                return  # reported above, and the probe could only fail
+                return  # already reported above; the test operations would only fail too
         yield from _run_probe(
             probe_broker(url, create_client_context(*tls_files(os.environ)) if url.tls else None, self._stats_sources)
         )
@@ -93,19 +93,22 @@ class ServerAdmin:
         )
 
     def check_redis(self, size: MeshSize) -> Iterator[Finding]:
-        """Check Redis's certificates and configuration, and probe the operations that meshq needs."""
+        """Check Redis's certificates and configuration, then test each Redis command that meshq needs."""
         yield from _check_certificates(self._redis_url.hosts if self._redis_url.tls else ())
         probe_findings = _run_probe(probe_redis(self._redis_url, self._redis_tls, self._mesh))
         try:
             info, is_open = asyncio.run(self.redis.get_info())
             yield from check_redis(info, is_open, size, datetime.now(UTC))
         except OSError as error:
-            yield Finding(CheckStatus.FAILED, "cannot read the server's configuration", str(error))
+            yield Finding(CheckStatus.FAILED, "cannot read the Redis server's configuration", str(error))
         yield from probe_findings
 
 
 def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
-    """Run a probe, treating SIGTERM like Ctrl-C so that the probe still deletes its temporary resources."""
+    """Run a coroutine that tests a server's operations, and return its findings.
+
+    SIGTERM is treated like Ctrl-C, so that the coroutine still deletes its temporary queues and keys.
+    """
     previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         return asyncio.run(probe)
@@ -114,7 +117,7 @@ def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
 
 
 def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
-    """Check the TLS certificates of the reachable hosts. Other checks report the unreachable ones."""
+    """Check the TLS certificate of each reachable host. Unreachable hosts are skipped: other checks report them."""
     ssl_context = create_client_context(*tls_files(os.environ))
     certificates = []
     for host, port in hosts:

@@ -27,7 +27,7 @@ STREAM_READ_TIMEOUT_SECONDS = 45.0
 
 
 class MeshUnreachableError(Exception):
-    """The mesh is unreachable. The message suggests a fix."""
+    """The CLI cannot connect to the mesh. The error message suggests a fix."""
 
 
 class ApiError(Exception):
@@ -52,7 +52,7 @@ class MeshClient(Protocol):
         """Send a request to the control API, and return its successful response. `timeout` is in seconds."""
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
-        """Call the service at `address`. `request.target` is the app's own path; `timeout` is in seconds."""
+        """Call the service at `address`. `request.target` is the path within that service; `timeout` is in seconds."""
 
     def publish(self, request: HttpRequest) -> HttpResponse:
         """Publish one event or a batch. `request.target` is `/v1/publish/<event>`."""

@@ -36,7 +36,9 @@ from meshq.core.http import HttpRequest, HttpResponse
 
 
 def create_client(control: str | None) -> client.MeshClient:
-    """Return a client for the first available mesh. Exit with code 64 if a setting is invalid.
+    """Return a client for the mesh that the command should use. Exit with code 64 if a setting is invalid.
+
+    The module docstring lists the order in which the connection settings are tried.
 
     Args:
         control: The value of `--control`: a URL, or the directory of a dev mesh. None if it was not given.
@@ -158,7 +160,10 @@ def quote_segment(text: str) -> str:
 
 
 SCALE_TIMEOUT_SECONDS = 20.0
-"""Timeout for a scaling request. On the first request, the control API takes two samples five seconds apart."""
+"""Timeout for fetching scaling decisions.
+
+On the first request, the control API must sample the queue statistics twice, five seconds apart.
+"""
 
 ServiceAndMajor = Annotated[
     str, typer.Argument(metavar="SERVICE[@MAJOR]", help="Service with an optional major version: orders or orders@2.")
@@ -190,7 +195,7 @@ def fetch_scaling_decisions(mesh_client: client.MeshClient, service: str, major:
 
 
 def open_signals_client(signals: str | None, control: str | None) -> AbstractContextManager[client.MeshClient]:
-    """Open a client for `meshq signals` if its URL is configured, otherwise for the mesh."""
+    """Open a client for the autoscaling service (`meshq signals`) if its URL is set, otherwise for the control API."""
     if signals:
         reject_ignored("with --signals", {"--control": control})
     url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))

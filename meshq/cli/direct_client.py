@@ -40,7 +40,10 @@ class DirectClient:
         logging.disable()  # errors are reported in the responses instead
         self._runner = asyncio.Runner()
         self._lock = threading.Lock()
-        """`meshq top` sends requests from several threads, and one of them may still be running at `close`."""
+        """Lets only one thread at a time use the event loop.
+
+        `meshq top` sends requests from several threads, and a request may still be running when `close` is called.
+        """
         self._closed = False
         try:
             self._mesh = self._runner.run(self._open(broker, registry, environment))
@@ -86,7 +89,7 @@ class DirectClient:
     def sleep(self, seconds: float) -> None:
         with self._lock:
             if not self._closed:
-                self._runner.run(asyncio.sleep(seconds))  # the loop keeps the connections alive
+                self._runner.run(asyncio.sleep(seconds))  # running the event loop keeps the connections alive
 
     def close(self) -> None:
         with self._lock:

@@ -33,7 +33,7 @@ PRIVILEGED_RESOURCES = (
     "clusterroles.rbac.authorization.k8s.io",
     "mutatingwebhookconfigurations.admissionregistration.k8s.io",
 )
-"""The resources of `meshq install` that not every user may create."""
+"""The resource types that `meshq install` creates and that an ordinary Kubernetes user may not be allowed to create."""
 DRY_RUN_POD = {
     "apiVersion": "v1",
     "kind": "Pod",
@@ -49,7 +49,7 @@ DRY_RUN_POD = {
         ],
     },
 }
-"""A pod that passes every Pod Security level. It is created only in a dry run."""
+"""The pod that `meshq check` creates in a dry run to test sidecar injection. It passes every Pod Security level."""
 
 
 class KubectlError(OSError):

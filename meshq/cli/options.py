@@ -49,7 +49,7 @@ def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str
 
 
 def reject_ignored(reason: str, options: Mapping[str, object]) -> None:
-    """Exit with a usage error if an option was given that would have no effect.
+    """Exit with a usage error if the user passed an option that would have no effect.
 
     Args:
         reason: Completes the message "has no effect ...", such as "without --wait".

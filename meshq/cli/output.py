@@ -23,9 +23,12 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 POLL_INTERVAL_SECONDS = 1.0
-"""The polling interval for the broker's statistics."""
+"""Interval at which `--watch` polls a resource that has no blocking queries, such as the broker's queue statistics."""
 REFRESH_INTERVAL_SECONDS = 2.0
-"""Maximum time between refreshes of a registry view. Load values and ages change without a new registry revision."""
+"""Maximum time that `--watch` waits for a registry change before it refreshes the output anyway.
+
+In-flight counts and ages change without a new registry revision.
+"""
 MIN_POLL_INTERVAL_SECONDS = 0.1
 """Minimum time between two registry requests, however fast the registry changes."""
 COLUMN_GAP = "  "
@@ -111,7 +114,7 @@ def poll(mesh_client: client.MeshClient, fetch: Callable[[], Any], interval: flo
 
 
 def show(bodies: Iterator[Any], as_table: TableBuilder, output: Format, watch: bool) -> None:
-    """Print the first of `bodies` or, with `watch`, all of them until Ctrl-C.
+    """Print the first response body or, with `watch`, every response body until Ctrl-C.
 
     On a terminal, a table is redrawn in place. Otherwise each update is appended.
     """

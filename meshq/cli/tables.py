@@ -30,7 +30,7 @@ class Table(NamedTuple):
     headings: tuple[str, ...]
     rows: Sequence[tuple[Cell, ...]]
     empty_message: str
-    """Shown instead of a table without rows."""
+    """The message to print instead of the table if there are no rows."""
     right_aligned: frozenset[int] = frozenset()
     """The indexes of the right-aligned columns."""
 
@@ -196,7 +196,7 @@ def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) ->
 
 
 def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
-    """Return why the instance receives no messages, or else the error in its metadata."""
+    """Return the NOTE text of an instance: its pause or health error if it has one, else its metadata's `error`."""
     if pause := instance.get("pause"):
         return _format_pause(pause, now)
     if error := instance.get("error"):

@@ -18,7 +18,7 @@ from meshq.sdk.errors import build_handler_failure
 logger = logging.getLogger(__name__)
 
 LINK_SCOPE_KEY = "meshq.link"
-"""The key that marks an ASGI scope as coming from the link, and therefore from the sidecar."""
+"""The ASGI scope key that marks a request as having arrived over the link, and therefore from the sidecar."""
 _FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
 
 
@@ -52,7 +52,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
             outbox.put_nowait({"type": "returned"})
 
     async def run_phase(phase: str) -> bool:
-        """Return whether the application completed the phase."""
+        """Send the lifespan `startup` or `shutdown` message, and return whether the app completed that phase."""
         inbox.put_nowait({"type": f"lifespan.{phase}"})
         reply = await outbox.get()
         if reply["type"] == f"lifespan.{phase}.failed":
@@ -133,7 +133,8 @@ class AsgiRequestCycle:
                 raise RuntimeError("the application returned without completing its response")
         except BaseException as error:
             task = asyncio.current_task()
-            # A CancelledError from something that the handler awaited is a failure like any other.
+            # If this task is not being cancelled, a CancelledError came from a task that the handler awaited, and is
+            # treated as an ordinary handler failure.
             if (task is not None and task.cancelling()) or isinstance(error, KeyboardInterrupt | GeneratorExit):
                 self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler was cancelled"))
                 raise
@@ -163,9 +164,9 @@ class AsgiRequestCycle:
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
         self._body += b"" if is_head else message.get("body", b"")
         if len(self._body) > MAX_BODY_BYTES:
-            detail = f"the response exceeds {MAX_BODY_BYTES} bytes"
+            detail = f"the response body exceeds the limit of {MAX_BODY_BYTES} bytes"
             self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail, self._status))
-            raise OSError(detail)  # stops an endless response
+            raise OSError(detail)  # stops the application from streaming an endless response
         if not message.get("more_body"):
             self._exchange.respond(HttpResponse(self._status, self._headers, bytes(self._body)))
             self.finished.set()

@@ -37,7 +37,7 @@ class EncodedBody(NamedTuple):
 
 
 class InvalidBodyError(Problem):
-    """A body failed validation."""
+    """A request or response body could not be parsed, or does not match the expected type."""
 
 
 def build_validation_error(errors: list[dict[str, Any]]) -> InvalidBodyError:
@@ -179,7 +179,7 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     except InvalidBodyError as error:
         if is_json_type or not _is_malformed(error):
             raise
-    detail = f"a body of type {content_type or 'unknown'} is not accepted unless it is JSON: send {JSON} or {MSGPACK}"
+    detail = f"the body (content type {content_type or 'unknown'}) is not valid JSON: send {JSON} or {MSGPACK}"
     raise InvalidBodyError(INVALID, detail, status=UNSUPPORTED_MEDIA_TYPE)
 
 
@@ -223,7 +223,7 @@ def get_type_adapter(expected_type: Any) -> Any:
     try:
         return TypeAdapter(expected_type)
     except PydanticUserError as error:
-        raise TypeError(f"{expected_type!r} has no schema: {error.message.splitlines()[0]}") from None
+        raise TypeError(f"{expected_type!r} has no pydantic schema: {error.message.splitlines()[0]}") from None
 
 
 def _to_msgpack(value: Any) -> bytes:
@@ -234,7 +234,10 @@ def _to_msgpack(value: Any) -> bytes:
 
 
 def _to_msgpack_value(value: Any) -> Any:
-    """Convert a value that msgpack does not support: models and dataclasses to maps, others to their JSON form."""
+    """Convert a value that msgpack cannot encode.
+
+    Models and dataclasses become dicts. Other values, such as dates, are converted as they would be for JSON.
+    """
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         return dump(by_alias=True)

@@ -53,7 +53,10 @@ class Context:
         self.finished = False
         """Whether the handler has finished."""
         self.instance = ""
-        """An identifier of this instance if the message is a broadcast event, otherwise empty."""
+        """A random ID of this service instance if the message is a broadcast event, otherwise empty.
+
+        It gives each instance its own idempotency keys for the calls that the handler makes.
+        """
         self.raised_problem: Problem | None = None
         """The Problem that `retry` or `reject` raised. It becomes the response even if the handler catches it."""
         self._mesh = mesh
@@ -178,7 +181,7 @@ class Context:
 
     @cached_property
     def nested(self) -> NestedCalls:
-        """The state that the handler's own calls inherit. Used internally by `Mesh`."""
+        """The tracker that derives the headers and idempotency keys of this handler's calls. Internal."""
         return NestedCalls(self.request, self.headers, self.instance)
 
 

@@ -84,7 +84,7 @@ class Problem(Exception):
         self.retry_after = None if retry_after is None else to_seconds(retry_after)
         self.fields = dict(fields or {})
         self.retry_state = ""
-        """State to pass from this attempt to the next one, in the `Meshq-Retry-State` header."""
+        """The `Meshq-Retry-State` header value, which the sidecar passes on to the next delivery attempt."""
         super().__init__(f"{code} ({self.status}): {detail}" if detail else f"{code} ({self.status})")
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -146,14 +146,18 @@ class CallTimeout(MeshError, TimeoutError):
 
 
 def _flatten_exceptions(error: BaseException) -> list[BaseException]:
-    """Return the exceptions in an exception group, such as that of a TaskGroup, or else the exception itself."""
+    """Return the leaf exceptions of an exception group, or `[error]` if `error` is not a group."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for exception in error.exceptions for leaf in _flatten_exceptions(exception)]
     return [error]
 
 
 def get_intended_problem(error: BaseException) -> Problem | None:
-    """Return the Problem that a handler raised as its response, or None if the handler failed."""
+    """Return the `Problem` that a handler raised deliberately as its response, or None for any other exception.
+
+    A `CallError` from one of the handler's own calls is not deliberate. An exception group must contain only deliberate
+    problems.
+    """
     problems = [
         exception
         for exception in _flatten_exceptions(error)
@@ -163,9 +167,10 @@ def get_intended_problem(error: BaseException) -> Problem | None:
 
 
 def build_handler_failure(error: BaseException) -> Problem:
-    """Return the error response for a failed handler.
+    """Return the 500 error for a handler that raised an unexpected exception.
 
-    It reveals nothing about the exception, except the `Retry-After` of a failed nested call.
+    The error hides the exception's details from the caller. If the exception is a `CallError`, its `Retry-After` delay
+    is passed on.
     """
     cause = _flatten_exceptions(error)[0]
     retry_after = cause.retry_after if isinstance(cause, CallError) else None

@@ -10,7 +10,7 @@ from meshq.sdk.bodies import JSON, encode
 from meshq.sdk.errors import MeshError
 
 MAX_BATCH_EVENTS = 500
-"""Maximum number of events in one request."""
+"""Maximum number of events in one batch request."""
 MAX_BATCH_BYTES = 2**20
 """Maximum size of one batch, in bytes. Well below a sidecar's limit (MESHQ_MAX_BODY, 4 MiB by default)."""
 
@@ -21,7 +21,8 @@ class Published(NamedTuple):
     id: str
     """The message ID of the event."""
     subscribers: bool | None
-    """False if the event has no subscribers. None if it has subscribers, or if that is not known yet."""
+    """False if the event is known to have no subscribers. Otherwise None: it has subscribers, or that is not known yet.
+    """
     problem: MeshError | None = None
     """The reason why the event was rejected. None if it was stored durably."""
 

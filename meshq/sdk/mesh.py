@@ -43,7 +43,7 @@ TIMEOUT_GRACE_SECONDS = 5.0
 RETRY_LIMIT_GRACE_SECONDS = 0.25
 """Extra time, beyond `Retry.within`, that the SDK waits for the sidecar's own timeout response."""
 MAX_CALL_SECONDS = 900.0
-"""Upper limit for a call without its own timeout. It is high because a route policy may set a long timeout."""
+"""Time limit for a call that was made without `timeout`. It is high because a route policy may set a long timeout."""
 SIDECAR_API_TIMEOUT_SECONDS = 15.0
 """Timeout for a request to the sidecar's own API."""
 WATCH_TIMEOUT_SECONDS = 30.0
@@ -64,8 +64,8 @@ class Mesh:
     Args:
         url: The sidecar's URL. Default: MESHQ_URL, or else http://127.0.0.1:3600.
         token: The value of the sidecar's MESHQ_API_TOKEN. Default: MESHQ_TOKEN.
-        health_timeout: How long to wait for the sidecar to become reachable. Default: MESHQ_HEALTH_TIMEOUT, or else 60
-            s.
+        health_timeout: How long to wait for the sidecar to become reachable. Default: MESHQ_HEALTH_TIMEOUT, or else
+            60 s.
 
     Raises:
         ValueError: The URL or the health timeout is malformed.
@@ -218,7 +218,7 @@ class Mesh:
         try:
             response = await _run_with_retry(attempt, retry)
         except CallError as error:
-            error.add_note(f"{operation} of {address}")
+            error.add_note(f"while calling {operation} on {address}")
             raise
         finally:
             if context is not None:
@@ -228,8 +228,8 @@ class Mesh:
         )
 
     async def _attempt_call(self, request: HttpRequest, timeout: float | None, remaining: float) -> HttpResponse:
-        """Make one attempt at a request-reply call. `remaining` is the time left for all attempts, in seconds."""
-        if timeout is None:  # Meshq-Timeout would replace the route policy's timeout, which may be shorter
+        """Make one attempt at a request-reply call. `remaining` is the seconds left for this and later attempts."""
+        if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
             return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining))
         now = asyncio.get_running_loop().time
         attempt_deadline, retry_deadline = now() + min(timeout, remaining), now() + remaining
@@ -305,7 +305,8 @@ class Mesh:
             ticket = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
         """
         headers, encoded_body = build_headers_and_body(body, **options)
-        option_headers = [(b"Meshq-Async", b"1")]  # not Prefer, which the caller may set or forward
+        # not `Prefer: respond-async`: the caller may set its own Prefer header
+        option_headers = [(b"Meshq-Async", b"1")]
         if delay is not None:
             option_headers.append((b"Meshq-Delay", format_duration_header(delay)))
         if callback is not None:

@@ -17,18 +17,21 @@ from meshq.sdk.propagation import use_context
 CONTEXT_SCOPE_KEY = "meshq.context"
 """The key of a request's `Context` in its ASGI scope."""
 MAX_THREADS = 2048
-"""Upper limit of the thread pool, in case synchronous handlers hang: a thread cannot be cancelled."""
+"""Maximum size of the thread pool for synchronous handlers.
+
+A hung handler cannot be cancelled, so without a limit the pool could grow indefinitely.
+"""
 
 
 async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Receive, send: Send) -> None:
     """Call `app` with an HTTP request, so that the calls it makes inherit the trace, deadline and idempotency key.
 
-    The application cannot report success for work that it did not do:
+    Two checks prevent the application from reporting success for work that it did not do:
 
-    - If it forgot to await a call, or caught the exception of `Context.retry` or `Context.reject`, sending the response
-      raises. Dependencies with `yield` see that exception, and can roll back.
-    - A durable message succeeds only when `app` returns. FastAPI runs dependency cleanup and background tasks after it
-      sends the response, and a failure there must cause a retry.
+    - If the handler forgot to await a call, or caught the exception from `Context.retry` or `Context.reject`, sending
+      the response raises an exception. Dependencies with `yield` receive that exception, and can roll back.
+    - The response to a durable message is buffered until `app` returns. FastAPI runs dependency cleanup and background
+      tasks after it sends the response, and a failure in them must cause a retry.
     """
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
@@ -91,10 +94,10 @@ def problem_response(problem: Problem) -> Response:
 
 @contextmanager
 def _extra_thread() -> Iterator[None]:
-    """Enlarge the thread pool for synchronous handlers (40 threads by default) by one thread.
+    """Add one thread to the pool for synchronous handlers (40 threads by default) for the duration of the block.
 
-    The sidecar already limits concurrency. With a second limit, messages would wait here although another instance
-    could handle them.
+    The sidecar already limits concurrency. If the pool imposed a second limit, messages would wait for a thread
+    although another instance could handle them.
     """
     limiter = current_default_thread_limiter()
     extra = int(limiter.total_tokens < MAX_THREADS)

@@ -60,10 +60,10 @@ def apply_params(path: str, params: Mapping[str, object]) -> str:
     def fill(match: re.Match[str]) -> str:
         value = query_params.pop(match[1], None)
         if value is None or value == "":
-            raise ValueError(f"{path}: params has no value for {match[1]}")
+            raise ValueError(f"{path}: `params` has no value for the path parameter {match[1]}")
         quoted = quote(_format_param(value), safe="/" if match[2] else "")
         if {".", ".."}.intersection(quoted.split("/")):
-            raise ValueError(f"{path}: {value!r} is not allowed in a path, because '.' and '..' segments change it")
+            raise ValueError(f"{path}: {value!r} is not allowed as a path parameter: it has a '.' or '..' segment")
         return quoted
 
     filled = _PATH_PARAMETER_PATTERN.sub(fill, path)

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 MAX_TRACKED_CALLS = 100
-"""When this many calls are being tracked for a missing `await`, the ones already awaited are dropped."""
+"""Length at which the list of calls tracked for a missing `await` is pruned, by removing the calls already awaited."""
 
 
 class NestedCalls:
@@ -49,7 +49,7 @@ class NestedCalls:
         """Calls that the handler made, and may have forgotten to await."""
         self._in_flight = 0
         self._last_call_key = ""
-        """The key of the most recent call. Empty if it had no key, or ran concurrently with other calls."""
+        """The idempotency key of the handler's latest call. Empty if that call had none, or overlapped other calls."""
 
     def get_inherited_headers(self, *, request_reply: bool) -> Headers:
         """Return the headers that a call inherits: the trace context and, for a request-reply call, the deadline."""
@@ -94,7 +94,10 @@ class NestedCalls:
 
     @cached_property
     def _message_identity(self) -> bytes:
-        """The bytes that identify the message. An idempotency key is scoped to its caller and principal."""
+        """The bytes that identify the handler's message: its idempotency key or else its ID, plus its method and path.
+
+        An idempotency key is unique only per calling service and authenticated user, so those two are included with it.
+        """
         get_header = self._headers.get
         parts = [get_header("meshq-message-id", "").encode()]
         if "idempotency-key" in self._headers:
@@ -107,7 +110,7 @@ class NestedCalls:
 
     @cached_property
     def _retry_counts(self) -> Counter[str]:
-        """For each call key, the number of times that `Context.retry` has discarded the call's response."""
+        """Maps the idempotency key of a nested call to how often `Context.retry` has discarded that call's response."""
         return Counter(self._headers.get("meshq-retry-state", "").split(","))
 
     def on_call_started(self, key: str) -> None:
@@ -148,7 +151,7 @@ class NestedCalls:
 
 
 class HandlerContext(Protocol):
-    """The parts of `Context` that a handler's calls use."""
+    """The attributes of `Context` that `Mesh` reads when a handler makes a call."""
 
     finished: bool
 

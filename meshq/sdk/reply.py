@@ -32,7 +32,7 @@ class Reply(Generic[Body]):
 
 
 def get_body_type(declared: Any) -> Any:
-    """Return Order for `Reply[Order]`, and Any for a bare `Reply`."""
+    """Return the body type of a `Reply` annotation: `Order` for `Reply[Order]`, and `Any` for a bare `Reply`."""
     return get_args(declared)[0] if get_origin(declared) is Reply else Any
 
 

@@ -91,7 +91,7 @@ def encode_header(name: str, value: str) -> tuple[bytes, bytes]:
 
 
 def merge_headers(*layers: Headers) -> Headers:
-    """Combine headers. A later layer replaces all headers of the same name, whatever their case.
+    """Merge header lists. A header in a later list replaces all earlier headers of that name, case-insensitively.
 
     >>> merge_headers([(b"A", b"1"), (b"B", b"2")], [(b"a", b"3")])
     [(b'B', b'2'), (b'a', b'3')]
@@ -106,7 +106,7 @@ def merge_headers(*layers: Headers) -> Headers:
 
 
 def _filter_caller_headers(headers: Mapping[str, str]) -> Headers:
-    """Encode the caller's headers, dropping those that describe the connection to the sidecar."""
+    """Encode the caller's headers, dropping hop-by-hop headers and renaming `Host` to `Meshq-Host`."""
     end_to_end, control, inspected = split_headers([encode_header(name, value) for name, value in headers.items()])
     control.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK may mark a key as generated
     if b"host" in inspected:  # the sidecar validates Host itself, to protect against DNS rebinding
@@ -155,7 +155,7 @@ def format_duration_header(duration: Seconds) -> bytes:
 
 
 def quote_segment(text: str) -> bytes:
-    """Percent-encode an address, such as `orders@>=2.1,<3`, as one path segment. The sidecar validates it."""
+    """Percent-encode an address, such as `orders@>=2.1,<3`, as one path segment. The sidecar validates the address."""
     return quote(text, safe="@^~,=.-").encode()
 
 
@@ -176,7 +176,7 @@ def check_size_limits(request: HttpRequest) -> HttpRequest:
 
 
 class SidecarRequestBuilder:
-    """Builds the sidecar requests of one `Mesh`.
+    """Builds the HTTP requests that one `Mesh` client sends to its sidecar.
 
     Args:
         token: The value of the sidecar's MESHQ_API_TOKEN. Empty if it has none.

@@ -1,4 +1,4 @@
-"""Client-side retries: for `retryable` errors only, with jittered backoff, `Retry-After` and a time limit."""
+"""Client-side retries of `retryable` errors, with jittered backoff, support for `Retry-After`, and a time limit."""
 
 import asyncio
 import math

@@ -37,10 +37,13 @@ from meshq.sdk.transport.manager import SidecarAddress, SidecarConnection
 logger = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_SECONDS = 25.0
-"""Time allowed for running handlers at shutdown. It is the default of MESHQ_DRAIN_TIMEOUT, below a pod's grace period.
+"""Time that running handlers get to finish at shutdown.
+
+It equals the default of the sidecar's MESHQ_DRAIN_TIMEOUT, and is shorter than a pod's default termination grace
+period.
 """
 THREAD_TIMEOUT_SECONDS = 3.0
-"""How long to wait for a handler's thread after everything else has stopped."""
+"""How long to wait for the threads of synchronous handlers after the server has stopped, before forcing an exit."""
 _SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -60,7 +63,10 @@ class MeshApplication(Protocol):
 
 
 class _ServingMesh(Mesh):
-    """A second connection to the sidecar of `mesh`. `link_factory` creates the link on which messages arrive."""
+    """A `Mesh` with its own link to the same sidecar as `mesh`, used to receive messages.
+
+    `link_factory` creates that link.
+    """
 
     def __init__(self, mesh: Mesh, link_factory: Callable[[SidecarAddress], LinkConnection]) -> None:
         super().__init__(mesh._sidecar.url, token=mesh._sidecar.token, health_timeout=mesh._sidecar.health_timeout)
@@ -133,7 +139,10 @@ class LinkServer:
             task.result()
 
     def _log_failure(self, task: "asyncio.Task[None]") -> None:
-        """Log the failure immediately, because the block of `in_background` may run for a long time."""
+        """Log the server task's exception immediately.
+
+        `in_background` re-raises it only when its `async with` block ends, which may be much later.
+        """
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("stopped serving %s: %s", self.name, error)
 
@@ -167,7 +176,7 @@ class LinkServer:
         ):
             if expected is not None and status.get(key, expected) != expected:
                 logger.warning(
-                    "callers reach this app as %s %s, not as %s, because of its sidecar's %s",
+                    "this app is registered as %s %s, but its Service declares %s: check the sidecar's %s",
                     *(status["service"], status["version"], expected, setting),
                 )
 
@@ -215,12 +224,12 @@ class LinkServer:
 
 
 served_by_test: WeakSet[ASGIApp] = WeakSet()
-"""The services that a `TestMesh` is currently serving."""
+"""The `Service` objects that a `TestMesh` is currently serving."""
 
 
 @asynccontextmanager
 async def serving(service: MeshApplication) -> AsyncIterator[None]:
-    """Implement `Service.serving`."""
+    """Serve `service` over the link for the duration of the block. This is the implementation of `Service.serving`."""
     if service in served_by_test:  # `with TestClient(app)` enters the lifespan on another event loop
         yield
     else:

@@ -71,7 +71,7 @@ class Service(FastAPI):
         self.name = validate_service_name(name)
         super().__init__(version=str(parse_version(version or "1.0.0")), **{"title": name, **options})
         self.has_version = version is not None
-        """Whether `version` was given."""
+        """Whether the `version` argument was passed to the constructor."""
         self.mesh = mesh if mesh is not None else Mesh()
         self.subscriptions: dict[str, Subscription] = {}
         """The subscriptions of the event handlers, by name."""
@@ -156,7 +156,7 @@ class Service(FastAPI):
         return register
 
     def _set_event_routes(self, handlers: list[EventHandler], upgrades: list[Upgrade]) -> None:
-        """Add a route for each subscription, replacing those that a new handler or upgrade has changed."""
+        """Add a route for each event subscription, and replace the routes that a new handler or upgrade has changed."""
         planned, routes = plan_subscriptions(handlers, upgrades), self.router.routes
         changed = [
             (subscription, subscription.endpoint())
@@ -268,7 +268,9 @@ class Service(FastAPI):
                 if subscription.handler.mode is SubscriptionMode.BROADCAST:
                     message.instance = self._instance
             elif name in self.subscriptions:
-                logger.info("skipping an event of %s, which no longer has a handler", message.topic)
+                logger.info(
+                    "skipping an event of topic %s: this app no longer has a handler for that topic", message.topic
+                )
                 return await Response(status_code=204)(scope, receive, send)
             else:  # a catch-all route must not acknowledge the event
                 problem = Problem("not-found", f"subscription {name} has no handler", status=404)
@@ -282,10 +284,10 @@ class Service(FastAPI):
         return await super().__call__(scope, receive, send)
 
     def _find_subscription(self, name: str, topic: str) -> Subscription | None:
-        """Return the subscription for an event, by name or else by topic.
+        """Return the subscription that should handle an event: the one called `name`, or else one that matches `topic`.
 
-        The name alone is not enough: an earlier release of the app may have used it for another event, or used another
-        name for this event.
+        The subscription name alone is not enough: an earlier release of the app may have used that name for another
+        event, or another name for this event.
         """
         named, dotted = self.subscriptions.get(name), b"." + topic.encode()
         # If the SDK derived the name from the event, no other event can have used it.
@@ -298,7 +300,10 @@ class Service(FastAPI):
 
 
 async def _reject_redirect(scope: Scope, send: Send, is_event: bool, message: Message) -> None:
-    """Dead-letter a durable message that is redirected before its handler runs: a 3xx would acknowledge it."""
+    """Forward an ASGI message, but dead-letter a durable message if it was redirected before its handler ran.
+
+    Otherwise the sidecar would treat the 3xx response as success, and acknowledge the unhandled message.
+    """
     status = message.get("status", 0)
     if 300 <= status < 400 and (is_event or (status in (307, 308) and isinstance(scope.get("route"), Mount | None))):
         scope[CONTEXT_SCOPE_KEY].reject(
@@ -311,13 +316,14 @@ _FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
 
 
 async def _detect_json(scope: Scope, receive: Receive) -> Receive:
-    """Label a JSON body as JSON if it has no content type, or the form content type that `curl -d` sets.
+    """Set the content type to JSON if the body starts like JSON.
 
-    Otherwise a durable call would be accepted and then dead-lettered. FastAPI is strict about the content type to
-    prevent cross-site requests, so this applies only to messages from the mesh.
+    This is used for requests with no content type, or with the form content type that `curl -d` sets. Otherwise a
+    durable call would be accepted and then dead-lettered. FastAPI is strict about the content type to prevent
+    cross-site requests, so this applies only to messages from the mesh.
 
     Returns:
-        A `receive` function that replays the part of the body that was read here.
+        A `receive` function that first returns the body chunk that was already read here.
     """
     unread = [await receive()]
     if unread[0].get("body", b"").lstrip()[:1] in (b"{", b"["):

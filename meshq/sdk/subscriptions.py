@@ -1,4 +1,4 @@
-"""Event handlers and upgrades: the subscriptions that they need, and the FastAPI endpoint of each subscription."""
+"""Turns `Service.on` handlers and `Service.upgrade` converters into subscriptions, each with a FastAPI endpoint."""
 
 import asyncio
 import inspect
@@ -31,8 +31,9 @@ Function = Callable[..., Any]
 RETRY_DELAY_SECONDS = 0.5
 """Delay before a failed subscription request is retried."""
 CLEANUP_TIMEOUT_SECONDS = 0.25
-"""Time that a service without event handlers spends on deleting obsolete subscriptions. It is short because such a
-service must be able to start without a sidecar.
+"""Timeout for deleting obsolete subscriptions at startup, for a service that has no event handlers.
+
+It is short because such a service must be able to start without a sidecar.
 """
 
 
@@ -49,7 +50,7 @@ class EventHandler(NamedTuple):
 
 
 class Upgrade(NamedTuple):
-    """The arguments of `Service.upgrade`, and the decorated function."""
+    """A function that converts an event from major version `old` to `new`, as registered with `Service.upgrade`."""
 
     event: str
     old: int
@@ -59,7 +60,10 @@ class Upgrade(NamedTuple):
 
 @dataclass(frozen=True)
 class Subscription:
-    """One major version of an event, with its handler and the upgrades that lead to the handler's major version."""
+    """A subscription to one major version of an event.
+
+    If the handler expects a newer major version, `upgrades` holds the functions that convert the event, in order.
+    """
 
     name: str
     pattern: EventPattern
@@ -89,7 +93,11 @@ class Subscription:
         return body | {key: value for key, value in optional.items() if value is not None}
 
     def endpoint(self) -> Function:
-        """Return the handler as a FastAPI endpoint, in which each upgrade is a dependency of the next step."""
+        """Return the handler as a FastAPI endpoint.
+
+        Upgrade functions become chained FastAPI dependencies: each one's result is passed to the next, and the last
+        one's to the handler.
+        """
         source = None
         for upgrade in self.upgrades:
             source = _bind_event(upgrade.function, source)
@@ -125,7 +133,9 @@ def _parse_json(body: Any) -> Any:
 
 
 def _bind_event(function: Function, source: Function | None) -> Function:
-    """Return `function` with its event parameter filled by the dependency `source`, or by the body if that is None.
+    """Wrap `function` so that FastAPI fills in the parameter that receives the event.
+
+    The value comes from the dependency `source`, or from the request body if `source` is None.
 
     Raises:
         TypeError: The function is a generator, or more than one parameter could be the event.
@@ -145,7 +155,9 @@ def _bind_event(function: Function, source: Function | None) -> Function:
     fields = [*dependant.body_params, *required] or optional[:1]
     if len(fields) > 1:
         names = ", ".join(param.name for param in fields)
-        raise TypeError(f"{function!r}: only one of {names} can be the event; combine them in one model")
+        raise TypeError(
+            f"{function!r}: only one of the parameters {names} can receive the event; combine them in one model"
+        )
     for field in optional:
         if field is not fields[0] and parameters[field.name].default is field.field_info.default:
             del parameters[field.name]  # FastAPI would pass a deep copy of the default
@@ -176,7 +188,10 @@ def _with_parameters(function: Function, parameters: Iterable[inspect.Parameter]
 
 
 def _find_upgrade_paths(upgrades: Iterable[Upgrade], pattern: EventPattern) -> dict[int, tuple[Upgrade, ...]]:
-    """Return the shortest chain of upgrades to the pattern's major version from each older one that has a chain."""
+    """Map each older major version to the shortest chain of upgrades that converts it to `pattern.major`.
+
+    Versions that cannot be converted are omitted.
+    """
     steps = [upgrade for upgrade in upgrades if upgrade.event == pattern.text]
     paths: dict[int, tuple[Upgrade, ...]] = {pattern.major: ()}
     majors = [pattern.major]
@@ -226,8 +241,8 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
     for (pattern, _), handlers in unnamed.items():
         if handlers > 1:
             logger.warning(
-                "%d handlers of %s are distinguished only by their order: pass name=... to each, or reordering them "
-                "will swap their queued events",
+                "%d handlers of %s have subscriptions that are named only by handler order: pass name=... to each "
+                "handler, or reordering the handlers will swap their queued events",
                 *(handlers, pattern),
             )
     for subscription in subscriptions.values():
@@ -242,7 +257,7 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
     except TimeoutError:
         logger.debug("skipping subscription cleanup: the sidecar did not respond in time")
     except CallError as error:
-        logger.warning("failed to delete obsolete subscriptions of earlier runs: %s", error.detail)
+        logger.warning("failed to delete obsolete subscriptions left by earlier runs of this app: %s", error.detail)
 
 
 async def _create_subscription(mesh: Mesh, subscription: Subscription) -> None:

@@ -83,8 +83,8 @@ class SyncMesh:
     Args:
         url: The sidecar's URL. Default: MESHQ_URL, or else http://127.0.0.1:3600.
         token: The value of the sidecar's MESHQ_API_TOKEN. Default: MESHQ_TOKEN.
-        health_timeout: How long to wait for the sidecar to become reachable. Default: MESHQ_HEALTH_TIMEOUT, or else 60
-            s.
+        health_timeout: How long to wait for the sidecar to become reachable. Default: MESHQ_HEALTH_TIMEOUT, or else
+            60 s.
 
     Raises:
         ValueError: The URL or the health timeout is malformed.

@@ -19,7 +19,7 @@ REQUEST_STATUS_HEADER = b"meshq-request-status"
 
 
 class SidecarApi(Protocol):
-    """The parts of `Mesh` that a ticket uses."""
+    """The members of `Mesh` that a `Ticket` uses to query the sidecar."""
 
     @property
     def transport(self) -> Transport: ...
@@ -80,7 +80,9 @@ class Ticket(Generic[Body]):
         except TimeoutError as timeout_error:
             if not limit.expired():
                 raise
-            raise mesh_error(Code.DEADLINE, "there is no result yet; the call is still pending") from timeout_error
+            raise mesh_error(
+                Code.DEADLINE, "timed out waiting for the result; the call is still pending"
+            ) from timeout_error
         if (error := _get_result_error(response)) is not None:
             raise error
         return cast(Body, decode_response(response, self._returns, "the result"))
@@ -105,7 +107,8 @@ class Ticket(Generic[Body]):
     async def _poll_until_finished(self) -> HttpResponse:
         interval = INITIAL_POLL_INTERVAL_SECONDS
         while True:
-            # The slot is held through the sleep only if the call is still pending, so finished calls free it quickly.
+            # The semaphore is held during the sleep only if the call is still pending, so finished calls release it
+            # quickly.
             async with self._mesh.transport.poll_slots if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext():
                 try:
                     response = await self._fetch_status()
@@ -132,7 +135,7 @@ def _is_pending(response: HttpResponse) -> bool:
 
 
 def _is_transient(error: CallError) -> bool:
-    """Return whether polling should continue: the sidecar has just restarted, or its store is unavailable.
+    """Return whether to keep polling after `error`: the sidecar has just restarted, or its result store is down.
 
     An unreachable sidecar is not a transient error.
     """

@@ -8,7 +8,8 @@ Timestamp = float | datetime
 """A point in time: Unix seconds, or a timezone-aware datetime."""
 
 MIN_UNIX_TIME = 10**9
-"""A Unix time in 2001. A smaller number is rejected, because it was probably meant as seconds from now."""
+"""The lowest accepted Unix time (in 2001). A smaller number is rejected, because it was probably meant as a duration.
+"""
 
 
 def to_seconds(duration: Seconds) -> float:
@@ -23,7 +24,7 @@ def to_seconds(duration: Seconds) -> float:
     """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if not 0 <= seconds < 10**9:
-        raise ValueError(f"{duration} is not a valid duration: use 0 or more seconds, below 10**9")
+        raise ValueError(f"{duration} is not a valid duration: use at least 0 and less than 10**9 seconds")
     return seconds
 
 

@@ -1,4 +1,4 @@
-"""Propagates the current OpenTelemetry span to calls, without importing OpenTelemetry unless the app has."""
+"""Propagates the current OpenTelemetry span to calls. OpenTelemetry is used only if the app has already imported it."""
 
 import sys
 from importlib import import_module

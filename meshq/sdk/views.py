@@ -35,9 +35,9 @@ class ServiceView:
     name: str
     versions: tuple[VersionView, ...]
     index: int
-    """The revision of the sidecar's registry snapshot."""
+    """The revision number of the sidecar's registry snapshot from which this view was read."""
     stale: bool
-    """Whether this is only the last known state, because the registry is unavailable."""
+    """Whether this view may be outdated, because the sidecar cannot reach the registry."""
 
     @property
     def ready(self) -> int:

@@ -77,7 +77,7 @@ class SharedInfrastructure:
         self.time = time
         self.clock = clock = time.clock
         self.keep_running = keep_running
-        """Keeps the test's event loop running while another thread waits for it; see `RelayConnection`."""
+        """Called by another thread before it waits for a future, to make sure that the test's event loop is running."""
         self.loop = asyncio.get_running_loop()
         self.hub = EmbeddedHub(None, clock)
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
@@ -100,7 +100,7 @@ _NOT_CONFIGURABLE = frozenset(
         *TLS_FIELDS,
     )
 )
-"""The settings that a TestMesh chooses itself, or that concern a sidecar's own process and connections."""
+"""Settings that a test may not set: `TestMesh` sets them itself, or they affect only a standalone sidecar process."""
 
 
 def _check_setting_names(settings: Mapping[str, str]) -> None:
@@ -210,7 +210,7 @@ class RunningInstance:
             transport.abort()
 
     async def is_up_to_date(self) -> bool:
-        """Return whether the sidecar has the latest registry snapshot, and its registered readiness is current."""
+        """Return whether the sidecar has the latest registry snapshot, and the registry shows its actual readiness."""
         snapshot = await self._shared.registry.snapshot()
         if not self._started:
             return True

@@ -18,8 +18,9 @@ from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 
 NEVER_SECONDS = 10.0**9
-"""An interval that effectively disables the server's timeouts. They guard against slow or dead clients, which cannot
-occur in memory.
+"""A sweep interval so long that the HTTP server never checks its timeouts.
+
+The timeouts guard against slow or dead clients, which cannot occur on in-memory connections.
 """
 PORT = 3600
 

@@ -32,7 +32,7 @@ from meshq.testing.virtual_time import MeshStalledError, VirtualTime
 T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.01
-"""Interval, in virtual time, between checks that a change has reached every sidecar."""
+"""Interval, in virtual time, between checks that a registry change has reached every sidecar."""
 NOT_OPEN_MESSAGE = (
     "this TestMesh is not open: use it inside `async with TestMesh() as mesh:`. The fixture `mesh` is open only "
     "during the test, so a fixture that serves an app needs its own TestMesh"
@@ -72,7 +72,10 @@ class TestMesh:
         self._stall_timeout = stall_timeout
         self._virtual_time: VirtualTime | None = None
         self._shared: SharedInfrastructure | None = None
-        """None until the mesh is opened. It stays set after closing, to prevent reopening."""
+        """The embedded broker, registry and store. None until the mesh is opened.
+
+        It stays set after the mesh is closed, so that an attempt to reopen the mesh is detected.
+        """
         self._instances: list[RunningInstance] = []
         self._app_stack = AsyncExitStack()
         self._sidecar_stack = AsyncExitStack()
@@ -115,7 +118,7 @@ class TestMesh:
 
     async def _close(self) -> None:
         async with self._sidecar_stack, self._app_stack:
-            """The apps close before the sidecars, each in reverse order."""
+            """Leaving this block closes the apps and then the sidecars, each group in reverse order of starting."""
 
     def _patch_context_clock(self) -> None:
         """Make `Context.time_left` read the mesh's clock instead of the real one."""
@@ -124,7 +127,7 @@ class TestMesh:
         context_module.time = types.SimpleNamespace(time=lambda: self.now)
 
     async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Await `coroutine` with stall detection, in a task other than the one that opened this mesh.
+        """Await `coroutine`, and fail if it stalls. For use in a task other than the one that opened this mesh.
 
         Raises:
             MeshStalledError: The coroutine is waiting for something that cannot happen unless time advances.
@@ -230,7 +233,7 @@ class TestMesh:
         validate_service_name(name)
         instance = next((instance for instance in self._instances if instance.name == name), None)
         if instance is not None and settings and settings != instance.raw_settings:
-            raise ValueError(f"{name} already has a sidecar: pass the settings to the first `serve` or `client`")
+            raise ValueError(f"{name} already has a sidecar: pass the settings to its first `serve` or `client` call")
         instance = instance or self._add_instance(name, "1.0.0", settings)
         if isinstance(mesh, SyncMesh):
             self._app_stack.callback(mesh.use_loop(LoopThread(asyncio.get_running_loop())))
@@ -252,7 +255,7 @@ class TestMesh:
         for instance in self._instances:
             if instance.host == host:
                 return await instance.connect(protocol)
-        raise ConnectionRefusedError(f"there is no {host} in this mesh")
+        raise ConnectionRefusedError(f"this TestMesh has no sidecar with the host name {host}")
 
     async def _wait_until_synced(self) -> None:
         """Wait until every sidecar is up to date with the registry."""

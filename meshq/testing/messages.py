@@ -32,7 +32,7 @@ class Message:
 
     id: str
     caller: str
-    """The service that sent it."""
+    """The name of the service that sent the message."""
     to: str
     """The called service, or the name of the event."""
     major: int
@@ -52,7 +52,7 @@ class Message:
     attempts: int
     """The number of delivery attempts so far. For an event, the maximum over its subscribers."""
     at: float
-    """When it was sent, in seconds of virtual time since the mesh was opened."""
+    """The time at which the message was sent, in seconds of virtual time since the mesh was opened."""
     headers: Mapping[str, str] = field(repr=False)
     """The sender's headers, with lower-case names."""
     content: bytes = field(repr=False)
@@ -78,7 +78,7 @@ class DeadLetter:
 
     id: str
     reason: str
-    """Why it was dead-lettered, as shown by `meshq dead list`: for example `attempts`, `rejected` or `deadline`."""
+    """The dead-letter reason, as shown by `meshq dead list`: for example `attempts`, `rejected` or `deadline`."""
     detail: str
     status: int | None
     """The status of the handler's last response, if there was one."""
@@ -142,7 +142,10 @@ def _decode_body(request: Request) -> Any:
 
 
 _ACCEPTED_OUTCOMES = (PublishOutcome.CONFIRMED, PublishOutcome.UNROUTABLE)
-"""The publish outcomes that count as sent. UNROUTABLE is an event without subscribers, or a call to a deleted queue."""
+"""The publish outcomes for which a message is recorded as sent.
+
+UNROUTABLE occurs for an event without subscribers, or a call to a deleted queue.
+"""
 
 
 class _SentRequest(NamedTuple):

@@ -17,11 +17,11 @@ from meshq.testing.mesh import TestMesh
 T = TypeVar("T")
 
 _in_mesh = ContextVar("meshq_in_test_mesh", default=False)
-"""True in the tasks of the mesh's event loop, and in the threads that they start."""
+"""True in the tasks that `SyncTestMesh.run` starts on its event loop, and in the threads that those tasks start."""
 
 
 class SyncTestMesh:
-    """The blocking counterpart of `TestMesh`, with the same methods. The attribute `mesh` is the wrapped one.
+    """The blocking counterpart of `TestMesh`, with the same methods. Its attribute `mesh` is the wrapped `TestMesh`.
 
     Args:
         stall_timeout: Seconds of real time without any activity after which a waiting test fails with
@@ -95,9 +95,10 @@ class SyncTestMesh:
             future.cancel()
 
     def _keep_running(self, future: Future[Any]) -> None:
-        """Block until `future` is done, and run the event loop whenever no other thread does.
+        """Block until `future` is done. Meanwhile, run the event loop whenever no other thread is running it.
 
-        The test's own thread cannot always run it: with `TestClient`, it waits for a thread that calls the mesh.
+        The test's own thread cannot always run the loop: with `TestClient`, that thread is blocked on another thread,
+        which calls the mesh.
         """
         if _in_mesh.get():  # the thread of a handler, which must not make progress between the steps of the test
             return

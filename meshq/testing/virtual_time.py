@@ -47,13 +47,16 @@ PERIODIC_TASK_NAMES = frozenset(
 )
 """The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""
 REPLAY_TASK_PREFIX = "copy the log for "
-"""The name prefix of the tasks that replay an event log, which also count as periodic."""
+"""The name prefix of a sidecar's tasks that replay past events from a stream. They are treated as periodic tasks."""
 TIMER_MARGIN_SECONDS = 0.002
-"""Timers that are due within this margin count as due, because the embedded broker rounds its timers to 1 ms."""
+"""`advance` also runs timers that are due this long after its target time.
+
+The margin is needed because the embedded broker rounds its timers to 1 ms.
+"""
 CLOCK_RESOLUTION_SECONDS = 1e-9
 """asyncio's clock resolution: the loop runs timers that are due within this time."""
 MAX_AUTO_ADVANCE_SECONDS = 600.0
-"""Maximum virtual time that one `run_with_auto_advance` may take."""
+"""Maximum number of seconds by which one `run_with_auto_advance` call may advance the virtual clock."""
 
 
 class MeshStalledError(Exception):
@@ -123,7 +126,7 @@ class VirtualTime:
         self._executor.shutdown()
 
     def absorb_cancellation(self, exc_type: type[BaseException] | None) -> bool:
-        """Undo the cancellation with which a stall was signalled, and return whether to raise `stall_error`.
+        """Undo the task cancellation that signalled a stalled test, and return whether to raise `stall_error`.
 
         The result is True if the task ended with that cancellation or swallowed it, and False if it raised another
         exception.
@@ -133,7 +136,7 @@ class VirtualTime:
         return exc_type is None or issubclass(exc_type, asyncio.CancelledError)
 
     async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Await `coroutine` with stall detection, in a task other than the one that opened the mesh.
+        """Await `coroutine`, and fail if it stalls. For use in a task other than the one that opened the mesh.
 
         Raises:
             MeshStalledError: The coroutine is waiting for something that cannot happen unless time advances.
@@ -151,7 +154,7 @@ class VirtualTime:
 
     @property
     def elapsed(self) -> float:
-        """Seconds by which the clock has advanced."""
+        """The seconds of virtual time that have passed since this object was created."""
         return self.clock.monotonic() - self._started_at
 
     async def settle(self) -> None:
@@ -179,9 +182,10 @@ class VirtualTime:
             self._auto_advance_deadlines.remove(until)
 
     async def _advance_to(self, when: float) -> None:
-        """Have the selector advance the clock to `when`, and wait until the loop is idle.
+        """Advance the clock to `when`, and wait until the event loop is idle.
 
-        Advancing it in this task would make asyncio's debug mode report a slow callback.
+        The patched `select` performs the advance. Advancing the clock inside this task would make asyncio's debug mode
+        report a slow callback.
         """
         reached = self._loop.create_future()
         self._pending_advance = pending = when, reached
@@ -246,7 +250,9 @@ class VirtualTime:
                 self.clock.advance(timeout)
 
     def _fail_stalled(self, reason: str) -> None:
-        """Report a stall by cancelling the task that opened the mesh, which raises the error on exiting the mesh.
+        """Report a stalled test by cancelling the task that opened the mesh.
+
+        That task then raises `MeshStalledError` when it leaves the `async with TestMesh()` block.
 
         Raises:
             MeshStalledError: That task has already finished (as with some plugins' fixtures), or stalled again after

@@ -72,7 +72,10 @@ def bench(
 
 
 def _create_http_client(url: str | None) -> MeshClient:
-    """Return a client that uses plain HTTP, or exit with code 64. The load generator supports no other transport."""
+    """Return a control API client for an `http://` URL, or exit with code 64 for any other kind of connection.
+
+    The load generator supports only unencrypted HTTP.
+    """
     client = create_client(url)
     if not isinstance(client, ControlApiClient) or client.url.scheme != "http":
         client.close()

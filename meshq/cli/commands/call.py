@@ -66,7 +66,9 @@ def call(
     if durable:
         request.headers.append((b"Prefer", b"respond-async"))
     elif output is not None:
-        raise typer.BadParameter("requires --async; otherwise the app's response is printed unchanged", param_hint="-o")
+        raise typer.BadParameter(
+            "requires --async; without it, the app's response is printed unchanged", param_hint="-o"
+        )
     seconds = DEFAULT_TIMEOUT_SECONDS
     if timeout is not None:
         seconds = parse_duration_ms(timeout) / 1000

@@ -61,7 +61,7 @@ def check(
         except client.MeshUnreachableError as unreachable:
             if not findings_by_group:
                 exit_with_error(EXIT_UNREACHABLE, str(unreachable))
-            hint = f"{unreachable}. In a cluster: kubectl -n meshq port-forward service/meshq-control 3590"
+            hint = f"{unreachable}. For a mesh in Kubernetes: kubectl -n meshq port-forward service/meshq-control 3590"
             findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "cannot connect to the mesh", hint)]
         except client.ApiError as error:
             exit_with_error(EXIT_FAILURE, str(error))
@@ -111,7 +111,10 @@ def _check_mesh(control: str | None) -> "tuple[list[Finding], MeshSize]":
 
 
 def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Finding]:
-    """Run checks. If a server is unreachable, add a finding instead of raising, to keep the earlier findings."""
+    """Call `run_checks` and return its findings.
+
+    If a server is unreachable, the error is appended as a failed finding, so that the earlier findings are not lost.
+    """
     findings: list[Finding] = []
     try:
         findings.extend(run_checks())
@@ -121,7 +124,7 @@ def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Findi
 
 
 def print_findings(group: str, findings: Iterable[Finding]) -> None:
-    """Print a group of findings under a heading, with the hints of those that did not pass."""
+    """Print findings under the heading `group`. Each warning or failure is followed by its suggested fix."""
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
         typer.echo(f"{finding.status.value} {sanitize_text(finding.message)}")

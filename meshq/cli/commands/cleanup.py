@@ -15,7 +15,7 @@ from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
 RETIRE_TIMEOUT_SECONDS = 60.0
-"""Longer than the default, because the control API spends a few seconds verifying that the queues were deleted."""
+"""Timeout for the retire request. The control API spends a few seconds verifying that the queues were deleted."""
 
 
 def _check_major(text: str) -> None:

@@ -32,10 +32,13 @@ def contracts(
     with redirect_stdout(sys.stderr):  # the application's own output must not end up in the document
         app = _import_app(service)
         try:
-            # The round trip copies shared objects, which YAML would write as aliases.
+            # Serialising and parsing again turns shared objects into copies. YAML would write shared objects as
+            # aliases.
             document = json.loads(json.dumps(app.openapi()))
         except Exception as error:  # runs the application's code
-            raise _usage_error(f"cannot generate the document of {service}: {type(error).__name__}: {error}") from error
+            raise _usage_error(
+                f"cannot generate the OpenAPI document of {service}: {type(error).__name__}: {error}"
+            ) from error
     write_document(document, Format(output))
 
 

@@ -1,4 +1,4 @@
-"""`meshq control`: runs the control API, and prints the tokens with which containers register with it."""
+"""`meshq control`: runs the control API, and prints the tokens that containers need to register with that API."""
 
 import os
 from pathlib import Path
@@ -98,7 +98,7 @@ def _load_dev_mesh_tokens(folder: Path) -> RegistrationTokens:
         exit_with_error(
             EXIT_UNREACHABLE,
             f"no dev mesh is running in {folder} or its parents, and MESHQ_CONTROL_SECRET is not set: "
-            "set it to the control API's secret",
+            "set that variable to the control API's secret",
         )
     secret = state.read_secret(dev_mesh.folder)
     if not secret:

@@ -24,8 +24,12 @@ from meshq.core.names import InvalidNameError, parse_topic
 from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
-LIST_TIMEOUT_SECONDS, ACTION_TIMEOUT_SECONDS, PROGRESS_INTERVAL_SECONDS = 45.0, 180.0, 1.0
-"""The two timeouts are longer than the control API's own, so that its error response arrives first."""
+LIST_TIMEOUT_SECONDS, ACTION_TIMEOUT_SECONDS = 45.0, 180.0
+"""Timeouts for listing dead letters, and for replaying, returning or dropping them.
+
+They are longer than the control API's own timeouts, so that its error response arrives before the CLI stops waiting.
+"""
+PROGRESS_INTERVAL_SECONDS = 1.0
 
 app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_help=True)
 
@@ -217,7 +221,7 @@ def drop(
 
 
 def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[str, Any]], int]:
-    """Return the matching dead letters, and the number of further ones that were not returned."""
+    """Return the matching dead letters, and the number of remaining dead letters that the response omits."""
     with connect.open_client(control) as client:
         response = client.request(connect.build_request("GET", "/v1/dead", **query), LIST_TIMEOUT_SECONDS)
     return json.loads(response.body), int(get_header(response.headers, b"meshq-remaining") or 0)
@@ -293,7 +297,10 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
 
 
 def _print_action_result(result: dict[str, Any], action: str) -> None:
-    """Print a summary, after a table of the skipped or annotated dead letters (all of them in a dry run)."""
+    """Print a table of the dead letters that were skipped or have a `detail` note, and then a summary line.
+
+    In a dry run, the table lists every selected dead letter.
+    """
     rows = [row for row in result["deadLetters"] if result["dryRun"] or row["outcome"] == "skipped" or row["detail"]]
     if rows:
         write_output(rows, outcomes_table, Format.TABLE)
@@ -311,7 +318,7 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     if result["missing"]:
         errors.append(_format_not_found(topic, result["missing"], result["remaining"]))
     if result["skipped"] and not result["dryRun"]:
-        errors.append(f"{result['skipped']:,} skipped: see `detail` for the reason")
+        errors.append(f"{pluralize(result['skipped'], 'dead letter')} skipped: see `detail` for the reason")
     if result["error"]:
         errors.append(f"some dead letters were not processed: {result['error']}")
     return errors

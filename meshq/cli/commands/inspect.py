@@ -24,7 +24,7 @@ from meshq.core.diagnostics.findings import abbreviate_list
 
 TAP_POLL_INTERVAL_SECONDS = 1.0
 TAP_TIMEOUT_SECONDS = 20.0
-"""Timeout for one poll, during which the control API queries the sidecars."""
+"""Timeout for one `meshq tap` request to the control API, which in turn queries the sidecars."""
 
 
 def _check_tap_target(target: str) -> None:
@@ -92,7 +92,7 @@ def tap(
 def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
     yield f"Tapping {result['instances']:,} instances."
     if result["notQueried"]:
-        yield f"{result['notQueried']:,} more are not tapped: specify a service to tap all of its instances."
+        yield f"{result['notQueried']:,} more instances are not tapped: specify a service to tap all of its instances."
     if result["unresponsive"]:
         yield f"No response from {abbreviate_list(result['unresponsive'])}."
 
@@ -142,7 +142,7 @@ def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
 
 
 TRACE_TIMEOUT_SECONDS = 60.0
-"""Timeout for the request, during which the control API queries every sidecar and searches the dead letters."""
+"""Timeout for a `meshq trace` request. The control API queries every sidecar and searches the dead letters."""
 _STATE_STYLES = {"dead": "red", "failed": "red", "waiting": "yellow", "retrying": "yellow", "done": "green"}
 
 
@@ -176,7 +176,9 @@ def trace(
     typer.echo()
     typer.secho(f"{result['state']}: {sanitize_line(result['summary'])}", fg=_STATE_STYLES.get(result["state"]))
     if result["unresponsive"]:
-        typer.echo(f"meshq: no response from {', '.join(result['unresponsive'])}: steps may be missing", err=True)
+        typer.echo(
+            f"meshq: no response from {', '.join(result['unresponsive'])}: the trace may be incomplete", err=True
+        )
 
 
 def steps_table(body: dict[str, Any]) -> Table:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from meshq.interfaces import Clock
 
 MIN_POLL_TIMEOUT_SECONDS = 1.0
-"""Minimum timeout for a poll of `drain --wait`, so that even the last poll can return the instance's state."""
+"""Minimum timeout for a status request of `drain --wait`, so that a request just before the deadline can succeed."""
 
 
 def _check_id(text: str) -> None:

@@ -16,7 +16,10 @@ from meshq.core.diagnostics.findings import CheckStatus
 
 app = typer.Typer(no_args_is_help=True, help="Migrate an existing RabbitMQ consumer to a sidecar.")
 RATES_QUERY = "msg_rates_age=10&msg_rates_incr=5"
-"""Requests rates averaged over 10 s. The default rates are mostly 0 if the broker collects statistics every second."""
+"""Management API query string that selects message rates averaged over 10 s.
+
+With the default averaging period, rates are mostly 0 if the broker collects statistics every second.
+"""
 Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="Queue name in the virtual host of MESHQ_BROKER_URL.")]
 
 
@@ -25,7 +28,12 @@ def plan(
     queue: Queue,
     share: Annotated[
         int | None,
-        typer.Option(min=1, max=99, metavar="PERCENT", help="Compute how many instances give the sidecars this share."),
+        typer.Option(
+            min=1,
+            max=99,
+            metavar="PERCENT",
+            help="Compute how many sidecars are needed to receive this share of the queue's messages.",
+        ),
     ] = None,
 ) -> None:
     """Check whether a sidecar can consume a queue.
@@ -47,10 +55,10 @@ def plan(
 
 @app.command()
 def watch(queue: Queue, output: FormatOption = Format.TABLE, control: ControlUrl = None) -> None:
-    """Compare the old consumers with the sidecars, live.
+    """Compare a queue's old consumers with its sidecars, live.
 
-    Shows each side's message rate, share and failure rate until interrupted. To roll back to the old consumers, use
-    `meshq pause`.
+    For both groups, shows the message rate, the share of the messages and the failure rate, until interrupted. To roll
+    back to the old consumers, pause the sidecars with `meshq pause`.
     """
     from meshq.control import migration
 

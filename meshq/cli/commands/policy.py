@@ -91,7 +91,7 @@ def render(
             )
         _print_manifests(access_policy.build_cluster_resources(access, passwords, control_namespace))
         if not access.network:
-            typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network`", err=True)
+            typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network` key", err=True)
 
 
 def _print_manifests(manifests: list[dict[str, Any]]) -> None:
@@ -133,9 +133,9 @@ def apply(
         is_volatile = not changes.apply(prune)
     write_output(rows, _changes_table, output)
     if not prune and any(row["change"] == "remove" for row in rows):
-        typer.echo("meshq: some users or permissions are not in the file: use --prune to remove them", err=True)
+        typer.echo("meshq: some users or permissions are not in the policy file: use --prune to remove them", err=True)
     if is_volatile:
-        typer.echo("meshq: Redis will lose these users when it restarts: configure an aclfile", err=True)
+        typer.echo("meshq: Redis will lose these users when it restarts: set `aclfile` in redis.conf", err=True)
 
 
 @contextmanager

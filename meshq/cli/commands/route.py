@@ -304,7 +304,7 @@ def _parse_mirror(text: str, _: Any) -> dict[str, Any]:
 
 
 def _parse_deprecations(options: list[str], existing: Any) -> dict[str, Any]:
-    """Merge the --deprecate options into the existing deprecations. Only `--unset deprecated` removes any."""
+    """Add the --deprecate options to the existing deprecations. Only `--unset deprecated` removes deprecations."""
     deprecations = dict(existing or {})
     for option in options:
         version, _, sunset = option.partition("=")

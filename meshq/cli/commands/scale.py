@@ -297,7 +297,7 @@ def manifest(
 
     name, separator, suffix = service.partition("@")
     if separator and version is not None and version != suffix:
-        raise typer.BadParameter(f"{service} already specifies a different version", param_hint="--version")
+        raise typer.BadParameter(f"{service} already specifies a different major version", param_hint="--version")
     major = suffix if separator else version
     try:
         options = ManifestOptions(

@@ -22,18 +22,21 @@ class Record(dict[str, Any]):
 
 
 OverviewEvent = tuple[str, Any]
-"""The type and JSON data of a server-sent event, or `unreachable` and an error message."""
+"""An (event type, JSON data) pair from the server-sent event stream, or ("unreachable", error message) on failure."""
 
 
 class Overview:
-    """The local copy of the control API's overview, with the recent backlog of each topic."""
+    """The local copy of the control API's overview (services, topics, problems), with backlog history by topic."""
 
     def __init__(self) -> None:
         self.records_by_kind: dict[str, dict[str, Record]] = {}
-        """The overview's records by kind and then by name. Also holds `instances`, which the screen fetches separately.
+        """Maps a record kind, such as `services` or `topics`, to its records by name.
+
+        The kind `instances` is not part of the overview: the screen fetches those records separately and stores them
+        here.
         """
         self.backlog_history: dict[str, deque[int | None]] = {}
-        """The number of queued messages in each sample, oldest first, by topic."""
+        """Maps each topic to its recent backlog samples (the number of queued messages), oldest first."""
         self.connection_error = ""
 
     def apply_event(self, event: OverviewEvent) -> None:

@@ -49,14 +49,14 @@ class Rows(Widget):
         self.view: View = SERVICES
         self.rows: list[Record] = []
         self.empty_message = ""
-        """Shown when there are no rows."""
+        """The message to display when there are no rows."""
         self.sort_column = 0
         self.selected_index = 0
         """The index of the selected row."""
         self._first_visible = 0
 
     def show(self, view: View, rows: list[Record], sort: int, empty_message: str) -> None:
-        """Display new rows, keeping the selected row selected even if it has moved."""
+        """Replace the displayed rows. The selection follows the selected record if its position changes."""
         selected = self.selected_row if view is self.view else None
         self.view, self.rows, self.sort_column, self.empty_message = view, rows, sort, empty_message
         indexes = [number for number, row in enumerate(rows) if selected is not None and row["key"] == selected["key"]]
@@ -167,7 +167,8 @@ class TopApp(App[None]):
 
     def on_mount(self) -> None:
         self.query_one(Rows).focus()
-        # Not in the loop's executor, whose threads are joined at exit: this thread blocks until the next event.
+        # Use a daemon thread, because it blocks until the next event. The event loop's executor would wait for it at
+        # exit.
         threading.Thread(target=self._watch_overview, daemon=True).start()
 
     def _watch_overview(self) -> None:
@@ -277,7 +278,10 @@ class TopApp(App[None]):
 
     @work(exclusive=True, group="instances")
     async def _poll_instances(self) -> None:
-        """Poll while the instances view is open. Wait longer after a slow response, to limit load on a large mesh."""
+        """Poll the instance list while the instances view is open.
+
+        After a slow response the interval is longer, to limit the load on a large mesh.
+        """
         while self._view is INSTANCES:
             started_at = time.monotonic()
             await self._fetch_instances(self._view_options.scope)

@@ -28,7 +28,7 @@ class View(NamedTuple):
 
     name: str
     rows: Callable[[Overview], Iterable[Record]]
-    """Returns the rows. Each row has a stable `key`."""
+    """Builds the view's rows from the overview. Each row has a `key` that identifies it across updates."""
     columns: Mapping[str, Column]
     empty_message: str
 
@@ -40,7 +40,7 @@ class ViewOptions(NamedTuple):
     sort_column: int = 0
     """The index of the column to sort by."""
     scope: str = ""
-    """The service or topic whose row was opened."""
+    """The service or topic that the view is restricted to, after the user opened its row. Empty for no restriction."""
 
 
 def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Record]:
@@ -226,4 +226,4 @@ PROBLEMS = View(
     "no problems",
 )
 VIEWS = (SERVICES, TOPICS, INSTANCES, PROBLEMS)
-"""The views that the keys 1 to 4 select."""
+"""The views that the user selects with the keyboard keys 1 to 4."""

@@ -68,7 +68,7 @@ class LinkConnection(asyncio.Protocol):
                     self._transport.abort()
                     raise
         except TimeoutError:
-            raise OSError(f"no response within {CONNECT_TIMEOUT_SECONDS:g} s") from None
+            raise OSError(f"no response from the sidecar within {CONNECT_TIMEOUT_SECONDS:g} s") from None
         finally:
             self._opened.cancel()  # avoids an unretrieved exception if this task was cancelled while connecting
 
@@ -125,7 +125,7 @@ class LinkConnection(asyncio.Protocol):
 
     @property
     def is_usable(self) -> bool:
-        """Whether new requests can be sent. Stays True after `stop_accepting`, so that running handlers can call."""
+        """Whether new requests can be sent. Stays True after `stop_accepting`, so handlers can still make calls."""
         return self._link is not None and not self._link.is_peer_draining
 
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
@@ -163,13 +163,13 @@ class LinkConnection(asyncio.Protocol):
 
 
 def _build_upgrade_error(url: str, status: str) -> Exception:
-    """Return the error for a failed upgrade.
+    """Return the error for a failed HTTP upgrade to the link protocol.
 
     If the sidecar is starting or overloaded, this is an OSError, which is retried. Otherwise it is a permanent
     MeshError.
     """
     if status.startswith("5") or status == "429":
-        return OSError(f"it responded with {status}")
+        return OSError(f"the sidecar responded to the link upgrade with status {status}")
     if status in ("401", "403"):
         return mesh_error(Code.DENIED, f"the sidecar at {url} denied access: set MESHQ_TOKEN to its MESHQ_API_TOKEN")
     detail = f"the server at {url} is not a sidecar (status {status!r}): set MESHQ_URL to the sidecar's MESHQ_PORT"

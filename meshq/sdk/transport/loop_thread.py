@@ -26,11 +26,17 @@ from meshq.sdk.errors import mesh_closed_error
 T = TypeVar("T")
 
 THREAD_TASK_PREFIX = "for thread "
-"""Name prefix of a task that a blocked thread is waiting for. The thread ID follows. `TestMesh` counts these tasks."""
+"""Name prefix of an asyncio task whose result a blocked thread is waiting for. The thread ID follows the prefix.
+
+`TestMesh` uses the prefix to count the threads that are waiting for the mesh.
+"""
 FOREVER_SECONDS = 10.0**6
-"""A substitute for an unlimited wait, which gevent reports as a deadlock if no other greenlet is left."""
+"""A very long timeout that is used instead of none.
+
+gevent reports a wait without a timeout as a deadlock if no other greenlet is left.
+"""
 CANCEL_TIMEOUT_SECONDS = 5.0
-"""Time allowed for an interrupted call to clean up."""
+"""How long a thread that was interrupted by Ctrl-C waits for its cancelled call to clean up."""
 
 
 def get_running_loop_or_none() -> AbstractEventLoop | None:

@@ -98,14 +98,17 @@ for a minute.
 
 
 class RequestNotSentError(Exception):
-    """The request was not sent, because the connection was at capacity or closed.
+    """The request was not sent, because the connection was closed or had too many requests in flight.
 
-    If it was closed, `is_usable` is False and the request can safely be retried on a new connection.
+    If the connection was closed, its `is_usable` is False and the request can safely be retried on a new connection.
     """
 
 
 class SidecarConnection(Protocol):
-    """A connection to the sidecar: the link, or in a TestMesh a relay to another event loop."""
+    """A connection to the sidecar.
+
+    In production it is the link. In a `TestMesh` it may instead forward requests to the test's event loop.
+    """
 
     async def open(self) -> None:
         """Establish the connection.
@@ -127,7 +130,7 @@ class SidecarConnection(Protocol):
 
     @property
     def descriptors(self) -> list[int]:
-        """The file descriptors of its sockets."""
+        """The file descriptors of the connection's sockets."""
 
     async def close(self) -> None:
         """Close the connection, after a short wait for outstanding responses."""
@@ -169,19 +172,21 @@ class Transport:
 
     def __init__(self, address: SidecarAddress, connection_factory: Callable[[], SidecarConnection]) -> None:
         self.ref_count = 0
-        """The number of open `async with` blocks."""
+        """The number of open `async with mesh` blocks that use this transport."""
         self.poll_slots = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
-        """Limits result polling, so that the sidecar's load is bounded however many tickets are awaited."""
+        """Limits concurrent polls for durable call results, so that many awaited tickets cannot overload the sidecar.
+        """
         self._address = address
         self._connection_factory = connection_factory
         self._connection: SidecarConnection | None = None
         self._previous_connection: SidecarConnection | None = None
-        """The previous connection. Its sidecar is draining, and may still respond to requests in flight."""
+        """The connection that `_connection` replaced. It stays open because a draining sidecar may still respond on it.
+        """
         self._connect_lock = asyncio.Lock()
         self._closing = asyncio.Event()
         self._loop_finalizer: AsyncGenerator[None, None] | None = None
         self._should_warn = True
-        """Whether to log a long wait for the sidecar. False after the first connection or the first warning."""
+        """Whether to log a warning if connecting takes long. False after the first connection or the first warning."""
         self._last_error = "still connecting"
         """Why the last attempt to connect failed."""
 

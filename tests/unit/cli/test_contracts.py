@@ -90,7 +90,7 @@ def test_yaml_output_is_the_same_document() -> None:
         pytest.param("1 / 0", "orders_app:app", "ZeroDivisionError", id="import raises"),
         pytest.param("raise SystemExit(0)", "orders_app:app", "SystemExit", id="import exits"),
         pytest.param("app = 1", "orders_app:app", "has no openapi() method", id="not an application"),
-        pytest.param(FAILING, "orders_app:app", "cannot generate the document", id="openapi raises"),
+        pytest.param(FAILING, "orders_app:app", "cannot generate the OpenAPI document", id="openapi raises"),
     ],
 )
 def test_unusable_application_is_a_usage_error(source: str, name: str, expected: str) -> None:

@@ -261,7 +261,7 @@ def test_address_and_version_option_give_same_manifest(kind: str) -> None:
     ("arguments", "message"),
     [
         (("Orders", "--for", "keda"), "is not a service name"),
-        (("orders@2", "--version", "3", "--for", "keda"), "already specifies a different version"),
+        (("orders@2", "--version", "3", "--for", "keda"), "already specifies a different major version"),
         (("orders", "--version", "two", "--for", "keda"), "is not a major version"),
         (("orders", "--for", "keda", "--min", "9", "--max", "3"), "is above --max"),
         (("orders", "--for", "keda", "--namespace", "My_NS"), "is not a Kubernetes name"),

@@ -195,7 +195,7 @@ def test_decode_follows_content_type_and_expected_type(
         (b"\xc1", MSGPACK, Any, 422, "the body is not msgpack: "),
         (b"\x81\x90\x01", MSGPACK, Any, 422, "the body is not msgpack: "),
         (b"\xff", "text/plain", str, 422, "the body is not UTF-8: "),
-        (b"a", "text/plain", Line, 415, "a body of type text/plain is not accepted"),
+        (b"a", "text/plain", Line, 415, "the body (content type text/plain) is not valid JSON"),
         (None, "", Line, 422, "the body: "),
     ],
 )

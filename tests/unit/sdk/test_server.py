@@ -48,7 +48,10 @@ async def test_version_that_differs_from_the_sidecars_is_logged(
 ) -> None:
     async with TestMesh() as mesh:
         await mesh.serve(Service("orders", version=version), version="1.0.0")
-    warning = "callers reach this app as orders 1.0.0, not as 2.0.0, because of its sidecar's MESHQ_SERVICE_VERSION"
+    warning = (
+        "this app is registered as orders 1.0.0, but its Service declares 2.0.0: "
+        "check the sidecar's MESHQ_SERVICE_VERSION"
+    )
     assert (warning in caplog.messages) == warned
 
 

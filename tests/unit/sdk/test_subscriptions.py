@@ -135,7 +135,7 @@ def test_invalid_declarations_are_rejected() -> None:
     orders.on("a.b", name="mine")(lambda: None)
     with pytest.raises(ValueError, match="two subscriptions are named 'mine'"):
         orders.on("a.c", name="mine")(lambda: None)
-    with pytest.raises(TypeError, match="only one of first, second can be the event"):
+    with pytest.raises(TypeError, match="only one of the parameters first, second can receive the event"):
         orders.on("a.c")(lambda first, second: None)
     with pytest.raises(ValueError, match="Mode"):
         orders.on("a.b", mode="sometimes")  # type: ignore[arg-type]
