@@ -12,7 +12,7 @@ from meshq.interfaces import Registry, RegistryPermissionError, RegistryUnavaila
 
 logger = logging.getLogger(__name__)
 
-NO_PERMISSION_HINT = "`meshq control` restores it if it has a copy; otherwise use `meshq route set`"
+NO_PERMISSION_HINT = "`meshq control` restores the data if it has a copy; otherwise use `meshq route set`"
 """The hint that is logged if this process lacks permission to write to the registry."""
 
 
@@ -42,7 +42,7 @@ class RegistryRestorer:
                 reason = NO_PERMISSION_HINT if isinstance(error, RegistryPermissionError) else str(error)
                 if self._errors.get(service) != reason:
                     logger.warning(
-                        "the registry lost %s; this process still uses its copy but cannot restore it: %s",
+                        "the registry lost %s; this process keeps using its cached copy but cannot write it back: %s",
                         description,
                         reason,
                     )

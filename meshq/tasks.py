@@ -23,7 +23,7 @@ def create_shutdown_event() -> asyncio.Event:
 
 
 def resolve_future(future: "asyncio.Future[T]", result: T) -> None:
-    """Set the result, unless the future is done or cancelled."""
+    """Set the future's result, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(result)
 

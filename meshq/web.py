@@ -66,7 +66,7 @@ def get_auth_dependency(route: Any) -> Any:
 async def deny_by_default(request: Request) -> None:
     """Reject requests to endpoints that have no authorisation dependency. Use as an application dependency."""
     if get_auth_dependency(request.scope["route"]) is None:
-        raise problem_error(Code.DENIED, "this endpoint has no authorisation rule")
+        raise problem_error(Code.DENIED, "access is denied because this endpoint has no authorisation rule")
 
 
 def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
@@ -134,5 +134,5 @@ def describe_errors(errors: Sequence[Any]) -> str:
 async def _handle_internal_error(_: Request, __: Exception) -> Response:
     """Respond with status 500. Starlette then re-raises the exception, and the server logs it."""
     return to_response(
-        problem_response(500, "Internal error", "this is a bug in meshq; its log has the details", "internal")
+        problem_response(500, "Internal error", "this is a bug in meshq; the server log has the details", "internal")
     )

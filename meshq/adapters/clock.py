@@ -4,17 +4,18 @@ import time
 from collections import deque
 
 OFFSET_SAMPLE_COUNT = 8
-"""The number of registry responses from which the clock offset is estimated: 40 s of heartbeats."""
+"""The number of recent registry responses (40 s of heartbeats) used to estimate the offset to the registry's clock."""
 MAX_SAMPLE_LAG_MS = 4000
-"""A registry request takes at most 2 s, so a sample that lags by more than this means that the registry's clock has
-stepped back.
+"""If the registry's time falls behind the local estimate by more than this, its clock is assumed to have been set back.
+
+Latency cannot explain such a lag, because a registry request takes at most 2 s.
 """
 
 
 class SystemClock:
     """A `Clock` based on the system's monotonic clock.
 
-    The wall clock is read only once, at construction, so later clock steps have no effect.
+    The wall clock is read only once, at construction, so later adjustments of the wall clock have no effect.
     """
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from meshq.interfaces import Broker, Clock, Registry, Spool, Store, Tracer
 logger = logging.getLogger(__name__)
 
 PasswordProvider = Callable[[], str]
-"""Returns the password for the next connection. Without such a function, the password in the URL is used."""
+"""Returns the password for the next connection. If no provider is given, the password in the URL is used."""
 
 
 def create_broker(
@@ -66,7 +66,7 @@ def create_store(
 ) -> Store:
     """Create a store client, which uses a separate connection to the registry's server.
 
-    The arguments and errors are those of `create_registry`.
+    It takes the same arguments and raises the same errors as `create_registry`.
     """
     if url == "embedded:":
         from meshq.adapters.embedded.store import EmbeddedStore

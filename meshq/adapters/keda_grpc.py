@@ -18,7 +18,7 @@ from meshq.core.names import format_host_port
 
 GRPC_SERVICE_NAME = "externalscaler.ExternalScaler"
 METRIC_NAME = "desired_replicas"
-"""The name of the only metric. Its target value is 1 per replica."""
+"""The name of the only metric that the scaler reports to KEDA. Its target value is 1 per replica."""
 MAX_STREAMS = 10_000
 SHUTDOWN_GRACE_SECONDS = 2.0
 """Time allowed for calls in flight to finish when the server stops."""
@@ -110,7 +110,7 @@ class KedaServer:
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
             if self._open_streams >= MAX_STREAMS:
                 await context.abort(
-                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"all {MAX_STREAMS} streams of this server are in use"
+                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"the scaler's limit of {MAX_STREAMS} gRPC streams is reached"
                 )
             self._open_streams += 1
             try:
@@ -128,7 +128,7 @@ class KedaServer:
         return pb.IsActiveResponse(result=self._scaler.get_desired_replicas(request.scalerMetadata) > 0)
 
     def _get_metrics(self, request: pb.GetMetricsRequest) -> pb.GetMetricsResponse:
-        """Return the only metric, under the name that KEDA's HPA requested."""
+        """Return the desired replica count as a metric, under the metric name in the request."""
         replicas = self._scaler.get_desired_replicas(request.scaledObjectRef.scalerMetadata)
         value = pb.MetricValue(
             metricName=request.metricName or METRIC_NAME, metricValue=replicas, metricValueFloat=float(replicas)

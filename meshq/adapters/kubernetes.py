@@ -53,13 +53,13 @@ def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_
     for file in (account.token, account.ca):
         if not file.is_file():
             raise KubernetesApiError(
-                f"{file} does not exist: give the pod a serviceAccountName and let it mount the token"
+                f"{file} does not exist: set the pod's serviceAccountName and automountServiceAccountToken"
             )
     return account
 
 
 REQUEST_TIMEOUT_SECONDS = 5.0
-"""The timeout of one request."""
+"""The timeout of one Kubernetes API request."""
 DELETION_COST_ANNOTATION = "controller.kubernetes.io/pod-deletion-cost"
 EXTERNAL_METRICS_API_SERVICE = "v1beta1.external.metrics.k8s.io"
 AUTOSCALER_APIS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": "keda.sh/v1alpha1"}
@@ -72,14 +72,14 @@ APPLY_PATCH = "application/apply-patch+yaml"
 LIST_TIMEOUT_SECONDS = 30.0
 """The timeout for listing all objects of a kind."""
 WATCH_TIMEOUT_SECONDS = 300
-"""The server-side duration of one watch request."""
+"""Time after which the API server ends a watch request."""
 WATCH_READ_TIMEOUT_SECONDS = 90.0
 """Time without data after which a watch connection is considered dead. Kubernetes sends a bookmark about once a minute.
 """
 MAX_EVENT_MESSAGE_CHARS = 1000
 """Maximum length of an Event's message. Kubernetes accepts 1024 characters."""
 STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
-"""A patch that merges list items by name."""
+"""The media type of a Kubernetes strategic merge patch, which merges list items by name."""
 
 
 class Secret(NamedTuple):
@@ -123,7 +123,7 @@ class KubernetesClient:
             )
 
     async def set_replicas(self, namespace: str, deployment: str, replicas: int, resource_version: str) -> None:
-        """Set a Deployment's replica count. This fails if it was modified since `resource_version`."""
+        """Set a Deployment's replica count. This fails if the Deployment was modified since `resource_version`."""
         patch = {"metadata": {"resourceVersion": resource_version}, "spec": {"replicas": replicas}}
         with self._translate_errors(f"Deployment {namespace}/{deployment}"):
             await self._request("PATCH", _SCALE_PATH.format(namespace, deployment), patch, MERGE_PATCH)
@@ -261,13 +261,17 @@ class KubernetesClient:
         media_type: str = JSON,
         timeout: float = REQUEST_TIMEOUT_SECONDS,
     ) -> Any:
-        """Return the decoded response. `timeout` is in seconds, and unlike the client's covers the whole exchange."""
+        """Send a request and return the decoded JSON response.
+
+        `timeout` is in seconds. It covers the whole request, whereas the HTTP client's timeouts apply to each read or
+        write.
+        """
         async with asyncio.timeout(timeout):
             response = await self._client.request(method, path, json=body, headers={"Content-Type": media_type})
         return response.raise_for_status().json()
 
     def _authenticate(self, request: httpx2.Request) -> httpx2.Request:
-        """Read the token for every request, because the kubelet rotates it."""
+        """Add the service account's bearer token to a request. The token is read each time: the kubelet rotates it."""
         request.headers["Authorization"] = f"Bearer {self._account.token.read_text('ascii').strip()}"
         return request
 
@@ -296,7 +300,11 @@ class KubernetesClient:
 
 
 def _strip_unused_fields(resource: Any) -> Any:
-    """Drop `apiVersion` and `kind`, which list items lack anyway, and `managedFields`, often most of an object."""
+    """Return a copy of a Kubernetes object without `apiVersion`, `kind` and `metadata.managedFields`.
+
+    Items in list responses lack the first two fields anyway, and `managedFields` often makes up most of an object's
+    size.
+    """
     metadata = {key: value for key, value in resource["metadata"].items() if key != "managedFields"}
     return {
         **{key: value for key, value in resource.items() if key not in ("apiVersion", "kind")},
@@ -328,8 +336,8 @@ def _parse_deletion_cost(text: str | None) -> int | None:
 
 
 RBAC_HINT = (
-    "`meshq install` grants the permissions of meshq webhook, `meshq scale manifest SERVICE --for direct` prints those "
-    "of meshq signals, and docs/gateway-kubernetes.md lists those of meshq gateway"
+    "`meshq install` grants the RBAC permissions for `meshq webhook`; `meshq scale manifest SERVICE --for direct` "
+    "prints the RBAC rules for `meshq signals`; docs/gateway-kubernetes.md lists the rules for `meshq gateway`"
 )
 
 

@@ -92,7 +92,7 @@ class _RequestMetrics:
         self._histogram_help = histogram_help
         self._counts: dict[tuple[str, ...], int] = {}
         self._histograms: dict[str, tuple[list[int], list[float]]] = {}
-        """(Count per bucket, [sum in seconds]) for each value of the first label."""
+        """The latency histogram for each value of the first label, as (count per bucket, [sum in seconds])."""
 
     def observe(self, labels: tuple[str, ...], seconds: float) -> None:
         if len(self._counts) >= MAX_LABEL_SETS and labels not in self._counts:
@@ -144,7 +144,7 @@ class PrometheusMetrics:
             "The app's processing time per message",
         )
         self._events = dict.fromkeys(EVENTS.keys() - EVENTS_WITH_REASON, 0)
-        """Counts by `<event>` or `<event>:<reason>`."""
+        """Event counts, keyed by `<event>` or `<event>:<reason>`."""
         self._collectors: list[Callable[[], Metric]] = []
         """Functions that each produce one metric per scrape."""
 
@@ -204,7 +204,7 @@ class PrometheusMetrics:
 EVALUATION_BUCKETS_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 
 GaugeRowSource = Callable[[], Iterable[tuple[tuple[str, ...], Mapping[str, float]]]]
-"""Yields, for each topic, its labels and a map of gauge name -> value."""
+"""A function that yields one row per topic: its label values, and its gauge values by gauge name."""
 
 
 @dataclass(eq=False)

@@ -19,11 +19,12 @@ from meshq.core.registry.snapshot_codec import CachedSnapshot, decode_snapshot, 
 logger = logging.getLogger(__name__)
 
 MAX_SNAPSHOT_BYTES = 32 * 2**20
-"""Enough for about 100,000 instances."""
+"""Maximum size of the snapshot cache file, which is enough for about 100,000 instances."""
 
 _WRITE_LOCK = threading.Lock()
-"""Serialises writes. The temporary file is named after the process, and `meshq dev` runs several sidecars in one
-process.
+"""Serialises writes to the cache file within one process.
+
+The temporary file is named after the process ID, and `meshq dev` runs several sidecars in one process.
 """
 
 
@@ -68,7 +69,7 @@ class SnapshotCache:
             return None
 
     def save(self, snapshot: Snapshot, saved_ms: int) -> None:
-        """Write the snapshot, stamped with the time `saved_ms`. A failure is logged."""
+        """Write the snapshot to the cache file, with `saved_ms` as its timestamp. A failure is logged, not raised."""
         try:
             with _WRITE_LOCK:
                 self._write(encode_snapshot(snapshot, saved_ms))
@@ -90,15 +91,15 @@ class SnapshotCache:
         descriptor = os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with os.fdopen(descriptor, "rb") as file:
             file_stat = os.fstat(descriptor)
-            _check_ownership(file_stat, "it")
+            _check_ownership(file_stat, "the file")
             if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_size > MAX_SNAPSHOT_BYTES:
-                raise ValueError("it is not a regular file, or it is far too large")
+                raise ValueError(f"the file is not a regular file, or it is larger than {MAX_SNAPSHOT_BYTES} bytes")
             return file.read(MAX_SNAPSHOT_BYTES)
 
     def _write(self, data: bytes) -> None:
         """Replace the file atomically. May raise `OSError` or `ValueError`."""
         if len(data) > MAX_SNAPSHOT_BYTES:
-            raise ValueError(f"it has {len(data)} bytes, more than the limit of {MAX_SNAPSHOT_BYTES}")
+            raise ValueError(f"the snapshot has {len(data)} bytes, more than the limit of {MAX_SNAPSHOT_BYTES}")
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._check_folder()
         temp_path = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
@@ -115,10 +116,10 @@ class SnapshotCache:
 
     def _check_folder(self) -> None:
         if self._private:
-            _check_ownership(os.stat(self._path.parent), "its directory")
+            _check_ownership(os.stat(self._path.parent), "the cache directory")
 
 
 def _check_ownership(file_stat: os.stat_result, subject: str) -> None:
     """Raise `ValueError` unless the current user owns the file and no other user can write to it."""
     if file_stat.st_uid != os.geteuid() or file_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise ValueError(f"{subject} belongs to another user, or others may write to it")
+        raise ValueError(f"{subject} belongs to another user, or other users can write to it")

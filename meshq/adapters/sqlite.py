@@ -83,7 +83,7 @@ class GroupCommitter(Generic[C]):
         self._thread = threading.Thread(target=self._run, name=f"meshq-{path.stem}", daemon=True)
 
     def start(self) -> Self:
-        """Start the thread, unless it was started before. All callbacks run on the running loop."""
+        """Start the writer thread, unless it is already running. Callbacks will run on the current event loop."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._thread.start()
@@ -102,7 +102,7 @@ class GroupCommitter(Generic[C]):
         self._condition.release()
 
     async def close(self) -> None:
-        """Write the remaining changes, and end the thread."""
+        """Write the remaining changes, and stop the writer thread."""
         with self._condition:
             self._closing = True
             self._condition.notify()

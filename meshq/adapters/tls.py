@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 ClientTlsFiles = tuple[Path | None, Path | None, Path | None]
 """The paths in MESHQ_TLS_CA, MESHQ_TLS_CERT and MESHQ_TLS_KEY."""
 SYSTEM_TLS_FILES: ClientTlsFiles = (None, None, None)
-"""Trust the system's CAs and present no client certificate."""
+"""The default TLS files: none, so the client trusts the system's CAs and presents no certificate."""
 
 
 def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
@@ -135,7 +135,7 @@ def load_server_files(files: ServerTlsFiles) -> ServerTlsConfig:
         try:
             ssl_context.load_verify_locations(files.client_ca)
         except ssl.SSLError as error:
-            raise OSError(f"{files.client_ca} holds no certificates in PEM: {error}") from error
+            raise OSError(f"{files.client_ca} contains no PEM certificates: {error}") from error
         ssl_context.verify_mode = ssl.CERT_REQUIRED
     return ServerTlsConfig(ssl_context, cert, key, client_ca)
 

@@ -47,18 +47,19 @@ from meshq.interfaces import Clock
 FLUSH_TIMEOUT_SECONDS = 2.0
 """Maximum time that `close` waits for the remaining spans to be exported."""
 CLOCK_SLACK_SECONDS = 0.002
-"""Maximum lag of a mesh time reading that is caused by rounding to milliseconds. Within this tolerance, the largest
-observed clock offset is the most accurate.
+"""Tolerance for jitter in the offset between mesh time and the monotonic clock.
+
+Mesh time is rounded down to milliseconds, so a smaller offset within this tolerance is ignored as a rounding error.
 """
 _TRACEPARENT_HEADER = b"traceparent"
 
 Attributes = dict[str, str | int]
 Parent = bytes | int
-"""A valid `traceparent` header value, or the ID of the trace to start."""
+"""The parent of a span: a valid `traceparent` header value, or the trace ID for a new trace."""
 
 
 class _PresetIdGenerator(RandomIdGenerator):
-    """An ID generator that returns a preset trace ID, because the sampling decision was based on that ID."""
+    """An ID generator that returns a preset trace ID, so that a new trace keeps the ID that was used to sample it."""
 
     trace_id = 0
 
@@ -204,9 +205,10 @@ class OtelTracer:
                 retry_span.end(now + decision.delay * 10**9)
 
     def _record_wait_span(self, parent: Parent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
-        """Record the queue time. For a retried or replayed message it starts at the fetch.
+        """Record a span for the time that the message waited before it was passed to the app.
 
-        The time at which such a message re-entered its queue is unknown.
+        For a retried or replayed message, the span starts when the sidecar received it, because the time at which it
+        re-entered its queue is unknown.
         """
         sent_at_ms = get_sent_ms(request) if request.attempt == 1 and not request.replays else None
         fetched_ns = min(fetched_ns, now)  # the offset to mesh time may have grown between their conversions

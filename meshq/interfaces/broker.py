@@ -24,16 +24,21 @@ class Publication(NamedTuple):
     """Maximum time that the message may wait in its queue, or None for no limit."""
     priority: int | None = None
     native_properties: dict[str, Any] | None = None
-    """For a native AMQP message to an external client: the remaining properties by their AMQP names, including the
-    `headers` table (see core/interop/amqp_mapping.py). None for a meshq message.
+    """The AMQP properties of a native message for an external client; None for a meshq message.
+
+    The keys are AMQP property names, including `headers` (see core/interop/amqp_mapping.py). Properties that have their
+    own field in this class need not be included.
     """
     deadline_ms: int | None = None
-    """The deadline of a durable message to an external AMQP client, in mesh time. Such a client does not check
-    deadlines, so the time remaining at publication becomes `expiration_ms`.
+    """The deadline of a durable message to an external AMQP client, in mesh time.
+
+    Such a client does not check deadlines, so `expiration_ms` is set to the time that remains when the message is
+    published.
     """
     encoded_properties: bytes | None = None
-    """For a republished native message: its properties in wire format, which are sent instead of all other properties.
-    `native_properties` is then empty.
+    """The original AMQP properties of a republished native message, in wire format.
+
+    If set, they are sent instead of all other properties, and `native_properties` is empty.
     """
 
 
@@ -61,8 +66,10 @@ class Delivery(Protocol):
 
     body: bytes
     user_id: str
-    """The publisher's user name, as verified by the broker; "" if it is absent or cannot be trusted. The consumer
-    replaces this and `body` when it unwraps an envelope.
+    """The publisher's user name, as verified by the broker; "" if it is absent or cannot be trusted.
+
+    When the consumer unwraps a deferred message (see `unwrap_delivery`), it overwrites `user_id` and `body` with those
+    of the wrapped message.
     """
 
     @property
@@ -89,7 +96,7 @@ class Delivery(Protocol):
         """The number of earlier deliveries; None if the broker does not count them."""
 
     queue: str
-    """The source queue, to which the message also returns for a retry."""
+    """The queue from which the message was delivered. A retry is sent to the same queue."""
 
     @property
     def can_settle(self) -> bool:
@@ -248,12 +255,13 @@ class Broker(Protocol):
 
     @property
     def max_message_bytes(self) -> int | None:
-        """The broker's maximum message size; None until a large message has revealed it."""
+        """The broker's maximum message size; None until the broker has rejected a message as too large."""
 
     def send(self, publication: Publication) -> bool:
-        """Publish a request-reply message without reporting a publisher confirm: the reply serves as one.
+        """Publish a request-reply call or a reply.
 
-        Unroutable messages are reported to the `ReplyHandler`.
+        No publisher confirm is reported, because the reply shows that the call arrived. Unroutable messages are
+        reported to the `ReplyHandler`.
 
         Returns:
             False if the message was not sent: there is no connection, the broker is blocking publishers, or too many

@@ -11,7 +11,7 @@ class HttpExchange(Protocol):
 
     @property
     def request(self) -> HttpRequest:
-        """The request. Only its method is available after `release_request`."""
+        """The HTTP request. After `release_request`, only its HTTP method is still available."""
 
     def respond(self, response: HttpResponse) -> None:
         """Send the response. Call this once; it does nothing if the client has disconnected."""
@@ -43,7 +43,7 @@ class UpgradedConnection(Protocol):
         """Take over the connection's transport."""
 
     def data_received(self, data: bytes) -> None:
-        """Handle bytes that follow the upgrade request."""
+        """Handle bytes that the client sent after the HTTP upgrade request."""
 
     def pause_writing(self) -> None:
         """Stop writing, because the transport's write buffer is full."""

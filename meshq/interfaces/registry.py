@@ -35,7 +35,7 @@ class BroadcastChannel(Enum):
 
     ACTIVATIONS = "wakes"  # topics and subscription queues that receive messages but have no instance
     SCALING_DECISIONS = "answers"  # the decisions of one replica of `meshq signals`, for the other replicas
-    TAP_PERMITS = "permits"  # operators' tap permits, for all sidecars (core/diagnostics/tap.py)
+    TAP_PERMITS = "permits"  # operators' authorisations to tap traffic, for all sidecars (core/diagnostics/tap.py)
 
 
 MAX_RETAINED_BROADCASTS = {
@@ -45,7 +45,7 @@ MAX_RETAINED_BROADCASTS = {
 }
 """The number of recent broadcasts that the registry retains on each channel."""
 BROADCAST_START = "0"
-"""The position before the first broadcast."""
+"""The read position before the first broadcast. Pass it to `read_broadcasts` to read all retained broadcasts."""
 
 
 class Registry(Protocol):
@@ -95,7 +95,11 @@ class Registry(Protocol):
         """Replace the instance's metadata. The revision increases if the metadata differs."""
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
-        """Remove the instance immediately. An operator's pause of its ID is retained for `PAUSE_RETENTION_MS`."""
+        """Remove the instance immediately.
+
+        If an operator has paused the instance, that pause is retained for `PAUSE_RETENTION_MS`, in case the same
+        instance ID registers again.
+        """
 
     # Pausing and draining. The instance and the operator each have a separate pause.
 
@@ -185,7 +189,7 @@ class Registry(Protocol):
         """Return the recorded subscriptions of several services in one request, in the given order."""
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
-        """Remove one major version's record of a subscription, and increase the revision.
+        """Remove the record that one major version has a subscription, and increase the registry's revision.
 
         Returns:
             False if there is no such record.
@@ -201,10 +205,10 @@ class Registry(Protocol):
     # Load reports and broadcasts. These methods do not change the revision.
 
     async def get_reports(self) -> Sequence[InstanceReport]:
-        """Return the latest load report of each instance that is not down, and of each replay subscription."""
+        """Return the latest load report of each instance that is not down, and the progress of each stream replay."""
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
-        """Record a replay subscription's position in its stream (see `LoadReport.replay_progress`).
+        """Record how far a subscription that replays a stream has read it (see `LoadReport.replay_progress`).
 
         A `progress` of None deletes the record.
         """

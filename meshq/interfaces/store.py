@@ -26,13 +26,16 @@ class IdempotencyClaim(NamedTuple):
 
     state: ClaimState
     response: bytes = b""
-    """For DONE: the encoded `Response`."""
+    """The encoded `Response` of the earlier request; set only if `state` is DONE."""
     status: int = 0
-    """For NOT_STORED: the HTTP status of the response."""
+    """The HTTP status of the earlier request's response; set only if `state` is NOT_STORED."""
     expires_at_ms: int = 0
-    """For RUNNING: the expiry time of the claim, by the store's clock. Every renewal changes it."""
+    """The time at which the other owner's claim expires, by the store's clock; set only if `state` is RUNNING.
+
+    Every renewal of the claim changes it.
+    """
     retry_state: str = ""
-    """For NEW: the state that an earlier attempt passed to `Store.release_key`."""
+    """The retry state that an earlier attempt passed to `Store.release_key`; set only if `state` is NEW."""
 
 
 class RequestRecord(NamedTuple):
@@ -152,7 +155,7 @@ class Store(Protocol):
         """
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
-        """Store a named progress counter, such as a stream offset or the number of attempts at a message.
+        """Store a named progress counter, such as a stream offset or a message's number of delivery attempts.
 
         It expires after `ttl_seconds`, or never if that is None.
         """

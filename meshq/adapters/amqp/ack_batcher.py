@@ -8,13 +8,16 @@ from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 
 ACK_LINGER_SECONDS = 1.0
-"""Delay between the last acknowledgement and closing the channel. A channel forwards acknowledgements to a quorum queue
-32 at a time, and closing it discards the rest: closing immediately after 300 acknowledgements requeued 268 of the
-messages (RabbitMQ 3.10).
+"""Time to keep a channel open after its last acknowledgement.
+
+A channel forwards acknowledgements to a quorum queue 32 at a time, and closing the channel discards those not yet
+forwarded. In a test on RabbitMQ 3.10, closing immediately after 300 acknowledgements requeued 268 of the messages.
 """
 COMMAND_WINDOW = 32
-"""Unconfirmed commands that a channel sends to a quorum queue before it buffers the rest (RabbitMQ's
-`quorum_commands_soft_limit`)."""
+"""The number of unconfirmed commands that a channel sends to a quorum queue before it buffers further ones.
+
+This is RabbitMQ's `quorum_commands_soft_limit`.
+"""
 MAX_ACK_DELAY_SECONDS = 0.02
 """Maximum time that an acknowledgement is delayed for batching."""
 
@@ -31,9 +34,9 @@ class AckBatcher:
         self._connection = connection
         self._channel = channel
         self._settled_up_to = 0
-        """All tags up to this one are settled."""
+        """Every delivery tag up to and including this value has been acknowledged or requeued."""
         self._settled: set[int] = set()
-        """Settled tags above `_settled_up_to`; `_unsent` has the acknowledgements that are not sent yet."""
+        """The settled delivery tags above `_settled_up_to`. Tags that are still in `_unsent` are not included."""
         self._unsent: list[int] = []
         self._flush_scheduled = False
         """Whether `_unsent` will be flushed in the next event loop iteration."""

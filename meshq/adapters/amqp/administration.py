@@ -14,7 +14,7 @@ from meshq.core.acl.definitions import IDENTITY_KEYS, Definitions, Difference, a
 from meshq.interfaces import Clock
 
 CHANGE_TIMEOUT_SECONDS = 60.0
-"""Timeout of one change. A cluster needs several seconds to create all queues of a mesh."""
+"""Timeout of one write request to the management API. A cluster needs several seconds to create a mesh's queues."""
 POLL_INTERVAL_SECONDS = 0.2
 
 
@@ -47,7 +47,8 @@ class BrokerAdmin:
     def diff(self, desired: Definitions) -> list[Difference]:
         """Return the differences between the broker's definitions and `desired`.
 
-        The current user is excluded, because changing its password or tags could lock the administrator out.
+        The user that this client logs in as is excluded, because changing its password or tags could lock the
+        administrator out.
         """
         actual = self.get_json("definitions", timeout=CHANGE_TIMEOUT_SECONDS)
         if not isinstance(actual, dict):

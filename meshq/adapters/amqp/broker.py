@@ -98,7 +98,7 @@ class ReplyQueue:
         self.routing_key = topology.reply_routing_key(self._service, self._instance, epoch)
 
     def mark_lost(self) -> None:
-        """Notify the handler that the queue is lost. Calling this again has no effect."""
+        """Notify the reply handler that the reply queue is gone. Calling this again has no effect."""
         if not self.routing_key:
             return
         self.routing_key = ""
@@ -136,12 +136,14 @@ declaration, the broker does not always cancel its consumers (observed in 12 of 
 RabbitMQ 3.10 cluster).
 """
 QUEUES_PER_STATS_CHANNEL, MAX_STATS_CHANNELS = 50, 8
-"""The broker serves the requests of one channel sequentially, so the statistics of many queues are fetched over several
-channels.
+"""Limits for spreading queue statistics requests over several channels.
+
+Several channels are faster than one, because the broker serves each channel's requests sequentially.
 """
 STATS_TIMEOUT_SECONDS = 30.0
-"""Time after which no further queues are queried and their statistics are reported as unknown. One queue without a
-leader uses up half of this time.
+"""Time limit for one `stats` call. Queues that were not queried by then have unknown statistics.
+
+Querying a single queue without a leader takes half of this time.
 """
 
 
@@ -188,7 +190,7 @@ class AmqpBroker:
         """Set after each attempt to declare the topology."""
         self.priority_support: PrioritySupport | None = None
         self._browsers: dict[str, QueueBrowser] = {}
-        """The browsers on the current connection, by queue name."""
+        """The `QueueBrowser` for each browsed queue on the current connection, by queue name."""
         self._subscriptions = ConsumerManager(name, self.user, self._desired, self._changed)
         self._reply_queue: ReplyQueue | None = None
         self._topology_errors: list[str] = []
@@ -307,14 +309,14 @@ class AmqpBroker:
             self._publish_connection.abort()
 
     def _on_publish_rejected(self, error: ChannelClosedError) -> None:
-        """Handle a channel that the broker closed to reject a message. Its messages in flight are lost."""
+        """Handle the broker closing a channel to reject a message. All messages in flight on that channel are lost."""
         logger.error("%s: the broker closed the publishing channel: %s", self._name, error)
         self._size_probe.update_limit_from_error(error)
         if self._reply_queue is not None:
             self._notify_rejected(error, self._reply_queue.handler)
 
     async def _wait_for_exchanges(self, connection: FastConnection) -> None:
-        """Wait until the consuming session has declared the exchanges.
+        """Wait until the exchanges have been declared on the consuming connection.
 
         Publishing to a missing exchange would close the channel and lose all of its messages in flight.
         """
@@ -362,8 +364,8 @@ class AmqpBroker:
     async def undeclare(self, topology: Topology) -> None:
         """Remove bindings and queues, except those that another declaration still needs.
 
-        This can take a few seconds, because it waits for messages in transit, which prevent the deletion of their
-        queue.
+        This can take a few seconds: before deleting a queue, it waits for any messages that are still being routed to
+        it. A queue that receives one is kept.
         """
         removed = self._desired.remove(topology)
         connection = self._consume_connection.connection

@@ -26,24 +26,27 @@ from meshq.interfaces import BrokerUnavailableError, BrowseResult
 from meshq.tasks import wait_for_event
 
 MAX_BROWSE_BYTES = 64 * 2**20
-"""Maximum total body size that one reader holds in memory. Further messages are not read."""
+"""Maximum total body size that one `browse` call holds in memory. Further messages are not returned."""
 INITIAL_BATCH_SIZE = 16
 MAX_BATCH_SIZE = 1000
-"""Maximum number of messages per consumer. The first batch is small, to measure the message size. A quorum queue
-delivers at most 2,000 unacknowledged messages to a consumer.
+"""Maximum number of messages that one temporary consumer fetches while browsing.
+
+The first batch is smaller, to measure the message size. A quorum queue delivers at most 2,000 unacknowledged messages
+to a consumer.
 """
 MAX_REQUEUED_TO_FETCH = 10_000
-"""Maximum number of previously requeued messages that are fetched only to preserve the order. If there are more, the
-released messages end up behind the remainder.
+"""Maximum number of previously requeued messages that are fetched only to preserve the queue's order.
+
+If the queue has more of them, the browsed messages are requeued behind those that were not fetched.
 """
 DELIVERY_GRACE_SECONDS = 0.1
-"""Time after which no delivery is assumed to be in transit from a queue that has no ready messages."""
+"""Time to wait for a delivery that may still be in transit after the queue has reported no ready messages."""
 RELEASE_DELAY_SECONDS = 1.0
-"""Time to wait for other readers of the queue to release their messages, so that all are requeued in order."""
+"""Time to wait for concurrent `browse` callers to release their messages, so that all are requeued in order."""
 
 
 class QueueBrowser:
-    """Browses one queue on one connection, for any number of concurrent readers."""
+    """Reads messages from one queue without removing them. Concurrent `browse` calls share one channel."""
 
     def __init__(self, connection: FastConnection, queue: str, user: str) -> None:
         self._connection = connection
@@ -93,7 +96,7 @@ class QueueBrowser:
 
 
 class _BrowsedBatch:
-    """The messages fetched for one reader."""
+    """The messages fetched by one `browse` call."""
 
     def __init__(self, browse_channel: "_BrowseChannel") -> None:
         self.deliveries: list[AmqpDelivery] = []
@@ -112,7 +115,7 @@ class _BrowsedBatch:
             self._browse_channel.settle(tag, requeue)
 
     def requeue_unsettled(self) -> None:
-        """Requeue the unsettled messages. Messages of other readers are requeued behind them."""
+        """Requeue this batch's unsettled messages. Those of batches released later are requeued behind them."""
         if self._browse_channel.is_open:
             for tag in self.unsettled:
                 self._browse_channel.settle(tag, requeue=True)
@@ -131,11 +134,12 @@ class _BrowseChannel:
         self._delivered_count = 0
         """The number of deliveries to the current consumer."""
         self._batch: _BrowsedBatch | None = None
-        """The batch that receives deliveries. If it is None, deliveries are only held unacknowledged."""
+        """The batch that collects incoming deliveries. While it is None, they stay unacknowledged and are not returned.
+        """
         self._bytes = 0
         self._largest_body_bytes = 1
         self._last_was_redelivered = False
-        """Whether the latest delivery was a requeued message, in which case more of them may follow."""
+        """Whether the latest delivery was a requeued message, in which case more requeued messages may follow."""
         self._delivery_event = asyncio.Event()
         self._acknowledged = False
         self._closing = False
@@ -217,9 +221,9 @@ class _BrowseChannel:
             fetched += self._delivered_count
 
     async def _wait_for_consumer_removal(self, consumer_count: int) -> None:
-        """Wait until the queue has processed the channel's closure.
+        """Wait until the queue no longer counts the closed channel as a consumer.
 
-        Until then, a quorum queue counts a channel with unacknowledged messages as a consumer.
+        A quorum queue counts a channel with unacknowledged messages as a consumer until it has requeued those messages.
         """
         channel = await Channel.open(self._connection)
         try:

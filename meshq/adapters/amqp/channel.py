@@ -146,7 +146,7 @@ class ConfirmedChannel:
     async def open(
         cls, connection: FastConnection, on_confirm: ConfirmBatchCallback, on_closed_by_broker: Callable[[], None]
     ) -> "ConfirmedChannel":
-        """Open a channel and enable publisher confirms. Errors are those of `Channel` operations."""
+        """Open a channel and enable publisher confirms. May raise `ChannelClosedError` or `TimeoutError`."""
         channel = await Channel.open(connection)
         channel.on_closed_by_broker = on_closed_by_broker
         await channel.call(channel.inner.confirm_delivery, ack_nack_callback=lambda _: None)

@@ -1,11 +1,14 @@
 """The adaptive timeout for publisher confirms."""
 
 MIN_CONFIRM_TIMEOUT_SECONDS, MAX_CONFIRM_TIMEOUT_SECONDS = 3.0, 30.0
-"""Bounds of the confirm timeout. A majority writes to disk in milliseconds, and an election takes a few seconds."""
+"""Bounds of the publisher confirm timeout.
+
+A quorum queue normally confirms within milliseconds, but a leader election delays confirms by a few seconds.
+"""
 CONFIRM_TIMEOUT_MULTIPLIER = 4.0
 """The ratio of the timeout to the highest confirm latency of the last second."""
 CONFIRM_TIMEOUT_DECAY = 0.8
-"""The timeout falls to no less than this fraction of its previous value each second."""
+"""The factor by which the confirm timeout shrinks each second while confirms are fast."""
 
 
 class AdaptiveConfirmTimeout:

@@ -37,20 +37,22 @@ CONNECT_TIMEOUT, LOGIN_TIMEOUT = 5.0, 10.0
 `ssl_handshake_timeout` and `handshake_timeout`.
 """
 WRITE_HIGH_WATER_BYTES = 8 * 2**20
-"""Write buffer size above which `is_writable` is false: enough for two maximum-size messages. pika itself has no limit.
+"""Write buffer size above which `is_writable` is false: enough for two maximum-size messages.
+
+pika itself does not limit the write buffer.
 """
 
 DeliverCallback = Callable[[int, bool, bytes, bytes, bytes, bytes], None]
-"""Arguments: delivery tag, redelivered flag, content header payload, body, exchange and routing key."""
+"""Handles a delivery: (delivery tag, redelivered flag, content header payload, body, exchange, routing key)."""
 ConfirmCallback = Callable[[int, bool, bool], None]
-"""Arguments: delivery tag, `multiple` flag, and True for an ack or False for a nack."""
+"""Handles a publisher confirm: (delivery tag, `multiple` flag, True for an ack or False for a nack)."""
 ReturnCallback = Callable[[bytes, bytes], None]
-"""Arguments: the payloads of the method frame and of the content header frame."""
+"""Handles a message returned as unroutable: (Basic.Return payload, content header payload)."""
 
 
 @dataclass(slots=True, eq=False)
 class _PartialMessage:
-    """A message whose frames have not all arrived."""
+    """An incoming message whose frames have not all arrived yet."""
 
     method: bytes
     header: bytes = b""
@@ -120,7 +122,8 @@ class FastConnection(AsyncioConnection):
         self.on_deliver: dict[int, DeliverCallback] = {}
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[BaseException] = self._loop.create_future()
-        """Resolves with the reason when the connection closes."""
+        """A future that is resolved when the connection closes. Its result is the exception that describes the cause.
+        """
         self._handshake_done = asyncio.Event()
         self._stream_buffer = b""
         self._write_buffer: list[bytes] = []

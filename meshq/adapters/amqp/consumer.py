@@ -17,27 +17,30 @@ from meshq.interfaces import Delivery
 from meshq.tasks import resolve_future
 
 MAX_CANCEL_DELAY_SECONDS = 5.0
-"""Maximum delay between stopping and cancelling a call queue's consumer, if calls keep arriving without filling its
-prefetch window.
+"""Maximum time from `stop` until the consumer of a request-reply queue is cancelled.
+
+The limit is reached only if calls keep arriving without filling the consumer's prefetch window.
 """
 QUIET_PERIOD_SECONDS = 0.25
-"""Time without deliveries after which no call is assumed to be in transit, provided that a round trip to the broker has
-also completed without a delivery.
+"""Time without deliveries after which a stopping consumer assumes that no message is in transit to it.
+
+The consumer also waits for one round trip to the broker without a delivery.
 """
 CONSUMER_STOP_TIMEOUT_SECONDS = MAX_CANCEL_DELAY_SECONDS + QUIET_PERIOD_SECONDS + ACK_LINGER_SECONDS + 2.0
 """Upper bound on the time until a responsive broker has removed a stopped consumer."""
 MIN_UNSETTLED_FOR_ACK_BATCHING = 64
-"""Acknowledgements are delayed for batching only while a consumer has at least this many unsettled messages, and at
-least half of its prefetch count. A quorum queue writes each acknowledgement frame to disk on all of its members, which
-costs as much as delivering 50 messages.
+"""Minimum number of unsettled messages at which a consumer delays its acknowledgements to batch them.
+
+At least half of the prefetch count must be unsettled, too. Batching helps because a quorum queue writes each
+acknowledgement frame to disk on all of its members, which costs as much as delivering 50 messages.
 """
 MAX_REDELIVERED_BYTES = 16 * 2**20
-"""Maximum total size of the redelivered calls that a stopped consumer holds until it is cancelled."""
+"""Maximum total size of the redelivered calls that a stopping consumer buffers until it has been cancelled."""
 
 
 @dataclass(slots=True, eq=False)
 class _PendingCancel:
-    """The state of a call queue's consumer between `stop` and its cancellation."""
+    """The state of a request-reply queue's consumer between `stop` and the completion of Basic.Cancel."""
 
     deadline: float
     done: "asyncio.Future[None]"
@@ -46,8 +49,10 @@ class _PendingCancel:
     tags: set[int] = field(default_factory=set)
     message_ids: set[str] = field(default_factory=set)
     redelivered: list[AmqpDelivery] = field(default_factory=list)
-    """Messages that were returned to the queue and then delivered to this consumer again. No other consumer received
-    them, so returning them again would loop indefinitely.
+    """Messages that were requeued and then delivered to this stopping consumer again.
+
+    They are held until the cancellation: no other consumer received them, so requeueing them now would loop
+    indefinitely.
     """
     redelivered_bytes: int = 0
     deferred_settlements: list[tuple[int, bool]] = field(default_factory=list)
@@ -63,8 +68,8 @@ class ChannelConsumer:
     - Single-active-consumer queues (`in_order`). On a cancellation, RabbitMQ 3.10 and 4.0 activate the next consumer
       even if messages are unsettled. So this consumer is never cancelled. Once its deliveries are settled it closes the
       channel, which requeues the remaining messages in order before the next consumer receives any.
-    - Call queues. A redelivered call may already have been started, and is rejected if repeating it is unsafe. But a
-      quorum queue also sets the redelivered flag on messages that were in transit to a consumer during its
+    - Request-reply queues. A redelivered call may already have been started, and is rejected if repeating it is unsafe.
+      But a quorum queue also sets the redelivered flag on messages that were in transit to a consumer during its
       cancellation, although no client received them (RabbitMQ 3.10 and 4.0). So this consumer is cancelled only when no
       message can be in transit: after `stop`, it leaves new deliveries unsettled until its prefetch window is full or
       the queue is quiet.
@@ -89,7 +94,7 @@ class ChannelConsumer:
         self._last_delivery_at = 0.0
         """The event loop time of the latest delivery, or initially of the consumer's start."""
         self._pending_cancel: _PendingCancel | None = None
-        """Set between `stop` and the cancellation."""
+        """The state of a cancellation in progress. It is set only between `stop` and the completion of Basic.Cancel."""
         self._has_late_deliveries = False
         self._is_stream = False
         self._buffered: deque[AmqpDelivery] = deque()
@@ -133,8 +138,8 @@ class ChannelConsumer:
     def stop(self) -> None:
         """Stop consuming, and close the channel once all deliveries are settled.
 
-        Deliveries in transit are still passed on. Requeueing them would mark them as redelivered, as if their
-        processing might have started.
+        Messages already in transit are still passed to the delivery callback. Requeueing them would mark them as
+        redelivered, as if their processing might have started.
         """
         if self._stopped or not self.is_open:
             return
@@ -157,10 +162,10 @@ class ChannelConsumer:
             await asyncio.sleep(ACK_LINGER_SECONDS if self._has_late_deliveries else self._ack_batcher.close_delay)
 
     def _cancel_when_quiet(self, *, just_delivered: bool = False) -> None:
-        """Cancel the consumer once no message is in transit.
+        """Cancel the consumer once no message is in transit to it.
 
-        If that cannot be established by the deadline, cancel right after a delivery. The queue dispatches round-robin,
-        so its next message goes to another consumer.
+        If messages are still arriving at the deadline, cancel right after a delivery. That is the safest moment: the
+        queue dispatches round-robin, so its next message goes to another consumer.
         """
         pending_cancel = self._pending_cancel
         if pending_cancel is None or pending_cancel.cancelled:

@@ -150,7 +150,7 @@ def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
 
 
 def _has_foreign_hop(queue: str, header: bytes) -> bool:
-    """Return whether `x-death` lists a queue or exchange that belongs to another service."""
+    """Return whether the `x-death` header shows that the message passed through another service's queue or exchange."""
     try:
         deaths = (read_properties(header).headers or {}).get("x-death")
     except DecodeError:  # an undecodable header cannot be verified
@@ -184,10 +184,10 @@ def read_properties(header: bytes) -> BasicProperties:
 
 
 def _fix_negative_timestamps(value: Any) -> Any:
-    """Decode timestamps before 1970 in a header value, recursively.
+    """Convert pre-1970 timestamps in a header value to datetimes, recursively.
 
-    Clients write them as signed integers, and pika returns them as unsigned integers. No other AMQP field type can
-    produce so large a value.
+    Clients write such timestamps as negative integers, which pika returns as unsigned integers of at least 2**63. No
+    other AMQP field type can produce so large a value.
     """
     match value:
         case dict():

@@ -50,7 +50,7 @@ FLAG_APP_ID = 1 << 3
 
 
 class Properties(NamedTuple):
-    """The properties that meshq reads on the hot path."""
+    """The AMQP message properties that meshq parses for every delivery."""
 
     content_type: str = ""
     correlation_id: str = ""
@@ -68,7 +68,9 @@ def encode_shortstr(text: str) -> bytes:
     """
     data = text.encode()
     if len(data) > 255:
-        raise ValueError(f"{text[:60]!r}... is longer than the 255 bytes that AMQP allows here")
+        raise ValueError(
+            f"{text[:60]!r}... is longer than the 255 bytes that AMQP allows for a name, routing key or property"
+        )
     return bytes((len(data),)) + data
 
 
@@ -239,10 +241,10 @@ class _MessageTemplate(NamedTuple):
     method: bytes
     flags: int
     prefix: bytes
-    """The properties before the correlation id."""
+    """The encoded AMQP properties that precede `correlation_id` in the content header."""
     reply_to: bytes
     suffix: bytes
-    """The properties after the timestamp."""
+    """The encoded AMQP properties that follow `timestamp` in the content header."""
 
 
 @lru_cache(maxsize=4096)

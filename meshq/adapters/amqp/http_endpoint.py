@@ -72,7 +72,7 @@ class BrokerHttpEndpoint:
     ) -> None:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ValueError(f"{description}'s URL must begin with http:// or https://")
+            raise ValueError(f"the URL of {description} must begin with http:// or https://")
         self._connection_class = http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection
         self._host, self._port = parts.hostname, parts.port or self._connection_class.default_port
         self._path = parts.path.rstrip("/")
@@ -111,7 +111,7 @@ class BrokerHttpEndpoint:
         raise OSError(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting}")
 
     def _request_once(self, target: str, method: str, body: bytes | None, timeout: float) -> tuple[int, bytes]:
-        """Return the status and the body. The body of an error response to GET is not read."""
+        """Send one request and return (status, body). The body of an error response to GET is not read."""
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
         try:
             with closing(self._connection_class(self._host, self._port, timeout=timeout)) as connection:

@@ -49,13 +49,13 @@ STATISTICS_DISABLED = (
     "management.disable_stats from rabbitmq.conf"
 )
 DEQUEUE_COUNTERS = ("ack", "deliver_no_ack", "get_no_ack")
-"""The counters of messages that consumers have removed from a queue."""
+"""The `message_stats` counters whose sum is the number of messages that consumers have removed from a queue."""
 UNRELIABLE_QUEUE_STATES = frozenset({None, "down", "minority", "crashed", "stopped", "terminated"})
 """Queue states in which the statistics are missing or stale."""
 
 
 class ManagementQueueStats:
-    """A source of queue statistics. The arguments are those of `create_management_endpoint`."""
+    """Reads queue statistics from the management API. See `create_management_endpoint` for the arguments."""
 
     def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
         self._clock = clock
@@ -101,7 +101,10 @@ class ManagementQueueStats:
 
 
 def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counters: bool) -> Iterable[QueueStats]:
-    """Convert the API's queue objects. `has_counters` is whether the broker counts dequeued messages."""
+    """Convert the management API's queue objects to `QueueStats`.
+
+    `has_counters` is False if the broker does not count dequeued messages.
+    """
     for queue in queues:
         name = str(queue.get("name", ""))
         single_active_consumer = (

@@ -1,8 +1,9 @@
 """Tests each RabbitMQ operation that a mesh depends on, for `meshq check`.
 
-The probe uses its own queues and exchanges, `meshq.check-<random>.*`, so it is safe to run alongside a live mesh. They
-have the same prefix and arguments as the mesh's queues, so the same policies and limits apply. The probe deletes them
-when it finishes. If it is killed, they expire, except for the stream, which cannot expire but exists only briefly.
+The tests use their own queues and exchanges, `meshq.check-<random>.*`, so they are safe to run alongside a live mesh.
+The test queues have the same prefix and arguments as the mesh's queues, so the same policies and limits apply. They are
+deleted afterwards. If the process is killed, they expire, except for the stream, which cannot expire but exists only
+briefly.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ Connect = Callable[[], Awaitable[FastConnection]]
 ListQueues = Callable[[], Awaitable[list[QueueStats]]]
 
 MAX_BODY_BYTES = 4 * 2**20
-"""The default of MESHQ_MAX_BODY."""
+"""The body size of the large test message, which equals the default of MESHQ_MAX_BODY."""
 EXPIRES_MS = 120_000
 POLL_INTERVAL_SECONDS = 0.5
 _TOPIC = "check.v1"
@@ -49,12 +50,13 @@ class _Step(NamedTuple):
 
 
 async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Mapping[str, ListQueues]) -> list[Finding]:
-    """Return one finding for each operation.
+    """Test each broker operation that meshq needs, and return one finding per operation.
 
     Args:
         url: The broker, and a user with all permissions on `meshq.*`.
         tls: The context for an amqps URL.
-        statistics: Sources of queue statistics by name. Autoscaling uses the first; a failure of another is a warning.
+        statistics: Sources of queue statistics by name. Autoscaling uses the first source, so its failure fails the
+            check. The failure of any other source is only a warning.
     """
     connect = partial(_connect, url, tls)
     try:
@@ -70,7 +72,9 @@ async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Map
         remaining = await _delete(connect, probe.declared)
     if remaining:
         hint = f"delete {', '.join(remaining)} in the virtual host {url.vhost}"
-        findings.append(Finding(CheckStatus.WARNING, "the test queues may not have been deleted", hint))
+        findings.append(
+            Finding(CheckStatus.WARNING, "the temporary queues of this check may not have been deleted", hint)
+        )
     return findings
 
 
@@ -88,7 +92,7 @@ async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
 
 
 async def _delete(connect: Connect, declared: list[tuple[str, str]]) -> list[str]:
-    """Delete these (kind, name) pairs in reverse order. Return the names that may still exist."""
+    """Delete the queues and exchanges, given as (kind, name), in reverse order. Return the names that may remain."""
     remaining = {name for _, name in declared}
     with suppress(ConnectionError):
         connection = await connect()
@@ -107,7 +111,7 @@ class _Probe:
         self.connection = connection
         self._connect = connect
         self.declared: list[tuple[str, str]] = []
-        """("queue" or "exchange", name) of everything that may exist on the broker."""
+        """The test queues and exchanges that may exist on the broker, as ("queue" or "exchange", name) pairs."""
         self._user = user
         self._prefix = f"{topology.NAME_PREFIX}check-{secrets.token_hex(4)}"
         self._exchange, self._work_queue, self._dead_letter_queue = (
@@ -144,7 +148,7 @@ class _Probe:
                 _Step(
                     f"read queue statistics from {source}",
                     partial(_wait_for_statistics, list_queues),
-                    "" if index else "Autoscaling cannot work without them",
+                    "" if index else "Autoscaling cannot work without queue statistics",
                     CheckStatus.WARNING if index else CheckStatus.FAILED,
                 )
                 for index, (source, list_queues) in enumerate(statistics.items())
@@ -176,7 +180,7 @@ class _Probe:
             if self._blocked:
                 reason, hint = "the broker blocks publishers", "free memory or disk: rabbitmq-diagnostics alarms"
             elif isinstance(error, ChannelClosedError) and error.code == ACCESS_REFUSED:
-                hint = f"give the user {self._user!r} all three permissions on ^meshq\\. (rabbitmqctl set_permissions)"
+                hint = f"grant user {self._user!r} configure, write and read on ^meshq\\. (rabbitmqctl set_permissions)"
             severity = step.severity if self.connection.is_open else CheckStatus.FAILED  # the later steps are skipped
             return Finding(severity, f"cannot {step.name}", f"{reason}. {hint}".strip())
         return good_finding(f"can {step.name}")
@@ -219,7 +223,7 @@ class _Probe:
         await self._publish("routed.lost", b"lost")
         await self._receive(self._dead_letter_queue, b"lost")
         if await self._publish("nowhere", b"", mandatory=True):
-            raise OSError("the broker did not return a mandatory message; a policy may set an alternate-exchange")
+            raise OSError("an unroutable mandatory message was not returned; a policy may set an alternate-exchange")
 
     async def _check_expiry(self) -> None:
         await self._publish("routed.work", b"expired", expiration="1")
@@ -323,7 +327,10 @@ async def _close(channel: Channel) -> None:
 
 
 async def _wait_for_statistics(list_queues: ListQueues) -> None:
-    """Wait until any queue has a depth. In an empty virtual host that takes one collect_statistics_interval."""
+    """Wait until the statistics include the depth of at least one queue.
+
+    In a previously empty virtual host, that takes one `collect_statistics_interval`.
+    """
     try:
         async with asyncio.timeout(OPERATION_TIMEOUT):
             while all(queue.ready is None for queue in await list_queues()):  # noqa: ASYNC110

@@ -40,18 +40,18 @@ SETTING = "MESHQ_PROMETHEUS_URLS"
 READY_METRIC, IN_FLIGHT_METRIC, CONSUMERS_METRIC = "queue_messages_ready", "queue_messages_unacked", "queue_consumers"
 GAUGE_METRICS = (READY_METRIC, IN_FLIGHT_METRIC, CONSUMERS_METRIC)
 DEQUEUE_METRICS = ("queue_messages_acked_total", "queue_messages_delivered_total", "queue_get_total")
-"""Acknowledged messages, and messages that needed no acknowledgement."""
+"""The metrics whose sum is a queue's dequeue count: acknowledged messages and auto-acknowledged deliveries."""
 CHANNEL_DEQUEUE_METRICS = ("channel_messages_acked_total", "channel_messages_delivered_total", "channel_get_total")
 METRIC_FAMILIES = ("queue_coarse_metrics", "queue_consumer_count", "queue_delivery_metrics")
 CHANNEL_METRIC_FAMILY = "channel_queue_metrics"
 """An additional metric family, requested from nodes that do not export `queue_delivery_metrics`."""
 
 MAX_LEADERLESS_SECONDS = 30.0
-"""Time within which a new queue leader is elected and reports its first statistics."""
+"""Time allowed for a queue to elect a new leader and report statistics again, before it counts as deleted."""
 
 _NODE_PATTERN = re.compile(r'^rabbitmq_identity_info\{rabbitmq_node="([^"]+)"', re.MULTILINE)
 _PER_QUEUE_COUNTER_MARKER = f"# TYPE rabbitmq_detailed_{DEQUEUE_METRICS[0]} "
-"""A line that is present, even without any queues, if the node counts dequeued messages per queue."""
+"""A line that a node's response contains, even without any queues, if the node counts dequeued messages per queue."""
 # A standard Prometheus parser is unsuitable: RabbitMQ 3.10 does not escape label values, so one quote in a queue name
 # would make the whole response unparsable.
 _SAMPLE_PATTERN = re.compile(
@@ -96,14 +96,15 @@ class PrometheusQueueStats:
         self._clock = clock
         self._nodes = [BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", SETTING, clock) for url in node_urls]
         self._counts_by_channel: dict[BrokerHttpEndpoint, bool] = {}
-        """Whether each node counted per channel in its latest response."""
+        """For each node, whether its latest response counted dequeued messages per channel instead of per queue."""
         self._dequeue_counters: dict[str, _DequeueCounter] = {}
         self._counted_at: float | None = None
         """The monotonic time of the latest scrape to which all nodes responded."""
         self._last_seen: dict[str, float] = {}
         """The monotonic time at which any node last reported each queue."""
         self.error = ""
-        """The reason why the latest scrape was incomplete, and the fix; "" if it was complete."""
+        """An error message that explains why the latest scrape was incomplete and how to fix it; "" if it was complete.
+        """
 
     async def queues(self) -> list[QueueStats]:
         """Return the statistics of every queue in the virtual host.
@@ -208,7 +209,7 @@ class _DequeueCounter:
 
     def __init__(self, previous_scrape_at: float | None) -> None:
         self.counts: Mapping[str, float] | None = None
-        """The latest counts."""
+        """The queue's dequeue counts from the latest scrape, by node and channel; None if they are unknown."""
         self._counters = CounterSet()
         self._total = 0.0
         if previous_scrape_at is not None:
@@ -250,7 +251,7 @@ def _check_distinct_nodes(nodes: list[str]) -> None:
     duplicates = sorted({node for node in nodes if nodes.count(node) > 1})
     if duplicates:
         raise OSError(
-            f"two of the URLs point to the node {duplicates[0]}, so another node may be missing; "
+            f"two Prometheus URLs point to the node {duplicates[0]}, so another node may be missing; "
             f"set {SETTING} to each node's own address"
         )
 

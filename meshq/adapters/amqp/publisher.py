@@ -44,33 +44,40 @@ the throughput of a window of 32, and larger windows brought no gain.
 """
 
 STABILIZATION_SECONDS = 10.0
-"""Time after a new connection or a nack during which calls keep using confirms. It exceeds the duration of a leader
-election.
+"""Time after a new connection or a nack during which request-reply calls are still sent with publisher confirms.
+
+It is longer than a leader election takes.
 """
 RECENT_CONFIRM_SECONDS = 0.05
-"""Time after a confirm during which the queue is assumed to have the same leader."""
+"""Time after a publisher confirm during which the queue's leader is assumed not to have changed."""
 CONFIRM_CHECK_INTERVAL_SECONDS = 1.0
 INITIAL_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS = 0.1, 1.0
-"""Exponential backoff for resending a nacked call, which gives the queue time to elect a leader."""
+"""Bounds of the exponential backoff for resending a nacked call, which gives the queue time to elect a leader."""
 INITIAL_REOPEN_BACKOFF_SECONDS, MAX_REOPEN_BACKOFF_SECONDS = 1.0, 8.0
-"""Exponential backoff for opening another channel to a suspect destination. A queue that has reached a limit may nack
-permanently.
+"""Bounds of the exponential backoff for opening another channel to a destination that keeps failing.
+
+A queue that has reached a limit may nack every message indefinitely.
 """
 CHANNEL_OPEN_TIMEOUT_SECONDS = 3.0
 """Timeout for opening a channel. When several hundred messages back up on one channel, for example behind a queue
 without a majority, RabbitMQ stops reading the whole connection. Only reconnecting resolves that.
 """
 MAX_SUSPECT_DESTINATIONS = 16
-"""Maximum number of destinations with a dedicated channel. If more fail at the same time, the cause is the shared
-channel, which the first successful confirm replaces.
+"""Maximum number of failing destinations that each get a dedicated channel.
+
+If more destinations fail at the same time, the shared channel itself is the cause. It is replaced by the first
+dedicated channel on which the broker confirms a message.
 """
 MAX_UNCONFIRMED_PER_SUSPECT = 10
-"""Maximum number of unconfirmed messages on a dedicated channel, so that one failing queue cannot fill the confirm
-window.
+"""Maximum number of unconfirmed messages on the dedicated channel of a failing destination.
+
+The limit keeps one failing queue from using up `MAX_UNCONFIRMED_MESSAGES`.
 """
 MAX_TRACKED_DESTINATIONS = 10_000
-"""Maximum size of each table of call destinations. Calls to an external AMQP client may each have a different routing
-key. A full table is cleared, and the next call to each destination uses a confirm again.
+"""Maximum number of destinations for which the publisher remembers recent confirms.
+
+A limit is needed because calls to an external AMQP client may each have a different routing key. When it is reached,
+the entries are cleared, and the next call to each destination uses a confirm again.
 """
 
 Destination = tuple[str, str]
@@ -131,24 +138,24 @@ class Publisher:
         self._no_confirm_destinations: set[Destination] = set()
         """Destinations whose calls are sent without confirms."""
         self._confirmed_at: dict[Destination, float] = {}
-        """The time of the latest confirmed call to each of the other destinations."""
+        """The time of the latest confirmed call to each destination whose calls still use confirms."""
         self._stable_at = 0.0
         """The time before which no destination is added to `_no_confirm_destinations`."""
         self._shared_channel: ConfirmedChannel | None = None
         """The channel with confirms for all destinations that have no dedicated channel."""
         self._channels: list[ConfirmedChannel] = []
-        """All open channels with confirms. An unused one stays open until its messages are settled."""
+        """All open channels in confirm mode. A replaced channel stays open while it has unconfirmed messages."""
         self._suspects: dict[Destination, _SuspectDestination] = {}
         self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
         self._all_confirmed = asyncio.Event()
-        """Set while nothing is unconfirmed."""
+        """An event that is set while no published message awaits a confirm."""
         self._all_confirmed.set()
 
     async def wait_for_confirms(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for all published messages to be confirmed or nacked.
 
-        Closing a channel earlier may lose messages.
+        Closing a channel that still has unconfirmed messages may lose them.
         """
         await wait_for_event(self._all_confirmed, timeout)
 
@@ -244,7 +251,7 @@ class Publisher:
             self._write_confirmed(publication, on_done)
 
     def _try_skip_confirms(self, destination: Destination) -> bool:
-        """Switch a destination to publishing without confirms if that is safe now. Return whether it was."""
+        """Stop using publisher confirms for calls to this destination if that is safe. Return True if so."""
         now = self._clock.monotonic()
         if now < self._stable_at or now - self._confirmed_at.get(destination, -math.inf) > RECENT_CONFIRM_SECONDS:
             return False
@@ -310,7 +317,7 @@ class Publisher:
         call_logging_errors(message.on_done, outcome)
 
     def _check_confirms(self) -> None:
-        """Time out overdue confirms, remove stale suspects and close unused channels."""
+        """Time out overdue confirms, forget destinations that have stopped failing, and close unused channels."""
         self._confirm_timeout.tick()
         now = self._clock.monotonic()
         cutoff = now - self._confirm_timeout.seconds
@@ -376,7 +383,7 @@ class Publisher:
         return await ConfirmedChannel.open(connection, self._on_confirm, self._stop_writing)
 
     def _stop_writing(self) -> None:
-        """Reject all messages until the next session opens new channels."""
+        """Stop publishing: all messages are rejected until `run_session` has opened new channels."""
         self._connection = None
 
     def _write(self, publication: Publication, channel: int, mandatory: bool) -> None:

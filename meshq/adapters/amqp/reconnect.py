@@ -55,7 +55,7 @@ class ReconnectingConnection:
     def __post_init__(self) -> None:
         self.error = "no connection to the broker yet"
         self.connection: FastConnection | None = None
-        """None while there is no open connection."""
+        """The open connection, or None while disconnected."""
         self._next_host_index = random.randrange(len(self.url.hosts))
         self.first_attempt_done = asyncio.Event()
         """Set after the first successful connection, or after every host has failed once."""
@@ -116,9 +116,13 @@ class ReconnectingConnection:
         try:
             await asyncio.wait((session_task, closed), return_when=asyncio.FIRST_COMPLETED)
             if not closed.done():
-                error = session_task.exception() or ConnectionError("the session ended")
+                error = session_task.exception() or ConnectionError(
+                    "the task that uses the connection ended unexpectedly"
+                )
                 if not isinstance(error, ChannelClosedError | TimeoutError | ConnectionError):
-                    logger.error("%s: the session failed", self.name, exc_info=error)
+                    logger.error(
+                        "%s: unexpected error on the broker connection; reconnecting", self.name, exc_info=error
+                    )
                 return error
             return closed.result()
         finally:
@@ -126,7 +130,7 @@ class ReconnectingConnection:
             await asyncio.gather(session_task, return_exceptions=True)
 
     def mark_ready(self) -> None:
-        """Report that the session is set up, and clear the error."""
+        """Report that the connection's channels and topology are set up, and clear `error`."""
         self.first_attempt_done.set()
         if self._stop.is_set():
             return
@@ -136,7 +140,7 @@ class ReconnectingConnection:
         self.on_change()
 
     def report_rejection(self, error: str) -> None:
-        """Report that the broker is reachable but rejects an operation that the session requires."""
+        """Report that the broker is reachable but rejects an operation that is needed to set up the connection."""
         self._set_error(error)
         self.first_attempt_done.set()
 

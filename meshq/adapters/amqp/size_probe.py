@@ -2,8 +2,8 @@
 
 RabbitMQ's `max_message_size` defaults to 16 MiB since 4.0, and some providers set it to 512 KiB. An oversized message
 makes the broker close the channel, which loses all other messages on it. So before the first large message on a
-connection, this module publishes an unroutable probe of that size on a separate channel. If the broker rejects the
-probe, the error contains the limit, and no real message is lost.
+connection, this module sends a size probe: an unroutable test message of that size, on a separate channel. If the
+broker rejects the test message, the error contains the limit, and no real message is lost.
 """
 
 import logging
@@ -21,44 +21,47 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 MAX_UNPROBED_BYTES = 256 * 1024
-"""Messages up to this size are sent without a probe. It is half of the smallest common limit."""
+"""Messages up to this size are sent without first testing the broker's size limit.
+
+It is half of the smallest limit in common use.
+"""
 PROBE_STEP_BYTES = 2**20
-"""Probe sizes are rounded up to a multiple of this, so that a slightly larger message needs no new probe."""
+"""Test message sizes are rounded up to a multiple of this, so that a slightly larger message needs no new test."""
 PRECONDITION_FAILED = 406
 
 _SIZE_LIMIT_PATTERN = re.compile(r"message size \d+ is larger than .*max size (\d+)")
-"""Matches RabbitMQ's error text since 3.8 (rabbit_channel:check_msg_size)."""
+"""Matches the error text with which RabbitMQ 3.8 and later reject an oversized message (`check_msg_size`)."""
 
 
 class MessageSizeProbe:
-    """Wraps a publisher, and defers large messages until a probe has shown whether the broker accepts them.
+    """Wraps a publisher, and defers large messages until a test message has shown that the broker accepts their size.
 
     Args:
         publisher: The publisher to wrap.
-        user: The broker user, from which the probe's routing key is derived.
-        tasks: The task group that runs the probes.
-        on_probe_done: Called after each probe, when `send` may succeed again.
+        user: The broker user, from which the test message's routing key is derived.
+        tasks: The task group that runs the size tests.
+        on_probe_done: Called after each size test, when `send` may succeed again.
     """
 
     def __init__(
         self, publisher: Publisher, user: str, tasks: BackgroundTasks, on_probe_done: Callable[[], None]
     ) -> None:
         self.max_message_bytes: int | None = None
-        """The broker's limit; None until a message on the current connection has exceeded it."""
+        """The broker's message size limit; None until a message on the current connection has exceeded it."""
         self._publisher = publisher
         self._user = user
         self._tasks = tasks
         self._on_probe_done = on_probe_done
         self._connection: FastConnection | None = None
         self._max_accepted_bytes = MAX_UNPROBED_BYTES
-        """Messages up to this size need no probe."""
+        """The largest message size that the broker is known or assumed to accept."""
         self._probing = False
         self._pending: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
-        """Messages that wait for the result of a probe, in order."""
+        """Large messages that are deferred until the current size test finishes, in publishing order."""
         self._pending_bytes = 0
 
     def on_connected(self, connection: FastConnection) -> None:
-        """Reset the known limit, which may have changed or may differ on the new node."""
+        """Forget the broker's message size limit, which may have changed or may differ on the new node."""
         self._connection, self._max_accepted_bytes, self.max_message_bytes = connection, MAX_UNPROBED_BYTES, None
 
     def send(self, publication: Publication) -> bool:
@@ -104,7 +107,7 @@ class MessageSizeProbe:
             if accepted and connection is self._connection:
                 self._max_accepted_bytes = size
         except TimeoutError:
-            logger.warning("the message size probe timed out (size=%d bytes)", size)
+            logger.warning("timed out testing whether the broker accepts a message of %d bytes", size)
         finally:
             self._probing = False
             pending, self._pending, self._pending_bytes = self._pending, [], 0
@@ -113,7 +116,7 @@ class MessageSizeProbe:
             self._on_probe_done()
 
     async def _is_size_accepted(self, connection: FastConnection, size: int) -> bool:
-        """Publish a probe of `size` bytes and return whether the broker accepted it. May raise `TimeoutError`."""
+        """Publish a test message of `size` bytes. Return whether the broker accepted it, or raise `TimeoutError`."""
         try:
             channel = await Channel.open(connection)
             unbound_key = topology.reply_routing_key(self._user, "size", "tried")

@@ -64,7 +64,10 @@ class TopologyDeclarer:
         )
 
     async def _declare_shared(self, shared: Topology) -> list[str]:
-        """Declare missing parts of the shared topology, in the order explained in the module docstring."""
+        """Declare the missing parts of the topology that all services share.
+
+        The events exchange is declared last, so that its absence reveals an interrupted declaration.
+        """
         marker_exchanges = tuple(exchange for exchange in shared.exchanges if exchange.name == EVENTS_EXCHANGE)
         complete = not await self.find_missing_exchange(marker_exchanges)
         errors = []
@@ -237,7 +240,7 @@ def describe_access_error(text: str, user: str, permissions: RequiredPermissions
 
 
 def parse_denied_destination(text: str) -> tuple[str, str] | None:
-    """Extract the destination from the broker's ACCESS_REFUSED text for a publish.
+    """Extract the destination from the ACCESS_REFUSED error text with which the broker rejected a published message.
 
     Returns:
         (exchange, routing key), or None for any other error. The key is "" if the user may not publish to the exchange
@@ -255,13 +258,15 @@ def parse_unusable_exchange(text: str) -> str:
 
 IDLE_POLL_INTERVAL_SECONDS = 0.1
 MIN_IDLE_POLLS = 5
-"""The number of consecutive polls that must find a queue empty and unused. Messages that were routed before the queue
-was unbound may still be in transit from another node.
+"""The number of consecutive polls that must find a queue empty and unused before it is deleted.
+
+Messages that were routed before the queue was unbound may still be in transit from another node.
 """
 MAX_IDLE_POLLS = 30
 MAX_COUNT_LATENCY_SECONDS = 0.25
-"""Slower queue counts are not trusted: for a queue without a leader, the broker waits at least this long and then
-reports both counts as 0.
+"""A queue's message and consumer counts are ignored if the broker takes longer than this to report them.
+
+For a queue without a leader, the broker waits at least this long and then reports both counts as 0.
 """
 MAX_EMPTY_CHECKS = 5
 """The number of attempts to verify that a queue is empty. A busy broker may respond too slowly in one attempt."""
@@ -270,7 +275,9 @@ MAX_EMPTY_CHECKS = 5
 async def find_idle_queues(declarer: TopologyDeclarer, queues: Sequence[str]) -> list[str]:
     """Poll the queues for up to a few seconds, and return the ones that stay empty and unused for 0.5 s.
 
-    Errors are those of `TopologyDeclarer` methods.
+    Raises:
+        ChannelClosedError: The connection closed (code 0).
+        TimeoutError: The broker did not respond.
     """
     idle_polls = dict.fromkeys(queues, 0)
     idle_queues = []

@@ -9,7 +9,7 @@ import pika.exceptions
 
 from meshq.core.names import parse_host_port
 
-_ESCAPING_HINT = "and write / ? # @ : in names and passwords as %2F %3F %23 %40 %3A"
+_ESCAPING_HINT = "and percent-encode / ? # @ : in names and passwords as %2F %3F %23 %40 %3A"
 
 
 @dataclass(frozen=True, slots=True)

@@ -131,7 +131,10 @@ class EmbeddedBroker:
             self.notify_state()
 
     def notify_state(self) -> None:
-        """Call the state callbacks. Also used when capacity becomes available again, so that senders retry."""
+        """Call the state callbacks, even if the state is unchanged.
+
+        Senders rely on this to retry when a full broker has capacity again.
+        """
         for callback in self._state_callbacks:
             call_logging_errors(callback, self.state)
 
@@ -202,7 +205,7 @@ class EmbeddedBroker:
         return subscription
 
     def _wrap_consumer(self, on_delivery: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
-        """Wrap a delivery callback. A subclass can use this to run it outside the publisher's context."""
+        """Return the delivery callback unchanged. A subclass can wrap it to run outside the publisher's context."""
         return on_delivery
 
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
@@ -236,7 +239,7 @@ class EmbeddedBroker:
 
 @dataclass(eq=False)
 class EmbeddedSubscription:
-    """A client's consumer. It restarts with every new connection."""
+    """A client's subscription to one queue. Its consumer is restarted on every new connection."""
 
     router: MessageRouter
     queue: str
@@ -338,7 +341,10 @@ class EmbeddedHub:
             client.notify_if_state_changed()
 
     def _on_capacity(self) -> None:
-        """Notify the clients in the next loop iteration, because the code that freed capacity is still running."""
+        """Notify the clients that the broker has capacity again.
+
+        This is deferred to the next event loop iteration, because the code that freed the capacity is still running.
+        """
         if self._loop is not None:
             self._loop.call_soon(self._notify_capacity)
 

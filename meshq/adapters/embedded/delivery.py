@@ -40,10 +40,10 @@ class DeathRecord(NamedTuple):
     queue: str
     reason: str
     exchange: str
-    """The exchange to which the message had been published, with `key`."""
+    """The exchange to which the message had been published. `key` is the routing key that it had."""
     key: str
     at_ms: int
-    """The time of the first such dead-lettering, in mesh time."""
+    """The time at which this queue first dead-lettered the message for this reason, in mesh time."""
     expiration_ms: int | None
     """The message's original expiration, which dead-lettering removes."""
     death_count: int = 1
@@ -105,7 +105,7 @@ class DiskBody:
     body_id: int
     size: int
     cached: bool
-    """Whether the body is also held in memory. If not, the `publication` of its messages has an empty body."""
+    """Whether the body is also held in memory. If not, each message that uses it has an empty `publication.body`."""
     ref_count: int = 0
     """The number of messages that share the body."""
 
@@ -123,9 +123,9 @@ class QueuedMessage:
     publication: Publication
     user: str
     arrived_at: float
-    """The arrival time on the monotonic clock, which `expires_at` also uses."""
+    """The time at which the message entered the queue, in monotonic seconds."""
     disk_body: DiskBody | None = None
-    """None if the message is only in memory."""
+    """The message's body on disk; None if the message is only in memory."""
     deaths: DeathHistory = ()
     delivery_count: int = 0
     """The number of times that the message was requeued after a delivery."""
@@ -143,7 +143,7 @@ class QueuedMessage:
 
 
 class EmbeddedDelivery:
-    """A `Delivery` from the embedded broker. `consumer` is None once it is settled or requeued."""
+    """A `Delivery` from the embedded broker. Its `consumer` becomes None once it is acknowledged or requeued."""
 
     content_type = CONTENT_TYPE
     encoded_properties = bytes(2)  # no flags: this broker has no native AMQP messages
@@ -201,7 +201,7 @@ class ConsumerState:
     """The single-active-consumer queue that waits for this cancelled consumer to settle its messages."""
     unsettled: dict[int, EmbeddedDelivery] = field(default_factory=dict)
     requeued: list[QueuedMessage] = field(default_factory=list)
-    """Messages requeued after the cancellation. They return to the queue together, which preserves their order."""
+    """Messages that this consumer requeued after it was cancelled. They return to the queue together, in order."""
 
     @property
     def free_slots(self) -> int:
@@ -253,7 +253,7 @@ RATE_WINDOW_SECONDS = 5
 
 
 class QueueHooks(Protocol):
-    """The broker services that queues and streams depend on."""
+    """The callbacks through which queues and streams use the rest of the embedded broker."""
 
     def now(self) -> float: ...
     def mesh_ms(self) -> int: ...
@@ -267,13 +267,13 @@ class QueueHooks(Protocol):
         """Return the message's body. If it cannot be read now, log the error and return None."""
 
     def on_delivered(self, entry: QueuedMessage) -> None:
-        """Record that a stored message is being delivered."""
+        """Record on disk that a persisted message is being delivered, so that its delivery count survives a restart."""
 
     def on_removed(self, entry: QueuedMessage) -> None:
-        """Release a message that was acknowledged, or deleted with its queue."""
+        """Free the capacity and storage of a message that was acknowledged, or deleted with its queue."""
 
     def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
-        """Dead-letter the message, for one of the reasons in `x-death`."""
+        """Dead-letter the message. `reason` is recorded in its `x-death` header."""
 
 
 class BaseQueue(ABC):
@@ -328,11 +328,11 @@ class BaseQueue(ABC):
     def attach(self, consumer: ConsumerState) -> None: ...
     @abstractmethod
     def detach(self, consumer: ConsumerState) -> None:
-        """Cancel the consumer. It can still settle its messages."""
+        """Cancel the consumer. It can still settle the messages that it has already received."""
 
     @abstractmethod
     def remove_consumer(self, consumer: ConsumerState) -> None:
-        """Remove a cancelled consumer that the queue no longer has to wait for."""
+        """Remove a cancelled consumer, so that another one can become the queue's single active consumer."""
 
     @abstractmethod
     def deliver(self, now: float, max_messages: int) -> bool:

@@ -8,7 +8,7 @@ from meshq.adapters.embedded.storage import MessageStore
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology
 
 Client = object
-"""The owner of a connection. Only its identity matters."""
+"""The type of a broker client as the owner of exclusive queues. Clients are compared only by identity."""
 MAX_CACHED_ROUTES = 10_000
 """Maximum size of the route cache. Some routing keys, such as those of replies and delays, are used only once."""
 
@@ -185,7 +185,7 @@ class MessageRouter:
             self._delete(self.queues[name])
 
     def consume(self, name: str, consumer: ConsumerState, client: Client) -> None:
-        """Start the consumer now, or as soon as there is a queue that this client may use."""
+        """Start the consumer now, or as soon as the queue `name` exists and this client may use it."""
         queue = self.get_accessible_queue(name, client)
         if queue is None:
             self._pending_consumers.append((name, consumer, client))

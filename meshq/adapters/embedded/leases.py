@@ -32,7 +32,7 @@ class Lease:
     """One registered instance."""
 
     record: Instance
-    """`record.state` is the state that the instance itself reports."""
+    """The instance's registration. `record.state` is the state that the instance itself reports."""
     ttl_ms: int
     deadline_ms: int
     published_state: InstanceState
@@ -111,16 +111,20 @@ class LeaseTable:
         self._rng = rng
         self._services: dict[str, dict[str, Lease]] = {}
         self._retained_pauses: dict[tuple[str, str], tuple[Pause, int]] = {}
-        """The operator's pauses of removed instances, each with the end of its retention, by (service, instance ID)."""
+        """Pauses that an operator set on instances that have since been removed.
+
+        Maps (service, instance ID) to (pause, time until which it is retained), so that the pause applies again if the
+        instance returns.
+        """
         self._recent_evictions: deque[tuple[int, int]] = deque()
         """The (time, count) of each batch of evictions in the last second."""
         self._any_expired = False
         self._too_many_expired = False
         """Whether so many leases have expired that evictions are suspended (self-preservation mode)."""
         self._grace_until_ms = 0
-        """The end of the grace period without evictions that starts when an expired lease is renewed."""
+        """The time until which evictions are suspended. This grace period starts when an expired lease is renewed."""
         self.next_change_ms = NEVER_MS
-        """The earliest time at which a lease or pause can change state without a request."""
+        """The earliest time at which a lease or pause changes state by itself, for example by expiring."""
         self.self_preservation = False
 
     def for_service(self, service: str) -> Mapping[str, Lease]:
@@ -136,7 +140,7 @@ class LeaseTable:
         self.touch(lease, now_ms)
 
     def renew(self, lease: Lease, load: InstanceLoad, now_ms: int) -> bool:
-        """Renew the lease. Return whether the visible state changed, because it was suspect or down."""
+        """Renew the lease. Return whether its visible state changed, as it does if the instance was suspect or down."""
         guard_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
         if now_ms >= lease.deadline_ms and now_ms >= self._grace_until_ms + (GRACE_SPACING_FACTOR - 1) * guard_ms:
             self._grace_until_ms = now_ms + guard_ms
@@ -164,7 +168,7 @@ class LeaseTable:
         self._force_reevaluation()
 
     def pop_retained_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
-        """Remove and return the retained operator's pause of a removed instance, if it has not expired."""
+        """Pop the pause that an operator had set on a removed instance. Return None if none is retained."""
         pause, expires_at_ms = self._retained_pauses.pop((service, instance), (None, 0))
         return pause if now_ms < expires_at_ms else None
 

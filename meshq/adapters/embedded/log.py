@@ -41,7 +41,7 @@ class StreamStorage(Protocol):
     """The storage backend of one stream."""
 
     def add(self, record: StreamRecord) -> None:
-        """Make the record readable. Durable records are already on the disk."""
+        """Make the record available to `read`. In a disk-backed stream, the record has already been written."""
 
     def read(self, start: int, max_records: int) -> list[StreamRecord]:
         """Return up to `max_records` records from the offset `start`, or fewer if they are large."""
@@ -213,7 +213,7 @@ class EmbeddedStream(BaseQueue):
         self._records.truncate_before(self._end_offset)
 
     def stats(self, now: float) -> QueueStats:
-        """Return the statistics. All records count as ready, and the age of the oldest is not reported."""
+        """Return the stream's statistics. All records count as ready, and the oldest record's age is not reported."""
         return QueueStats(
             self.spec.name,
             ready=sum(segment.record_count for segment in self._segments),

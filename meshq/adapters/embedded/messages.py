@@ -34,9 +34,9 @@ MAX_MESSAGES = 200_000
 MAX_BYTES = 256 * 1024 * 1024
 """Maximum total size of all queues, excluding streams. Each message counts as its body plus 512 bytes."""
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
-"""RabbitMQ's default since 4.0."""
+"""Maximum size of one message body. It equals RabbitMQ's default `max_message_size` since 4.0."""
 BODY_CACHE_BYTES = 32 * 1024 * 1024
-"""Stored bodies also stay in memory, up to this many bytes in total. The others are read from disk on delivery."""
+"""Maximum total size of the persisted bodies that are also cached in memory. Others are read from disk on delivery."""
 
 
 class MessageManager:

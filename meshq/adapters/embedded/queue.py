@@ -42,8 +42,10 @@ class EmbeddedQueue(BaseQueue):
         self._in_flight: dict[int, QueuedMessage] = {}
         self._consumers: deque[ConsumerState] = deque()
         self._dequeued_total = 0
-        """The number of messages acknowledged since this process started. As in RabbitMQ, expired messages are not
-        counted: the autoscaler adds the expired calls that callers report.
+        """The number of messages acknowledged since this process started.
+
+        As in RabbitMQ, expired messages are not counted. The autoscaler learns of expired calls from their callers
+        instead.
         """
 
     def put(self, entry: QueuedMessage, now: float) -> None:
@@ -65,7 +67,7 @@ class EmbeddedQueue(BaseQueue):
             self._schedule_dispatch()
 
     def restore(self, entry: QueuedMessage) -> None:
-        """Queue a requeued or restored message, or dead-letter it if it is over the delivery limit."""
+        """Put back a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
         if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
             self._dead_letter(entry, DELIVERY_LIMIT)
         else:

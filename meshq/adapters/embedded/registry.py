@@ -42,7 +42,7 @@ from meshq.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 CALLER_TTL_MS = 24 * 3_600_000
-"""Caller records expire after a day, so a version without calls for a day can be retired."""
+"""Time for which the registry remembers who called a version. A version without calls for this long can be retired."""
 
 
 class _Broadcast(NamedTuple):
@@ -71,7 +71,7 @@ class EmbeddedRegistry:
         self._current: dict[str, CurrentVersionRecord] = {}
         self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
-        """The major versions of each service that has one, or that has had an instance."""
+        """The known major versions by service. A service that has had an instance may have an empty entry."""
         self._policies: dict[str, Policy] = {}
         self._policy_ms: dict[str, int] = {}
         self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
@@ -277,7 +277,7 @@ class EmbeddedRegistry:
         return str(self._broadcast_count), tuple(messages)
 
     def _advance(self) -> int:
-        """Apply the changes that are due, and return mesh time."""
+        """Apply the lease and pause expirations that are due, and return the current mesh time in milliseconds."""
         now = self._clock.mesh_ms()
         was_self_preserving = self._leases.self_preservation
         changed = self._leases.advance(now)
@@ -315,7 +315,7 @@ class EmbeddedRegistry:
         return True
 
     def _get_operator_pause(self, instance: Instance, now_ms: int) -> Pause | None:
-        """Return the operator's pause that applies to a registering instance."""
+        """Return the pause, if any, that an operator has set on this instance ID. It survives re-registration."""
         lease = self._leases.get(instance.service, instance.id)
         if lease is not None:
             return lease.record.commands.pause
@@ -348,7 +348,7 @@ class EmbeddedRegistry:
         self._save()
 
     def _load(self) -> None:
-        """Load the file. An invalid one is ignored."""
+        """Load the persisted state from the registry file. An invalid file is logged and ignored."""
         if self._path is None or not self._path.exists():
             return
         now = self._clock.mesh_ms()
@@ -376,7 +376,7 @@ class EmbeddedRegistry:
         self._policy_ms, self._subscriptions = policy_ms, subscriptions
 
     def _save(self) -> None:
-        """Write the file. A failure is only logged, because it affects nothing until the next start."""
+        """Write the registry file. A failure is only logged, because the file is not needed until the next start."""
         if self._path is None:
             return
         subscriptions = {

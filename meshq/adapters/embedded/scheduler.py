@@ -14,7 +14,7 @@ MIN_TIMER_SECONDS = 0.001
 
 
 class QueueScheduler:
-    """Runs dispatch in the next event loop iteration, and expiry from one heap of deadlines with one timer."""
+    """Schedules queue work: message delivery in the next event loop iteration, and expiry checks on a shared timer."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -34,10 +34,10 @@ from meshq.interfaces import Publication
 log = logging.getLogger(__name__)
 
 SCHEMA_VERSION = 1
-"""Stored as the file's `user_version`."""
+"""The version of the database schema, which is stored in SQLite's `user_version` pragma."""
 
 Statement = tuple[str, Sequence[object]]
-"""SQL and its parameters."""
+"""An SQL statement and its parameters."""
 
 
 @dataclass
@@ -111,7 +111,7 @@ class SqliteFile:
             yield
         except sqlite3.Error as error:
             raise error_type(
-                f"{self._path} cannot be used ({error}): move it elsewhere to start empty, or restore it from a backup"
+                f"{self._path} cannot be used ({error}): move it elsewhere to start with no data, or restore a backup"
             ) from error
 
 
@@ -132,7 +132,7 @@ _MESSAGE_COLUMNS = (
     "seq, queue, user, arrived_ms, deaths, body, exchange, key, message_id, kind, reply_to, expiration_ms, priority"
 )
 _RECORD_COLUMNS = "number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body"
-"""The columns, in the order in which rows are written and read."""
+"""The columns of the table `record`, in the order in which they are written and read."""
 _INSERT_MESSAGE = f"INSERT INTO message ({_MESSAGE_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _INSERT_RECORD = f"INSERT INTO record (log, {_RECORD_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 INSERT_BODY = "INSERT INTO body VALUES (?, ?)"
@@ -143,11 +143,11 @@ _SELECT_OFFSET_BY_TIME = (
 )
 
 MAX_READ_BYTES = 4 * 1024 * 1024
-"""A stream read stops after the record that takes its total size above this limit."""
+"""Size limit for one read from a stream. The read ends with the first record that exceeds the limit."""
 
 
 def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
-    """Return the statements that persist the durable entries.
+    """Return the INSERT statements for those queued messages and stream records that must be persisted.
 
     The file stores times in mesh time. `now` (monotonic seconds) and `now_ms` (mesh time) are the same instant, and are
     used for the conversion.
@@ -315,7 +315,7 @@ class DiskStreamStorage:
         self._log = log
 
     def add(self, record: StreamRecord) -> None:
-        """Do nothing, because the record was written together with the other rows of its publication."""
+        """Do nothing, because `MessageStore.append` has already written the record to disk."""
 
     def read(self, start: int, max_records: int) -> list[StreamRecord]:
         return [

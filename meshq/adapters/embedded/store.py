@@ -47,7 +47,7 @@ _SELECT_ALL = "SELECT name, value, until_ms FROM key"
 MAX_EXPIRED_KEYS_PER_SWEEP = 200
 """Maximum number of expired keys deleted in one sweep, so that the event loop is not blocked."""
 MAX_EXPIRED_BYTES_PER_SWEEP = 4 * 1024 * 1024
-"""A sweep also ends when the total size of its values exceeds this limit."""
+"""Maximum total size of the expired values that one sweep deletes."""
 
 
 class _Entry(NamedTuple):
@@ -125,7 +125,7 @@ class KeyStore(SqliteFile):
 
 
 class _IdempotencyEntry(NamedTuple):
-    """An idempotency key. It has an owner during the call, and a status afterwards."""
+    """The state of an idempotency key: its `owner` while the call runs, and its `status` and `response` afterwards."""
 
     digest: str
     owner: str
@@ -134,7 +134,7 @@ class _IdempotencyEntry(NamedTuple):
 
 
 class _CallEntry(NamedTuple):
-    """A durable call. Its result is kept until `until_ms`."""
+    """The stored state of a durable call. Its result is kept until `until_ms`."""
 
     callee: str
     status: int | None = None
@@ -144,7 +144,7 @@ class _CallEntry(NamedTuple):
 V = TypeVar("V")
 
 SWEEP_INTERVAL_MS = 1000
-"""The delay before the next sweep, after a sweep that found no expired keys."""
+"""The delay before searching the file for expired keys again, after a search that found none."""
 
 _VALUE_TYPES: dict[str, type[Any]] = {
     "once": _IdempotencyEntry,
@@ -177,14 +177,15 @@ class EmbeddedStore:
         self._clock = clock
         self._retention = retention or RetentionLimits()
         self._entries: dict[str, _Entry] = {}
-        """The entries in memory. Each name is either here or in the file."""
+        """The entries that are held in memory, by key name. Each key is either here or in the file, never in both."""
         self._expiry_heap: list[tuple[int, str]] = []
         """A heap of (expiry time, name). Stale items of overwritten entries are skipped when they are popped."""
         self._next_sweep_ms = 0
         self._used_bytes: Counter[str] = Counter()
         """The total size of the stored responses and results, by service."""
         self._tombstones = 0
-        """The number of durable calls whose record outlives their result."""
+        """The number of durable call records that are kept after their result expires, to report that it has expired.
+        """
         self._file = None if path is None else KeyStore(path)
         if self._file is not None:
             self._restore(self._file)

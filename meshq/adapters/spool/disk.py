@@ -36,7 +36,7 @@ from meshq.tasks import call_logging_errors
 log = logging.getLogger(__name__)
 
 MAX_ROW_BYTES = 2**20
-"""A new row is started once the current row has reached this size."""
+"""Size at which a database row is full, so that further messages are written to a new row."""
 MAX_UNSYNCED_BYTES = 64 * 2**20
 """Maximum total size of the messages that are waiting to be written."""
 REMOVAL_FLUSH_DELAY_SECONDS = 0.1
@@ -45,7 +45,10 @@ POSITIONS_PER_ROW = 2**20
 _RECORD_HEADER = struct.Struct(">II")
 """The prefix of each message: its length and its CRC-32 checksum."""
 _NO_POSITIONS = set[int]()
-"""One empty set shared by all finished rows, to save memory: they accumulate while the disk is full."""
+"""An empty set of positions, shared by all rows whose messages have all been removed.
+
+Sharing it saves memory, because such rows accumulate while the disk is full.
+"""
 
 
 @dataclass(slots=True)
@@ -88,19 +91,19 @@ class DiskSpool:
         self._writing = False
         """Whether a group is being written. Meanwhile, new messages accumulate in `_pending_groups`."""
         self._last_submitted_row = self._last_written_row
-        """The number of the last row that was submitted to the writer thread."""
+        """The row number of the last row that was submitted to the writer thread."""
         # For reading. `_last_written_row` is the number of the last row on the disk.
         self._read_db: sqlite3.Connection | None = None
         self._last_read_row = 0
-        """The number of the last row that was read."""
+        """The row number of the last row that was read."""
         self._unread_count = self.message_count
         """The number of messages in the rows after `_last_read_row`."""
         self._row_records: Iterator[SpoolRecord] = iter(())
         """The unread messages of the most recently loaded row."""
         self._remaining_positions: dict[int, set[int]] = {}
-        """The positions of the remaining messages, for each row that has been read."""
+        """For each row that has been read, the positions of the messages that have not been removed yet."""
         self._dirty_rows = set[int]()
-        """Rows whose removals are not written yet."""
+        """The rows from which messages were removed in memory, but not yet on disk."""
 
     def append(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
         if self._closed:
@@ -122,7 +125,10 @@ class DiskSpool:
         self._unsynced_bytes += size
 
     def _submit_next_group(self) -> None:
-        """Write the next group, unless one is being written. `_on_written` calls this method again."""
+        """Submit the next group of appended messages to the writer thread, unless a write is in progress.
+
+        `_on_written` calls this method again when that write finishes.
+        """
         if self._pending_groups and not self._writing:
             self._writing = True
             group = self._pending_groups.popleft()
@@ -209,7 +215,7 @@ class DiskSpool:
                 self._last_read_row = self._last_written_row
             self._close_reader()  # the file may have been replaced
         if self._unread_count:
-            self._report_lost(self._unread_count, "their rows cannot be read")
+            self._report_lost(self._unread_count, "unreadable database rows")
             self.message_count -= self._unread_count
             self._unread_count = 0
             with self._committer.start() as changes:

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_SKIPPED_ROWS = 10_000
-"""Maximum number of row numbers that are tried after an unreadable row."""
+"""Maximum number of row numbers to skip while searching for the next readable row after a corrupt one."""
 
 _TABLES = """
 BEGIN;
@@ -34,21 +34,21 @@ _SELECT_NEXT_ROW = """
 SELECT number, messages.count, content, rest.count, places FROM messages LEFT JOIN rest USING (number)
 WHERE number > ? AND typeof(content) = 'blob' AND typeof(places) IN ('blob', 'null') ORDER BY number LIMIT 1
 """
-"""Selects the next row. The type checks skip corrupt rows, whose values may have other types."""
+"""Selects the next row of spooled messages. The `typeof` checks skip corrupt rows, whose values have wrong types."""
 _INSERT_ROW = "INSERT INTO messages VALUES (?, ?, ?)"
 _UPSERT_REMAINING = "INSERT OR REPLACE INTO rest VALUES (?, ?, ?)"
 
 
 class SpoolRow(NamedTuple):
-    """A row of the table `messages`, joined with its entry in the table `rest`."""
+    """A database row of spooled messages, with the record of which of them have not been removed yet."""
 
     number: int
     message_count: int
     content: bytes
     remaining_count: int | None
-    """The number of messages left; None if none was removed."""
+    """The number of messages in this row that have not been removed; None if no message has been removed."""
     position_flags: bytes | None
-    """One byte for each position: 1 if its message remains, else 0."""
+    """One byte for each message in this row: 1 if the message remains, 0 if it was removed."""
 
     def get_remaining_positions(self, message_count: int) -> set[int]:
         """Return the positions of the remaining messages, given the number of messages found in `content`."""
@@ -113,7 +113,7 @@ class SpoolFile:
         """Inspect an existing file, repairing it if necessary.
 
         Returns:
-            The number of messages and the number of the last row; (0, 0) if there is no file.
+            (message count, row number of the last row); (0, 0) if there is no file.
 
         Raises:
             StorageUnavailableError: The file is a symbolic link or cannot be read.
@@ -235,7 +235,7 @@ def _wal_path(path: Path) -> Path:
 
 
 def connect(path: Path) -> sqlite3.Connection:
-    """Open an existing file, for one thread at a time."""
+    """Open an existing spool database. Any thread may use the connection, but only one at a time."""
     # With unix-excl the WAL index is in memory, so the file can be read even on a full disk.
     options = "mode=rw&vfs=unix-excl"
     if not os.access(path.parent, os.W_OK) and not _wal_path(path).exists():

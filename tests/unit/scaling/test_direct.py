@@ -689,7 +689,7 @@ def test_new_decision_is_applied_immediately(tmp_path: Path) -> None:
 
 def test_in_cluster_config_is_read_from_environment_and_service_account(tmp_path: Path) -> None:
     environment = {"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "443"}
-    with pytest.raises(KubernetesApiError, match="token does not exist: give the pod a serviceAccountName"):
+    with pytest.raises(KubernetesApiError, match="token does not exist: set the pod's serviceAccountName"):
         load_service_account(environment, tmp_path)
     for name in ("token", "ca.crt"):
         (tmp_path / name).write_text("")

@@ -352,7 +352,7 @@ def test_https_responds_in_order_and_closes_after_malformed_request(
         ("cert.pem", "cert.pem", None, r"cert\.pem and .*cert\.pem are not a PEM certificate and its key"),
         ("cert.pem", "other.pem", None, "are not a PEM certificate and its key"),
         ("cert.pem", "locked.pem", None, "are not a PEM certificate and its key"),
-        ("cert.pem", "key.pem", "empty.pem", r"empty\.pem holds no certificates in PEM"),
+        ("cert.pem", "key.pem", "empty.pem", r"empty\.pem contains no PEM certificates"),
     ],
 )
 def test_invalid_tls_files_are_reported(

@@ -293,7 +293,7 @@ def test_stream_count_is_limited_and_freed_on_client_cancel(
                 await with_timeout(stream.read())
             code, details = await rpc_error(client.stub.StreamIsActive(ref).read())
             assert (code, details) == (
-                grpc.StatusCode.RESOURCE_EXHAUSTED, "all 2 streams of this server are in use",
+                grpc.StatusCode.RESOURCE_EXHAUSTED, "the scaler's limit of 2 gRPC streams is reached",
             )  # fmt: skip
             assert await client.is_active()
             for gone in streams:

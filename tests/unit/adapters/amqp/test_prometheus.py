@@ -298,7 +298,7 @@ def test_queue_of_unavailable_node_does_not_count_as_deleted(cluster: FakeCluste
 
 def test_two_urls_for_same_node_are_rejected(cluster: FakeCluster) -> None:
     cluster.nodes[1].name = "rabbit@a"
-    with pytest.raises(OSError, match=r"two of the URLs point to the node rabbit@a, .* set MESHQ_PROMETHEUS_URLS"):
+    with pytest.raises(OSError, match=r"two Prometheus URLs point to the node rabbit@a, .* set MESHQ_PROMETHEUS_URLS"):
         cluster.scrape()
 
 
