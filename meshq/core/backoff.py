@@ -1,7 +1,7 @@
 """Capped exponential backoff."""
 
 _MAX_DOUBLINGS = 64
-"""Enough to reach any maximum. Without this limit, the 1,024th doubling would overflow a float."""
+"""The cap on the backoff exponent. It is enough to reach any maximum delay, and prevents a float overflow."""
 
 
 def backoff_seconds(doublings: int, initial: float, maximum: float) -> float:

@@ -19,7 +19,7 @@ class CodeInfo(NamedTuple):
     status: int
     title: str
     retryable: bool
-    """Whether an unchanged retry may succeed. For `deadline` and `bad-gateway` it depends on the request."""
+    """Whether retrying the same request may succeed. `deadline` and `bad-gateway` errors set this per request."""
 
 
 class Code(StrEnum):
@@ -72,7 +72,7 @@ class Problem:
     code: Code
     detail: str
     retryable: bool | None = None
-    """None selects the code's default in `CODE_INFO`."""
+    """Whether retrying the request may succeed. None selects the error code's default from `CODE_INFO`."""
     retry_after: int = 1
     """The `Retry-After` value in seconds. Sent only with the codes in `RETRY_AFTER_CODES`."""
 

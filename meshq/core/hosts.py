@@ -1,10 +1,10 @@
 """Classifies requests by their Host and Origin headers.
 
-The Host is the sidecar's own API, a mesh service, or a host outside the mesh. A request with an `Origin` comes either
-from a foreign web page, or from an app that forwards the `Origin` of its own callers.
+A Host header names the sidecar's own API, a mesh service, or a host outside the mesh. A request with an `Origin` header
+comes either from a foreign web page, or from an app that forwards the `Origin` of its own callers.
 
-A browser sends a cross-origin request directly only if it has just the few headers that any form could send (Fetch
-standard, section 2.2.2). Otherwise it sends a CORS preflight first, which the sidecar rejects.
+A browser sends a cross-origin request directly only if all its headers are CORS-safelisted (Fetch standard, section
+2.2.2). Otherwise it sends a CORS preflight first, which the sidecar rejects.
 """
 
 import ipaddress
@@ -100,10 +100,11 @@ def is_preflight(method: bytes, headers: Headers) -> bool:
 
 
 def is_cross_site(headers: Headers) -> bool:
-    """Return whether a request without `Origin`, such as a link or an image, may come from another site.
+    """Return whether a browser request without an `Origin` header may have been triggered by another site.
 
-    Browsers send `Sec-Fetch-Site` only to hosts that they trust. That includes localhost, but not `[::ffff:7f00:1]`,
-    which is the same machine.
+    Following a link or loading an image causes such a request. It is recognised by `Sec-Fetch-Site`, which browsers
+    send only to hosts that they trust. They trust localhost, but not its IPv4-mapped form `[::ffff:7f00:1]`, so
+    requests to an IPv4-mapped address always count as cross-site.
     """
     host = get_header(headers, b"host") or b""
     return get_header(headers, b"sec-fetch-site") == b"cross-site" or host.startswith(b"[::ffff:")

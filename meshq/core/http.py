@@ -1,4 +1,4 @@
-"""HTTP requests and responses without their framing: types, validation and header filtering.
+"""HTTP request and response types, validation and header filtering, independent of the HTTP version.
 
 All parts are bytes, as on the wire. Header names keep their case; compare them lower-cased.
 
@@ -32,19 +32,22 @@ class HttpRequest(NamedTuple):
     headers: Headers
     """All headers as sent and in order, including framing headers."""
     body: bytes | None
-    """The body without its transfer coding: None if there was no body, b"" if it was empty.
+    """The request body, with any chunked encoding removed: None if there was no body, b"" if it was empty.
 
-    The distinction is preserved for the app.
+    The app receives the request with the same distinction.
     """
 
 
 RAW_REQUEST_KEY = "meshq.request"
-"""The key of the HttpRequest in an ASGI scope. ASGI's own keys lose the case of header names and an empty query."""
+"""The ASGI scope key that holds the original `HttpRequest`.
+
+The standard scope keys lose the case of header names, and cannot represent an empty query string.
+"""
 
 
 @lru_cache(maxsize=64)
 def method_only_request(method: bytes) -> HttpRequest:
-    """Return a shared placeholder request with only a method, for `HttpExchange.release_request`."""
+    """Return a cached request that has only a method. It replaces a full request, whose memory is then freed."""
     return HttpRequest(method, b"", [], None)
 
 
@@ -59,14 +62,15 @@ class HttpResponse(NamedTuple):
 class BaseHttpExchange:
     """The base implementation of `meshq.interfaces.HttpExchange` for HTTP/1, HTTP/2 and the link.
 
-    Each subclass sets the three attributes and adds `respond`. Only HTTP/1 supports `upgrade`.
+    Each subclass sets `request`, `_connection` and `_disconnect_callback`, and implements `respond`. Only HTTP/1
+    supports `upgrade`.
     """
 
     __slots__ = ("_connection", "_disconnect_callback", "request")
 
     request: HttpRequest
     _connection: object
-    """None once the response is sent or the client has disconnected."""
+    """The client's connection; None once the response is sent or the client has disconnected."""
     _disconnect_callback: Callable[[], object] | None
 
     def on_disconnect(self, callback: Callable[[], object]) -> None:
@@ -96,7 +100,7 @@ def get_header(headers: Headers, name: bytes) -> bytes | None:
 
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS"})
-"""Idempotent by definition (RFC 9110 section 9.2.2)."""
+"""The HTTP methods that are idempotent by definition (RFC 9110 section 9.2.2)."""
 
 
 class FailureKind(Enum):
@@ -110,7 +114,10 @@ class FailureKind(Enum):
 
     @property
     def label(self) -> str:
-        """The name in metrics, traces and reports. The enum's value is fixed by the link protocol."""
+        """The name of this failure in metrics, traces and reports.
+
+        It can differ from the enum value, which the link protocol uses and which therefore cannot change.
+        """
         return "reset" if self is FailureKind.CONNECTION_BROKEN else self.value
 
 
@@ -120,7 +127,7 @@ class RequestFailure(NamedTuple):
     kind: FailureKind
     detail: str
     status: int | None = None
-    """The status of a response that was TOO_LARGE."""
+    """The HTTP status if the app's response was too large to deliver, otherwise None."""
     possible_starts: int = 1
     """How many times the app may have started the request: 2 if it was resent after a keep-alive connection broke."""
 
@@ -178,7 +185,7 @@ TARGET_CHAR_PATTERN = rb'[!"$-~]'
 """The characters allowed in a request target. "#" is excluded, because a fragment is never sent."""
 MAX_METHOD_LENGTH = 32
 MAX_HEADER_NAME_BYTES = 1024
-"""Header names are limited because senders choose them, and caches hold thousands of them."""
+"""The maximum length of a header name. Without it, a sender could fill the name caches with huge entries."""
 
 _IS_TOKEN = bytes(re.fullmatch(TOKEN_PATTERN, bytes((byte,))) is not None for byte in range(256))
 _IS_CONTROL = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in range(256))
@@ -263,7 +270,7 @@ _PROTECTED_HEADERS = frozenset(
     b"host authorization cookie x-api-key content-type content-encoding forwarded "
     b"x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-forwarded-user client-cert".split()
 )
-"""Headers that `Connection` may not remove, because they identify the caller or describe its body."""
+"""Headers that are forwarded even if `Connection` lists them, because they identify the caller or the body."""
 
 TRACE_CONTEXT_HEADERS = frozenset({b"traceparent", b"tracestate"})
 """The headers of W3C Trace Context."""
@@ -277,16 +284,16 @@ _FORWARD, _INSPECT, _STRIP, _CONNECTION, _CONTROL = range(5)
 _INSPECTED_HEADERS = frozenset(
     {b"host", b"origin", b"traceparent", b"idempotency-key", b"prefer", b"x-forwarded-prefix"}
 )
-"""Headers that the mesh itself reads. `Connection` may not remove them either."""
+"""Headers that the sidecar reads as well as forwards. They are forwarded even if `Connection` lists them."""
 
 
 _CGI_NAME_TABLE = bytes.maketrans(b"-.", b"__")
-"""CGI, WSGI and PHP rename headers like this, so their apps cannot distinguish `Meshq_Caller` from `Meshq-Caller`."""
+"""Translates header names as CGI, WSGI and PHP do, where `Meshq_Caller` and `Meshq-Caller` are the same."""
 
 
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> tuple[int, bytes]:
-    """Return the action for a header, and its name in lower case."""
+    """Return how `split_headers` treats a header, such as `_FORWARD` or `_STRIP`, and its lower-case name."""
     lowered = name.lower()
     if lowered == b"connection":
         return _CONNECTION, lowered
@@ -300,14 +307,17 @@ def _classify_header(name: bytes) -> tuple[int, bytes]:
 
 
 class SplitHeaders(NamedTuple):
-    """The result of `split_headers`."""
+    """A request's or response's headers, separated into end-to-end headers and `Meshq-*` control headers."""
 
     headers: Headers
     """The end-to-end headers."""
     control: dict[bytes, bytes]
-    """The `meshq-*` headers by lower-case name. The last value of each counts."""
+    """The `Meshq-*` header values by lower-case name. If a header is repeated, its last value is used."""
     inspected: dict[bytes, bytes]
-    """The headers in `_INSPECTED_HEADERS` by lower-case name. The first value of each counts."""
+    """The values of the headers that the sidecar reads (`_INSPECTED_HEADERS`), by lower-case name.
+
+    If a header is repeated, its first value is used.
+    """
 
 
 def split_headers(headers: Headers) -> SplitHeaders:

@@ -10,7 +10,10 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 _CLOUD_METADATA_ADDRESSES = frozenset(
     map(ip_address, ("100.100.100.200", "168.63.129.16", "192.0.0.192", "fd00:ec2::254", "fd20:ce::254"))
 )
-"""Alibaba Cloud, Azure, Oracle Cloud; AWS and Google Cloud over IPv6. The usual one, 169.254.169.254, is link-local."""
+"""The addresses of cloud metadata services other than 169.254.169.254, which is denied as link-local.
+
+In order: Alibaba Cloud, Azure, Oracle Cloud, AWS over IPv6, and Google Cloud over IPv6.
+"""
 _IPV4_EMBEDDING_NETWORKS = tuple(map(ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48")))
 """Networks whose last 32 bits are an IPv4 address: IPv4-compatible (RFC 4291) and NAT64 (RFC 6052, RFC 8215)."""
 

@@ -8,10 +8,10 @@ import re
 from typing import NamedTuple
 
 RESERVED_NAMES = frozenset(["reply", "log", "delay", "dead", "return", "lost", "calls", "events", "replies"])
-"""Words that would be ambiguous in names of queues and exchanges."""
+"""Words that cannot be service names, because they would make queue and exchange names ambiguous."""
 
 OPERATOR_NAME = "meshq-control"
-"""The identity of the control API and the CLI, at the broker and towards the apps that they call."""
+"""The name under which the control API and the CLI connect to the broker and call services."""
 
 MAX_EVENT_NAME_LENGTH = 120
 MAX_INSTANCE_ID_LENGTH = 63
@@ -65,7 +65,7 @@ def parse_version(text: str) -> Version:
         raise InvalidNameError(f"{text[:128]!r} is not a SemVer version such as 2.3.1")
     major, minor, patch, prerelease, build = match.groups()
     if max(len(major), len(minor), len(patch)) > 10 or int(major) > MAX_MAJOR:
-        raise InvalidNameError(f"{text!r}: a part of the version is too large")
+        raise InvalidNameError(f"version {text!r} has a major, minor or patch number that is too large")
     return Version(int(major), int(minor), int(patch), tuple(prerelease.split(".")) if prerelease else (), build or "")
 
 
@@ -225,7 +225,7 @@ def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
     else:
         name, _, port = text.partition(":")
     if not name or (port and not (port.isascii() and port.isdigit() and 0 < int(port) < 65536)):
-        raise ValueError("a host or its port is invalid")
+        raise ValueError("a host or its port is invalid: expected host or host:port, with a port from 1 to 65535")
     return name, int(port) if port else default_port
 
 

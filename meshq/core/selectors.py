@@ -41,7 +41,7 @@ class Selector(NamedTuple):
     text: str
     bounds: tuple[VersionBound, ...] = ()
     major: int | None = None
-    """Set if the selector is just a major version, in which case the topic alone satisfies it."""
+    """The major version if the selector is only that, as in `2`. Any instance of that topic then satisfies it."""
 
     @property
     def is_latest(self) -> bool:
@@ -90,7 +90,7 @@ def parse_selector(text: str) -> Selector:
         )
     parts = text.split(",")
     if len(parts) > MAX_COMPARATORS:
-        raise InvalidNameError(f"{text!r} has more than {MAX_COMPARATORS} comparators")
+        raise InvalidNameError(f"version selector {text!r} has more than {MAX_COMPARATORS} comparators")
     bounds: list[VersionBound] = []
     for part in parts:
         bounds += _parse_comparator(part.strip(" "), text)
@@ -103,7 +103,7 @@ def parse_selector(text: str) -> Selector:
 def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
     match = _COMPARATOR.fullmatch(part)
     if match is None:
-        raise InvalidNameError(f"{selector_text!r} has an empty comparator")
+        raise InvalidNameError(f"version selector {selector_text!r} has an empty comparator")
     operator, operand = match[1] or "", match[2].strip(" ")
     floor, ceiling = _parse_operand(operand, selector_text)
     match operator:
@@ -128,14 +128,17 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
 
 
 def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | None]:
-    """Return the lowest version that `text` matches and, if it is partial (`2`, `2.1`), the first version above."""
+    """Parse a full or partial version into the range that it matches, as (lowest version, exclusive upper end).
+
+    The upper end is None for a full version. For example, `2.1` gives (2.1.0, 2.2.0).
+    """
     partial = _PARTIAL.fullmatch(text)
     try:
         if partial is None:
             return parse_version(text), None
         major, minor = int(partial[1]), partial[2]
         if major > MAX_MAJOR:
-            raise InvalidNameError("too large")
+            raise InvalidNameError("the major version is too large")
     except InvalidNameError:
         raise InvalidNameError(
             f"{selector_text!r} is not a version selector such as 2, ^2.1, >=2.1,<3 or latest"

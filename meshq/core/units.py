@@ -68,5 +68,5 @@ def pluralize(number: int | None, noun: str) -> str:
 
 
 def round_finite(value: float | None, digits: int = 3) -> float | None:
-    """Round for JSON, which has no infinity: a value that is not finite becomes None."""
+    """Round a number for JSON output. Infinity and NaN, which JSON cannot represent, become None."""
     return None if value is None or not math.isfinite(value) else round(value, digits)

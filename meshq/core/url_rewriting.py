@@ -15,7 +15,7 @@ _LOCATION_HEADERS = frozenset({b"location", b"content-location"})
 _SET_COOKIE = b"set-cookie"
 _SCHEME = re.compile(rb"[a-z][a-z0-9+.-]*:", re.IGNORECASE)
 _DUMMY_ORIGIN = "http://app"
-"""Prepended to a path, so that `urljoin` does not mistake the path for a host."""
+"""A dummy origin that is prepended to a path, so that `urljoin` does not mistake the path for a host."""
 _URL_ORIGIN = re.compile(rb"(?:(?:https?:)?//([^/?#]*))?", re.IGNORECASE)
 _PATH_WITHOUT_QUERY = re.compile(rb"[^?#]*")
 _COOKIE_PATH = re.compile(rb"""(;[ \t]*path[ \t]*=[ \t]*"?)(/[^;"]*)""", re.IGNORECASE)
@@ -25,7 +25,7 @@ class Mount(NamedTuple):
     """The information needed to rewrite the URLs in the response to a path-based call."""
 
     prefix: bytes
-    """`/v1/call/<address>` as the caller wrote it."""
+    """The path prefix `/v1/call/<address>`, as the caller wrote it."""
     caller_host: bytes
     """The caller's Host header."""
     app_host: bytes
@@ -53,9 +53,10 @@ def add_mount_prefix(headers: Headers, mount: Mount) -> Headers:
 
 
 def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
-    """Undo `add_mount_prefix` in URLs, for callers that address a service by its name and its own paths.
+    """Remove the prefix `/v1/call/<address>` from the URLs in Location and Content-Location headers.
 
-    `host` is the caller's Host header, or None for localhost.
+    This undoes `add_mount_prefix` for callers that address a service by name instead of by that path. `host` is the
+    caller's Host header, or None for localhost.
     """
     authority = re.escape(host) if host else rb"localhost(?::\d+)?"
     mounted = re.compile(rb"\A((?:(?:https?:)?//%b)?)/v1/call/[^/?#]+(?=/)" % authority)
@@ -82,7 +83,10 @@ def _rewrite_url(url: bytes, mount: Mount) -> bytes:
 
 
 def _with_prefix(path: bytes, prefix: bytes) -> bytes:
-    """Prepend `prefix` unless the app already has, from X-Forwarded-Prefix, possibly with different escaping."""
+    """Prepend `prefix` to a path, unless the app has already added it, for example from X-Forwarded-Prefix.
+
+    The comparison ignores differences in percent-encoding.
+    """
     bare = _PATH_WITHOUT_QUERY.match(path)
     assert bare is not None
     if unquote_to_bytes(bare[0] + b"/").startswith(unquote_to_bytes(prefix + b"/")):

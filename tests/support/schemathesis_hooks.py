@@ -20,7 +20,7 @@ RULES_BEYOND_JSON_SCHEMA = [
     "two endpoints are named",
     # Limits on the value of a text, or on its size in bytes.
     r"[smhd]\s* is not between",
-    "a part of the version is too large",
+    "has a major, minor or patch number that is too large",
     "^'[ -~]{100}' is not a version selector",
     "at most 64 names and 4096 bytes",
     "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",

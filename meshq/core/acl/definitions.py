@@ -30,10 +30,10 @@ IDENTITY_KEYS = {
 
 
 def as_object(value: object) -> dict[str, Any]:
-    """Return a management API value as a dict, or {} if it is not a JSON object.
+    """Return a value from the RabbitMQ management API as a dict, or {} if it is not a JSON object.
 
-    The API may omit an empty object or encode it as `[]` (rabbitmq-server issue 2684). The same happens to a response
-    or list item that has none of the requested columns.
+    The API may omit an empty object or encode it as `[]` (rabbitmq-server issue 2684). It does the same with a response
+    or list item that has none of the fields requested with `?columns=`.
     """
     return value if isinstance(value, dict) else {}
 
@@ -108,9 +108,9 @@ class Difference(NamedTuple):
 
     change: Literal["add", "change", "remove"]
     kind: str
-    """A key of `IDENTITY_KEYS`."""
+    """The object kind, such as "queues": a key of `IDENTITY_KEYS`."""
     item: dict[str, Any]
-    """The desired object; the existing one if it should be removed."""
+    """The desired definition of the object. For a removal, this is the existing definition instead."""
 
 
 def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Difference]:
@@ -134,7 +134,7 @@ def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Diff
 
 
 def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:
-    """Return whether `actual` has all values of `desired`. Extra keys are ignored."""
+    """Return whether the `actual` definition has every value of the `desired` one. Its extra keys are ignored."""
     for name, value in desired.items():
         if name == "tags":
             if set(value) != set(_get_tags(actual)):

@@ -192,9 +192,12 @@ def _services_regex(own_service: str, names: Sequence[str] | None) -> str:
 
 
 def _events_regex(patterns: Sequence[str] | None, star_regex: str, hash_regex: str) -> str:
-    """Build a regular expression for event patterns; None matches every event.
+    """Build a regular expression that matches any of the event patterns, or every event if `patterns` is None.
 
-    `star_regex` replaces a `*`, and `hash_regex` each label that a `#` matches.
+    Args:
+        patterns: Event names or patterns, such as `payments.*`.
+        star_regex: The expression that replaces a `*` wildcard.
+        hash_regex: The expression for each dot-separated label that a `#` wildcard matches.
     """
     if patterns is None:
         return rf"{hash_regex}(\.{hash_regex})*"
@@ -257,15 +260,15 @@ SHARED_KEY_COMMANDS = (
     *("fcall", "xread", "xrevrange", "xadd", "xrange", "srandmember", "sismember", "sadd", "exists"),
     *("hmget", "hget", "hexists", "hset", "hsetnx", "hdel"),
 )
-"""The commands that a service may run on mesh-wide keys. They cannot remove a service from the service list."""
+"""The Redis commands that a service may run on mesh-wide keys. None can remove a service from the registry."""
 FUNCTION_LOAD_COMMAND = "function|load"
-"""Loads Redis functions, and therefore lets the user run arbitrary code in Redis."""
+"""The Redis command that loads functions. A user who may run it can run arbitrary code in Redis."""
 CLUSTER_COMMANDS = ("cluster|slots", "asking")
 """Additional commands needed on Redis Cluster."""
 
 
 def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tuple[str, ...]:
-    """Return the Redis ACL rules for a service's sidecars, to follow `ACL SETUSER <name> on ><password>`.
+    """Return the Redis ACL rules for a service's sidecars, as arguments for `ACL SETUSER <name> on ><password>`.
 
     Raises:
         InvalidNameError: The service name is invalid.

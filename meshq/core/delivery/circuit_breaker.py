@@ -31,7 +31,10 @@ def is_breaker_failure(outcome: HttpResponse | RequestFailure) -> bool:
 
 
 class CircuitBreaker:
-    """Pauses durable messages after consecutive app failures. The caller runs the timer."""
+    """Pauses the delivery of durable messages after consecutive app failures.
+
+    The breaker has no timer. Its owner calls `enter_half_open` when the pause has ended.
+    """
 
     def __init__(self) -> None:
         self.state = CircuitState.CLOSED
@@ -47,7 +50,7 @@ class CircuitBreaker:
         return closed
 
     def record_failure(self) -> float | None:
-        """Count a failure. Return the seconds to stay open if it opens the circuit, otherwise None."""
+        """Count a failure. If it opens the circuit, return how many seconds to stay open; otherwise return None."""
         self._failures += 1
         if self.state is CircuitState.OPEN or (
             self.state is CircuitState.CLOSED and self._failures < BREAKER_FAILURE_THRESHOLD

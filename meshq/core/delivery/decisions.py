@@ -1,4 +1,4 @@
-"""Decides what happens to a delivery before and after each attempt at the app.
+"""Decides what happens to a message before and after each attempt to deliver it to the app.
 
 `decide_before_call` and `decide_after_call` handle request-reply calls. `decide_before_work` and `decide_after_work`
 handle durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
@@ -40,7 +40,10 @@ class RepublishReason(Enum):
 
 
 class Republish(NamedTuple):
-    """Decision: republish the call to its queue for any instance. `request` has updated counters."""
+    """Decision: republish the call to its queue, where any instance can take it.
+
+    `request` is the call with its attempt, crash and selector-miss counters already updated.
+    """
 
     request: Request
     reason: RepublishReason
@@ -58,7 +61,7 @@ START_ATTEMPT = StartAttempt()
 
 
 class Completion(NamedTuple):
-    """Decision: the message is complete, and `response` is its result."""
+    """Decision: processing of the durable message has finished, and `response` is its result."""
 
     response: HttpResponse | Problem
 
@@ -71,7 +74,10 @@ class RetryAfterDelay(NamedTuple):
 
 
 class Requeue(NamedTuple):
-    """Decision: requeue the message without counting an attempt. The app did not accept it or could not finish."""
+    """Decision: requeue the message without counting an attempt.
+
+    This applies if the app refused the connection, or the sidecar cancelled the attempt because it is stopping.
+    """
 
 
 class SendToDeadLetters(NamedTuple):
@@ -101,7 +107,7 @@ def is_safe_to_retry(request: Request) -> bool:
 
 
 def is_expired(remaining_ms: int | None) -> bool:
-    """Return whether the deadline has passed, given the result of `get_remaining_ms`."""
+    """Return whether a request's deadline has passed. `remaining_ms` is None for a request without a deadline."""
     return remaining_ms is not None and remaining_ms <= 0
 
 
@@ -166,7 +172,7 @@ def decide_before_call(
 def decide_after_call(
     request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int
 ) -> HttpResponse | Problem | Republish:
-    """Return the caller's response after an attempt, or `Republish` to retry on another instance.
+    """Return the response to send to the caller after an attempt, or `Republish` to retry the call.
 
     Retries of an idempotent call are limited by both `max_attempts` and `MAX_CRASHES_PER_CALL`.
     """

@@ -31,33 +31,33 @@ from meshq.core.protocol.message_codec import DecodeError, decode, encode_respon
 
 DAY_SECONDS = 24 * 3600.0
 MAX_STORED_BODY_BYTES = 15 * 1024 * 1024
-"""The largest body of a stored response: the upper limit of MESHQ_MAX_BODY, which the sidecar has already applied."""
+"""The maximum body size of a stored response. It equals the highest value that MESHQ_MAX_BODY allows."""
 LARGE_RESPONSE_BYTES = 64 * 1024
-"""A stored response above this size counts as large."""
+"""A stored response above this size may use only three quarters of the storage quota (see `response_quota`)."""
 MAX_OVERHEAD_BYTES = 128 * 1024
-"""The allowance for an encoded response apart from its body. The HTTP adapters accept at most 64 KiB of headers."""
+"""The space allowed for a stored response's headers and metadata. HTTP headers take at most 64 KiB of it."""
 
 
 class RetentionLimits(NamedTuple):
     """The store's size limit and retention times for one mesh. All times are in seconds."""
 
     max_bytes: int = 256 * 1024 * 1024
-    """The quota for stored responses and results, shared by all services (see `is_within_quota`).
+    """The storage quota for responses and results, shared by all services (see `is_within_quota`).
 
-    Keep Redis's `maxmemory` above this plus the small entries.
+    Set Redis's `maxmemory` higher than this, because idempotency keys and call records do not count against the quota.
     """
     result_ttl: float = 3600.0
     """How long a result is stored."""
     tombstone_ttl: float = DAY_SECONDS
-    """How long an expired result is remembered as expired."""
+    """How long the store keeps a tombstone, which lets it report a result as expired instead of unknown."""
     max_tombstones: int = 200_000
-    """The maximum number of expired results remembered. Calls beyond it are reported as unknown."""
+    """The maximum number of tombstones for expired results. An expired call without one is reported as unknown."""
     started_ttl: float = DAY_SECONDS
     """How long a call without a result stays marked as started, so that it cannot be cancelled."""
     settled_ttl: float = 60.0
-    """How long the start marker outlives the result, to cover a cancellation that is in flight."""
+    """How long a call stays marked as started after its result is stored, so that a late cancellation fails."""
     cancelled_ttl: float = 26 * DAY_SECONDS
-    """How long a cancellation is remembered: longer than the longest delay and all retries."""
+    """How long a call's cancellation is stored. This must exceed the longest delivery delay plus all retries."""
 
 
 SERVICE_QUOTA_FACTOR = 3
@@ -101,29 +101,33 @@ _CREDENTIAL_HEADERS = frozenset(
     for name in (b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert")
     for alias in header_aliases(name)
 )
-"""The headers that identify a client.
+"""The request headers that carry a client's credentials or identity.
 
-The gateway replaces an authenticated client's API key with the client's name. The headers of a native AMQP message
-arrive under their aliases.
+`x-forwarded-user` is included because the gateway replaces an authenticated client's API key with the client's name.
+Each name is also listed with the `amqp-header-` prefix, which it has if it came from a native AMQP message.
 """
 _DIGEST_HEX_DIGITS = 32
-"""The length of a digest (128 bits).
+"""The length of a hash in hex digits (128 bits).
 
-A collision takes 2^64 tries and harms only the caller that creates it, because the caller's name is hashed too.
+Finding a collision takes 2^64 tries. It would harm only the caller that found it, because the caller's name is part of
+the hashed input.
 """
 
 
 class IdempotencyKey(NamedTuple):
-    """The identity in the store of a request with an Idempotency-Key."""
+    """The key under which the store deduplicates a request that has an Idempotency-Key header."""
 
     service: str
-    """The handling service."""
+    """The name of the service that handles the request."""
     scope: str
     """A hash of the caller, principal, operation, path and key value, as 32 hex digits."""
     digest: str
     """A hash of the query and body, as 16 hex digits. A duplicate must have the same digest."""
     per_digest: bool = False
-    """Whether each digest counts as a separate request, because the caller forwarded a key that it had received."""
+    """Whether requests with the same key but a different query or body count as separate requests.
+
+    This is set if the caller forwarded an idempotency key that it had received with another request.
+    """
 
 
 def should_deduplicate(request: Request) -> bool:
@@ -158,9 +162,9 @@ def build_key(request: Request, caller: str, topic: str, reader: str = "") -> Id
 
 
 def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> IdempotencyKey:
-    """Return the key under which a request is reprocessed if the response stored for `key` is unavailable to it.
+    """Derive a second key for reprocessing a request that cannot be given the response stored under `key`.
 
-    The record of `key` stays unchanged, so a request with a forged token cannot replace or release it.
+    The record under `key` stays unchanged, so a request with a forged token cannot replace or release it.
     """
     return key._replace(scope=_digest(key.scope.encode(), credentials_digest.encode()))
 
@@ -201,7 +205,10 @@ def _digest(*parts: bytes) -> str:
 
 
 def is_success(status: int) -> bool:
-    """Return whether a status completes the idempotency key. After any other status, a duplicate is processed."""
+    """Return whether the status (2xx or 3xx) marks an idempotency key as completed.
+
+    After any other status, a request with the same key is processed again.
+    """
     return 200 <= status < 400
 
 

@@ -11,13 +11,13 @@ T = TypeVar("T")
 
 
 class KeyQueues(Generic[T]):
-    """A FIFO queue per ordering key. One item per key is active, and the others wait behind it."""
+    """A FIFO queue per ordering key. One item per key is active (being processed), and the others wait."""
 
     def __init__(self) -> None:
         self._queues: dict[str, deque[T]] = {}
 
     def enqueue(self, key: str, item: T) -> bool:
-        """Add an item, and return whether it is active immediately."""
+        """Add an item, and return True if it may be processed immediately because its key has no active item."""
         queue = self._queues.get(key)
         if queue is None:
             self._queues[key] = deque()
@@ -34,7 +34,7 @@ class KeyQueues(Generic[T]):
         return None
 
     def clear(self) -> None:
-        """Drop all items. They may refer back to this object, and the cycle would keep them in memory."""
+        """Drop all waiting items, which breaks any reference cycle between the items and this object."""
         self._queues.clear()
 
     def __len__(self) -> int:

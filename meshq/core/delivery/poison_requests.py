@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from meshq.core.protocol.message import Request
 
 BLOCK_THRESHOLD = 2.0
-"""The blame score at which a request is blocked. A crash adds 1, divided by the number of requests in flight."""
+"""The blame score at which a request is blocked as a poison request.
+
+Each app crash adds 1/n to the score of each of the n requests that were in flight.
+"""
 MIN_BLAME_PER_CRASH = 0.25
-"""The minimum score that a crash adds, however many requests were in flight."""
+"""The minimum that an app crash adds to a request's blame score, however many requests were in flight."""
 INITIAL_BLOCK_SECONDS, MAX_BLOCK_SECONDS = 5.0, 60.0
 SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
-"""How long a suspect request is remembered after its last crash."""
+"""How long the detector remembers a request after the app last crashed while handling it."""
 MAX_SUSPECTS = 1000
 
 
@@ -21,7 +24,7 @@ class _Suspect:
     crash_count: int = 0
     blame: float = 0.0
     responses_at_crash: int = -1
-    """The detector's `_response_count` when this request last crashed the app."""
+    """The total number of app responses at the time when this request last crashed the app."""
     block_seconds: float = INITIAL_BLOCK_SECONDS
     blocked_until: float = 0.0
     last_crash_at: float = 0.0
@@ -41,7 +44,7 @@ class PoisonRequestDetector:
         self._suspects: OrderedDict[Hashable, _Suspect] = OrderedDict()
         self._response_count = 0
         self._responses_at_last_crash = -1
-        """`_response_count` at the most recent crash."""
+        """The total number of app responses at the time of the most recent crash."""
 
     def has_recent_crash(self, now: float) -> bool:
         """Return whether the app crashed within the last `SUSPECT_TTL_SECONDS`."""
@@ -117,6 +120,9 @@ class PoisonRequestDetector:
 
 
 def _fingerprints(request: Request) -> tuple[Hashable, ...]:
-    """Return one key for the path and one for the exact request, since the query or body may cause the crash."""
+    """Return the two keys under which a request's crashes are counted.
+
+    One key is the method and path. The other adds the query and body, because they may be the cause of the crash.
+    """
     path = request.target.partition(b"?")[0]
     return (request.method, path), (request.method, request.target, hash(request.body))

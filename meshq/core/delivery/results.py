@@ -47,7 +47,11 @@ def encode_result(request: Request, response: HttpResponse | Problem, served_by:
 
 
 def _trace_headers(request: Request) -> tuple[str, str, str]:
-    """Return the request's `traceparent`, `tracestate` and `baggage`; "" for any that a result cannot carry."""
+    """Return the request's `traceparent`, `tracestate` and `baggage` values, to be included in its result.
+
+    A value is "" if it is missing, too long or not printable. The last two are included only for a call with a
+    callback.
+    """
 
     def join_values(header_name: bytes) -> str:
         text = b",".join([value for name, value in request.headers if name.lower() == header_name]).decode("latin-1")
@@ -97,7 +101,7 @@ def get_serving_service(message: Response | ErrorReply) -> str:
 
 
 MAC_BYTES = 8
-"""The MAC length. Forging a MAC takes 2^63 attempts on average, each a result sent through the broker."""
+"""The length of the MAC in a call id. Forging one would take 2^63 broker messages on average."""
 
 
 def make_call_id(secret: bytes, random: bytes, callee: str, callback: bytes) -> str:

@@ -1,1 +1,1 @@
-"""The message journal, the tap, redaction, and the findings of `meshq check`."""
+"""Diagnostic tools: the message journal, `meshq tap`, credential redaction and `meshq check` findings."""

@@ -7,7 +7,7 @@ from enum import Enum
 from typing import NamedTuple
 
 BROKER_CONNECTIONS, BROKER_CHANNELS = 2, 7
-"""Broker connections and channels per sidecar whose app serves one major version.
+"""The number of broker connections and channels that a sidecar opens if its app serves one major version.
 
 docs/deploying.md, "What a mesh takes of the broker", lists the features that need more.
 """
@@ -69,7 +69,10 @@ def check_expiry(certificates: str, authority: str, not_after: datetime, now: da
 
 
 def is_renewal_overdue(not_before: datetime, not_after: datetime, now: datetime) -> bool:
-    """Return whether a certificate should have been renewed, which normally happens with a third of its life left."""
+    """Return whether a certificate is so close to expiry that it should already have been renewed.
+
+    Certificates are normally renewed when a third of their lifetime remains.
+    """
     return not_after - now < min(EXPIRY_WARNING_PERIOD, (not_after - not_before) / 4)
 
 

@@ -32,7 +32,7 @@ MAX_PATH_BYTES = 200
 MAX_ENTRIES = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 5
 """The capacity of each of the journal's five ring buffers."""
 MIN_ID_PREFIX_LENGTH = 12
-"""The shortest id prefix accepted in a search. A shorter one would expose other users' messages to guessing."""
+"""The shortest message id prefix accepted in a search. Shorter prefixes would let users guess others' ids."""
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}")
 """Matches the beginning of every id that meshq generates."""
 SCAN_BATCH_SIZE = 500
@@ -59,7 +59,7 @@ class SendEntry(NamedTuple):
     """When the sender received the reply, or the confirmation that the message was accepted."""
     topic: str
     code: str
-    """A status, a mesh error code or `client-closed`, as in the metrics."""
+    """The outcome as in the metrics' `code` label: an HTTP status, a mesh error code or `client-closed`."""
     method: str
     path: bytes
     delay: int | None
@@ -67,7 +67,10 @@ class SendEntry(NamedTuple):
 
 
 class AttemptEntry(NamedTuple):
-    """An attempt at this app, or a decision made without an attempt."""
+    """A journal entry for one attempt to deliver a message to the app.
+
+    It also records a message that the sidecar dropped, rejected or requeued without calling the app.
+    """
 
     id: str
     sent_ms: int | None
@@ -82,13 +85,13 @@ class AttemptEntry(NamedTuple):
     code: int | str | None
     """The app's status or a `FailureKind.label`; None if the app was not called."""
     decision: type
-    """A key of `DECISION_NAMES`."""
+    """The class of the decision made after the attempt, such as `RetryAfterDelay`: a key of `DECISION_NAMES`."""
     delay: int
     """Seconds until the next attempt."""
 
 
 class EventEntry(NamedTuple):
-    """An occurrence in a message's life other than a send or an attempt."""
+    """A journal entry for anything that happened to a message other than a send or a delivery attempt."""
 
     id: str
     at: float
@@ -145,7 +148,7 @@ class Journal:
         self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
         self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES)
         self.listeners: list[JournalListener] = []
-        """The access log, if enabled, and the open taps."""
+        """The callbacks that receive each new entry: the access log, if enabled, and every open tap."""
 
     def record_send(
         self,
@@ -160,7 +163,8 @@ class Journal:
     ) -> None:
         """Record a sent message. The arguments are the fields of `SendEntry`.
 
-        A code counts as a failure if it sorts from "4" on. That includes error codes, because digits sort first.
+        The send counts as failed if `code` is a 4xx or 5xx status or a mesh error code. One string comparison with "4"
+        covers both, because letters sort after digits.
         """
         entries = self._successful_calls if code < "4" and delay is None else self._other_sends
         entry = message_id, started_at, ended_at, topic, code, method, path[:MAX_PATH_BYTES], delay
@@ -224,7 +228,10 @@ class Journal:
         return chain.from_iterable(self.scan_steps(message_id, make_mesh_time_converter(now, now_ms)))
 
     def scan_steps(self, message_id: str, to_mesh_ms: MeshTimeConverter) -> Iterator[list[dict[str, Any]]]:
-        """Yield the result of `find_steps` per `SCAN_BATCH_SIZE` entries, so that the event loop can run in between."""
+        """Yield the same entries as `find_steps` in batches, so that the caller can let the event loop run.
+
+        Each batch holds the matches among `SCAN_BATCH_SIZE` journal entries.
+        """
         kinds: tuple[tuple[deque[Any], Callable[[Any, MeshTimeConverter], dict[str, Any]]], ...] = (
             (self._successful_calls, _send_as_json),
             (self._other_sends, _send_as_json),

@@ -34,11 +34,11 @@ _SECRET_XML_ELEMENT = re.compile(
     r"""(?:<!\[CDATA\[[\s\S]*?(?:\]\]>|\Z)|[^<]++)""",
     re.IGNORECASE,
 )
-"""Matches the text of an XML element with a secret name. The element may have attributes."""
+"""Matches the text of an XML element whose name suggests a secret, such as `<token>`, with any attributes."""
 _AUTH_SCHEME = re.compile(r"\b(basic|bearer|digest)\s+[\w.~+/=-]{6,}", re.IGNORECASE)
 """Matches the value of an Authorization header, wherever it appears."""
 _URL_USERINFO = re.compile(r"""(?<=://)[^\s/?#"'<>]*@""")
-"""Matches the user and password in a URL. A user name alone may be a token."""
+"""Matches the user name and password in a URL. A user name alone is redacted too, because it may be a token."""
 _NAME_KEYS = ("name", "key", "type")
 """JSON keys whose value names a sibling `value`, as in `{"name": "password", "value": …}`."""
 

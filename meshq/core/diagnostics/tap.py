@@ -23,7 +23,7 @@ IDLE_TIMEOUT_SECONDS = 10.0
 """A tap ends this long after its last poll."""
 
 _SUCCESS_CODES = ("no-subscriber",)
-"""Codes that count as success, besides the statuses below 400."""
+"""The mesh codes that `meshq tap` treats as success, in addition to HTTP statuses below 400."""
 
 
 class TapFilter(NamedTuple):
@@ -83,7 +83,7 @@ def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
         raise ValueError("status: expected a value such as 404, 5xx or timeout")
     selector = parse_selector(selector_text) if at else None
     if selector is not None and "." in name and selector.major is None:
-        raise InvalidNameError(f"an event has only major versions, such as {name}@1")
+        raise InvalidNameError(f"an event selector must be a major version, as in {name}@1")
     return TapFilter(
         name,
         selector,
@@ -112,11 +112,17 @@ class TappedMessage(NamedTuple):
     event: str
     query: bytes
     payloads: tuple[Payload, ...]
-    """The request and, if there is one, the response. Empty unless the filter sets `include_payload`."""
+    """The payloads of the request and of its response, if any. Empty unless the filter sets `include_payload`."""
 
 
 class Tap:
-    """One open tap at one instance. `version` is the version of that instance."""
+    """One open `meshq tap` session at one instance, which buffers matching messages between polls.
+
+    Args:
+        tap_filter: Selects the messages to capture.
+        version: The version of this instance.
+        now: The current monotonic time, in seconds.
+    """
 
     def __init__(self, tap_filter: TapFilter, version: Version, now: float) -> None:
         self.filter = tap_filter
@@ -218,11 +224,15 @@ def _payload_as_json(payload: Payload) -> dict[str, Any]:
 
 
 def make_permit(service: str, token: str, until_ms: int) -> str:
-    """Create a permit that makes the sidecars of `service` accept `token` until `until_ms`."""
+    """Create the authorisation record that lets the holder of `token` tap `service` until `until_ms`.
+
+    The record contains only a hash of the token.
+    """
     return f"{service}:{until_ms}:{_digest(token)}"
 
 
 def is_permitted(permits: Iterable[str], service: str, token: str, now_ms: int) -> bool:
+    """Return whether an unexpired record from `make_permit` authorises `token` to tap `service`."""
     for permit in permits:
         name, _, rest = permit.partition(":")
         until_ms, _, digest = rest.partition(":")

@@ -32,30 +32,30 @@ MAX_HEADERS = 100
 MAX_VALUE_BYTES = 8000
 """The maximum size of a header value. Many HTTP servers reject longer lines."""
 MAX_TOTAL_HEADER_BYTES = 64 * 1024
-"""The maximum size of all headers together. A message with more could not be retried."""
+"""The maximum total size of the mapped HTTP headers. A message with larger headers could not be retried."""
 MAX_EXPIRATION_MS = 2**32 - 1
 """The maximum message TTL. RabbitMQ closes the channel on a larger one (rabbitmq.com/docs/ttl)."""
 
 HEADER_PREFIX = b"Amqp-Header-"
-"""Precedes the percent-encoded name of a header that cannot keep its own name in HTTP."""
+"""The prefix for an AMQP header whose name is reserved or invalid in HTTP. The percent-encoded name follows."""
 OMITTED_HEADER = b"Amqp-Omitted-Headers"
-"""Lists the headers that exceed a limit."""
+"""The HTTP header that lists the AMQP headers which were omitted because they exceeded a size or count limit."""
 _RESERVED_NAMES = re.compile(
     rb"(amqp|meshq)-.*|host|expect|content-(type|encoding|length)|" + b"|".join(sorted(HOP_BY_HOP_HEADERS)), re.ASCII
 )
-"""Names that belong to the properties, to the mesh, or to the HTTP connection."""
+"""Matches HTTP header names that are reserved for AMQP properties, for the mesh, or for the HTTP connection."""
 _REQUEST_SEMANTICS = re.compile(
     rb"(accept|access-control|client-cert|content|if|proxy|sec|x-forwarded|x-http-method|x-original)(-.*)?"
     rb"|authorization|cache-control|cookie|date|early-data|forwarded|from|http2-settings|max-forwards|origin|pragma"
     rb"|prefer|priority|range|referer|user-agent|via|x-method-override|x-real-ip|x-requested-with|x-rewrite-url"
 )
-"""Names that describe an HTTP request or its client, so that servers and frameworks act on them."""
+"""Matches header names that have a meaning in an HTTP request, so that servers and frameworks act on them."""
 _TRUSTED_NAMES = re.compile(rb"(meshq|x-forwarded|client-cert)(-.*)?|forwarded|x-real-ip")
 """Headers that the mesh or its gateway sets. A client must not be able to forge them by adding HEADER_PREFIX."""
 _AS_HYPHENS = bytes.maketrans(b"_.", b"--")
-"""CGI, WSGI and PHP cannot distinguish `Content_Type` from `Content-Type`."""
+"""Translates `_` and `.` to `-`, because CGI, WSGI and PHP treat `Content_Type` as `Content-Type`."""
 _BYTE_SEQUENCE = re.compile(rb":((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{4}|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)):")
-"""A non-empty byte sequence of RFC 9651, section 3.3.5."""
+"""Matches a non-empty structured-field byte sequence, `:<base64>:` (RFC 9651, section 3.3.5)."""
 CORRELATION_ID_HEADER = b"amqp-correlation-id"
 """The HTTP header for the correlation id, which must be returned to its client byte for byte."""
 _ESCAPED = re.compile(rb"[\0-\x1f\x7f%]")
@@ -105,7 +105,7 @@ def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bo
 
 
 _CONTENT_PROPERTIES = {b"content-type": "content_type", b"content-encoding": "content_encoding"}
-"""AMQP headers that serve as the fallback for a missing property."""
+"""Maps an AMQP header name to the AMQP property whose value it supplies if that property is missing."""
 
 
 @lru_cache(maxsize=1024)
@@ -134,7 +134,7 @@ def _quote_name(name: bytes) -> bytes:
 
 
 def header_aliases(name: bytes) -> tuple[bytes, ...]:
-    """Return the lower-case HTTP names to look for when a path template or a filter names a header."""
+    """Return the lower-case HTTP header names under which the AMQP header `name` may have been mapped."""
     lowered, prefixed = name.lower(), (HEADER_PREFIX + _quote_name(name)).lower()
     if lowered.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
         return (lowered,)
@@ -196,7 +196,7 @@ def _as_byte_sequence(data: bytes) -> bytes:
 
 
 def _as_json(value: object) -> object:
-    """Replace the AMQP field types that JSON lacks with strings."""
+    """Make an AMQP field value JSON-serialisable, converting types such as decimals and dates to strings."""
     match value:
         case dict():
             return {_as_json(name): _as_json(item) for name, item in value.items()}
@@ -221,7 +221,10 @@ def _as_bytes(value: object) -> bytes:
 
 
 def _encode_correlation_id(value: object) -> bytes:
-    """Percent-encode control bytes and `%`. This must be lossless, because clients match replies by these bytes."""
+    """Encode a correlation id as an HTTP header value, by percent-encoding control bytes and `%`.
+
+    The encoding must be lossless, because clients match replies by the exact bytes.
+    """
     return _ESCAPED.sub(lambda match: b"%%%02X" % ord(match[0]), _as_bytes(value))
 
 
@@ -235,9 +238,10 @@ _PROPERTIES_BY_HEADER[b"content-encoding"] = "content_encoding"
 _EXCLUDED_HEADERS = frozenset(
     b"date server host cc bcc amqp-exchange amqp-routing-key amqp-user-id amqp-expiration amqp-reply-to".split()
 )
-"""Headers that have no meaning outside HTTP, or that the broker sets or validates.
+"""HTTP headers that are not copied to an AMQP message.
 
-On an invalid value the broker closes the channel, which fails all messages in flight on it.
+They either have no meaning outside HTTP, or map to values that the broker sets or validates. On an invalid value the
+broker closes the channel, which fails all messages in flight on it.
 """
 
 
@@ -363,7 +367,7 @@ class KeyTemplate:
             lambda match: _resolve_placeholder(match[1], headers, "routing key").decode("utf-8", "replace"), self.text
         )
         if len(key.encode()) > 255:
-            raise MissingFieldError(f"{self.text} produces a routing key of more than 255 bytes")
+            raise MissingFieldError(f"template {self.text} produces a routing key of more than 255 bytes")
         return key
 
 
@@ -372,7 +376,7 @@ def _validate_template(text: str, is_known: Callable[[str], bool], examples: str
         if not is_known(placeholder):
             raise ValueError(f"{{{placeholder[:80]}}} is not a known placeholder: choose from {examples}")
     if "{" in (rest := _PLACEHOLDER.sub("", text)) or "}" in rest:
-        raise ValueError(f"unmatched brace: use placeholders such as {examples}")
+        raise ValueError(f"the template has an unmatched brace: use placeholders such as {examples}")
 
 
 def _is_path_placeholder(placeholder: str) -> bool:
@@ -406,5 +410,5 @@ def _resolve_placeholder(placeholder: str, headers: Headers, purpose: str) -> by
             description = f"word {number} in its routing key"
             value = (value.split(b".") + [b""] * number)[number - 1]
     if not value:
-        raise MissingFieldError(f"the message has no {description}, which the {purpose} needs")
+        raise MissingFieldError(f"the message has no {description}, which the {purpose} template needs")
     return value

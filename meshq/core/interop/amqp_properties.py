@@ -10,31 +10,37 @@ import struct
 from collections.abc import Collection, Mapping
 
 MAX_PROPERTIES_BYTES = 128 * 1024 - 20
-"""Properties must fit one frame. RabbitMQ closes the connection if a frame exceeds `frame_max`, 128 KiB by default."""
+"""The maximum size of a message's encoded properties, which must fit in one AMQP frame.
+
+RabbitMQ closes the connection if a frame exceeds `frame_max`, 128 KiB by default.
+"""
 DELIVERY_HEADERS = frozenset((b"x-delivery-count", b"x-acquired-count", b"x-stream-offset"))
 """Headers that the broker adds when it delivers a message."""
 ROUTING_HEADERS = frozenset((b"CC", b"BCC"))
 """Headers whose values RabbitMQ uses as additional routing keys (rabbitmq.com/docs/sender-selected)."""
 
 _SHORT, _LONG = -1, -4
-"""Variable sizes: the negated size of the length prefix. Any other size is a number of bytes."""
+"""Size markers for variable-length values, which have a length prefix of 1 or 4 bytes.
+
+They are negative to distinguish them from fixed sizes in bytes.
+"""
 _PROPERTY_SIZES = {
     "content_type": _SHORT, "content_encoding": _SHORT, "headers": _LONG, "delivery_mode": 1, "priority": 1,
     "correlation_id": _SHORT, "reply_to": _SHORT, "expiration": _SHORT, "message_id": _SHORT, "timestamp": 8,
     "type": _SHORT, "user_id": _SHORT, "app_id": _SHORT, "cluster_id": _SHORT,
 }  # fmt: skip
-"""Sizes by name, in the order of the flags from the highest bit down."""
+"""The encoded size of each AMQP property, in the order of the property flags from the highest bit down."""
 _FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTY_SIZES)}
 _FIELD_TYPES = {
     tag: size
     for tags, size in ((b"V", 0), (b"tbB", 1), (b"suU", 2), (b"Iif", 4), (b"D", 5), (b"lLdT", 8), (b"SxAF", _LONG))
     for tag in tags
 }
-"""Sizes by type tag (rabbitmq.com/amqp-0-9-1-errata, section 3)."""
+"""The encoded size of a field table value, by type tag (rabbitmq.com/amqp-0-9-1-errata, section 3)."""
 
 
 class AmqpProperties:
-    """The properties of one message. Anything that is not edited keeps its bytes.
+    """An editor for the encoded AMQP properties of one message. Unedited values keep their exact bytes.
 
     Args:
         encoded: The flag word and the properties, as in a content header frame.
@@ -52,7 +58,7 @@ class AmqpProperties:
                 start, offset = offset, _skip(encoded, offset, size)
                 self._values[name] = encoded[start:offset]
         if offset != len(encoded):
-            raise ValueError("the properties do not match their flags")
+            raise ValueError("the length of the AMQP properties does not match their property flags")
 
     def short_strings(self) -> dict[str, bytes]:
         """Return the properties that are short strings, by name."""
@@ -94,7 +100,7 @@ class AmqpProperties:
             tag_offset = _skip(table, offset, _SHORT)
             size = _FIELD_TYPES.get(table[tag_offset]) if tag_offset < len(table) else None
             if size is None:
-                raise ValueError("a header has an unknown field type")
+                raise ValueError("an AMQP header has an unknown field type")
             end = _skip(table, tag_offset + 1, size)
             entries.append((table[offset + 1 : tag_offset], table[offset:end]))
             offset = end
@@ -102,7 +108,7 @@ class AmqpProperties:
 
 
 def _skip(data: bytes, offset: int, size: int) -> int:
-    """Return the end of the value that starts at `offset`."""
+    """Return the offset just after the encoded value that starts at `offset`."""
     end = offset + size if size >= 0 else offset - size + int.from_bytes(data[offset : offset - size], "big")
     if end > len(data):
         raise ValueError("the properties are truncated")

@@ -20,7 +20,10 @@ from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 
 JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
 _FOLLOW_UP_KEYS = ("callbacks", "errbacks", "chain", "chord")
-"""Follow-up tasks. They are routed by Celery's configuration, so only a Celery worker can send them."""
+"""The keys of a task's `embed` object that name follow-up tasks.
+
+Follow-up tasks are routed by Celery's configuration, so only a Celery worker can send them.
+"""
 _TERMINAL_STATES = ("SUCCESS", "FAILURE", "REVOKED")
 """The states of a task that has a result. Other states report that the task started or is being retried."""
 MAX_CHAINED_TASKS = 1000
@@ -56,7 +59,10 @@ def unwrap_task(request: Request) -> Request:
 
 
 def get_task_id(headers: Headers) -> str:
-    """Return a task's id, or "". Falls back to the correlation id if the headers are undecodable or of protocol 1."""
+    """Return a Celery task's id, or "" if it has none.
+
+    The AMQP correlation id is used if the `id` header is missing, as in protocol version 1, or cannot be decoded.
+    """
     return _get_task_header(headers, b"id") or _get_task_header(headers, CORRELATION_ID_HEADER)
 
 
@@ -184,11 +190,14 @@ def wrap_task(
 
 
 MAX_TIMESTAMP_MS = 253_370_764_800_000
-"""The beginning of 9999, the last year that a datetime can hold."""
+"""The Unix time in milliseconds at the start of the year 9999, the last year that a datetime can hold."""
 
 
 def _format_time(time_ms: int | None) -> str | None:
-    """Format a time as ISO 8601. Return None from the year 9999 on: some apps send all nines for "no deadline"."""
+    """Format a Unix time in milliseconds as ISO 8601.
+
+    Returns None for None, and for a time in the year 9999 or later, which some apps send to mean "no deadline".
+    """
     return (
         None
         if time_ms is None or time_ms >= MAX_TIMESTAMP_MS

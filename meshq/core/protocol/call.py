@@ -56,7 +56,7 @@ class Call(NamedTuple):
     """End-to-end headers."""
     body: bytes | None
     timeout_ms: int | None
-    """None if the caller set no timeout."""
+    """The timeout from the `Meshq-Timeout` header, or None if the caller set none."""
     deadline_ms: int | None
     """The caller's own deadline, in mesh time (Unix milliseconds)."""
     route: str = ""
@@ -64,11 +64,11 @@ class Call(NamedTuple):
     key: str = ""
     """The ordering key, or ""."""
     priority: int | None = None
-    """The AMQP priority. None selects the broker's default, which equals `normal`."""
+    """The AMQP priority. None selects the broker's default, which equals `Meshq-Priority: normal`."""
     durable: DurableOptions | None = None
-    """None for a request-reply call."""
+    """The options of a durable call, or None for a request-reply call."""
     prefix: bytes = b""
-    """`/v1/call/<address>` as the caller wrote it, for a path-based call."""
+    """For a path-based call, the path prefix `/v1/call/<address>` as the caller wrote it; otherwise b""."""
     key_forwarded: bool = False
     """Whether the caller forwarded an idempotency key that it received with another request."""
     key_generated: bool = False
@@ -224,9 +224,9 @@ MAX_WAIT_SECONDS = 24 * 3600
 """The upper bound applied to the `wait` preference."""
 
 _PREFERENCE = re.compile(rb'(?:[^",]|"(?:[^"\\]|\\.)*"?)+', re.DOTALL)
-"""Matches up to the next comma outside quotes."""
+"""Matches one preference in a Prefer header: the text up to the next comma outside quotes."""
 _PREFERENCE_TOKEN = re.compile(rb"""[ \t]*([!#$%&'*+.^_`|~0-9A-Za-z-]+)[ \t]*(?:=[ \t]*("?)([^";]*)\2)?[ \t]*(?:;|$)""")
-"""Matches the name and the value. Parameters follow a semicolon."""
+"""Matches the name and value of one preference, ignoring any parameters after a semicolon."""
 
 
 class Preferences(NamedTuple):
@@ -234,7 +234,7 @@ class Preferences(NamedTuple):
 
     respond_async: bool = False
     wait: int | None = None
-    """Seconds, at most MAX_WAIT_SECONDS."""
+    """How long the caller is willing to wait for the response, in seconds, capped at `MAX_WAIT_SECONDS`."""
 
 
 @lru_cache(maxsize=256)  # an app sends the same few values
@@ -251,7 +251,7 @@ def parse_prefer(value: bytes) -> Preferences:
 
 
 DEFAULT_TIMEOUT_MS = 30_000
-"""Used if neither the caller nor the route policy sets a timeout."""
+"""The call timeout that applies if neither the caller nor the route policy sets one."""
 MAX_TIMEOUT_MS = 24 * 3_600_000
 MAX_CALLBACK_LENGTH = 2000
 MAX_CALL_DELAY_SECONDS = 12 * 86_400
@@ -276,7 +276,10 @@ def parse_version_header(control: ControlHeaders) -> Selector | None:
 
 
 def parse_async_header(control: ControlHeaders) -> Preferences | None:
-    """Parse `Meshq-Async: 1` or `wait=<seconds>`, which acts like `Prefer: respond-async` but is not forwarded."""
+    """Parse the `Meshq-Async` header, whose value is `1` or `wait=<seconds>`. Return None if it is absent.
+
+    The header has the same effect as `Prefer: respond-async`, but is not forwarded to the called app.
+    """
     value = control.get(b"meshq-async")
     if value is None:
         return None

@@ -23,7 +23,10 @@ MAX_BATCH_SIZE = 1000
 """The maximum number of events in one batch."""
 MAX_ATTRIBUTES = 64
 MAX_ATTRIBUTE_BYTES = 32 * 1024
-"""The maximum total size of a structured event's attributes. In binary mode the HTTP server's limit applies."""
+"""The maximum total size of a structured-mode event's attributes.
+
+In binary mode the attributes are headers, so the HTTP server's header size limit applies instead.
+"""
 
 SPECVERSION = "1.0"
 JSON_MEDIA_TYPE = b"application/json"
@@ -137,7 +140,9 @@ def from_structured(value: Any, common_headers: Headers, event_id: str, defaults
         try:
             encoded = (text if _UNESCAPED_VALUE.fullmatch(text) is not None else percent_encode(text)).encode()
         except UnicodeEncodeError:  # a lone surrogate
-            raise problem_error(Code.BAD_REQUEST, f"the attribute {name[:80]!r} is not Unicode text") from None
+            raise problem_error(
+                Code.BAD_REQUEST, f"the attribute {name[:80]!r} contains a lone surrogate: send valid Unicode text"
+            ) from None
         headers.append((_to_header_name(name), encoded))
         size += len(name) + len(encoded)
         if name in _INSPECTED_ATTRIBUTES:
@@ -146,7 +151,7 @@ def from_structured(value: Any, common_headers: Headers, event_id: str, defaults
         raise problem_error(
             Code.BAD_REQUEST,
             f"an event may have at most {MAX_ATTRIBUTES} attributes and {MAX_ATTRIBUTE_BYTES} attribute bytes; "
-            "move the rest into its data",
+            "move some attributes into its data",
         )
     _validate_attributes(attributes, Code.BAD_REQUEST)
     raw_content_type = value.get("datacontenttype")
@@ -162,7 +167,7 @@ def from_structured(value: Any, common_headers: Headers, event_id: str, defaults
 
 _NON_HEADER_MEMBERS = frozenset({"data", "data_base64", "datacontenttype"})
 _ORDERING_KEY_ATTRIBUTES = ("meshqkey", "partitionkey")
-"""Extensions with an ordering key, the preferred one first."""
+"""The CloudEvents extension attributes that can hold an ordering key, in order of precedence."""
 _INSPECTED_ATTRIBUTES = frozenset({"specversion", "id", "source", "type", "time", *_ORDERING_KEY_ATTRIBUTES})
 
 
@@ -276,7 +281,7 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
         try:
             return b64decode(encoded, validate=True)
         except (ValueError, TypeError):
-            raise problem_error(Code.BAD_REQUEST, "data_base64 is not Base64 text") from None
+            raise problem_error(Code.BAD_REQUEST, "the event's data_base64 is not Base64 text") from None
     if data is None:
         return None
     try:
@@ -288,7 +293,7 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
             return _encode_ascii(data).encode()
     except ValueError:  # a number that no double can hold, or text that is not Unicode
         raise problem_error(
-            Code.BAD_REQUEST, "the data contains a number or string that cannot be encoded as JSON"
+            Code.BAD_REQUEST, "the event data contains a number or string that cannot be encoded as JSON"
         ) from None
 
 

@@ -25,39 +25,39 @@ from meshq.core.protocol.topology import (
 )
 
 REJECTED = "rejected"
-"""The app rejected the message as invalid, typically with a 4xx status."""
+"""Dead-letter reason: the app rejected the message as invalid, typically with a 4xx status."""
 ATTEMPTS_EXHAUSTED = "attempts"
-"""Every attempt failed."""
+"""Dead-letter reason: every delivery attempt failed."""
 DEADLINE_EXCEEDED = "deadline"
-"""The deadline passed before processing started."""
+"""Dead-letter reason: the deadline passed before processing started."""
 UNDECODABLE = "undecodable"
 NO_SUCH_VERSION = "no-such-version"
-"""No instance that satisfies the selector accepted the message."""
+"""Dead-letter reason: no instance that satisfies the version selector accepted the message."""
 KEY_REUSED = "key-reused"
-"""The idempotency key was used with another body."""
+"""Dead-letter reason: the idempotency key was already used with another body."""
 TOO_LARGE = "too-large"
-"""The body exceeds the service's size limit."""
+"""Dead-letter reason: the body exceeds the service's size limit."""
 BAD_REQUEST = "bad-request"
-"""A native AMQP message lacks a value that the subscription's path template needs."""
+"""Dead-letter reason: a native AMQP message lacks a value that the subscription's path template needs."""
 DENIED = "denied"
-"""The route policy of the service does not allow the sender."""
+"""Dead-letter reason: the service's route policy does not allow the sender."""
 UNSENDABLE = "unsendable"
-"""The broker permanently rejected a spooled message or a result."""
+"""Dead-letter reason: the broker permanently rejected a spooled message or a result."""
 DELIVERY_LIMIT = "delivery-limit"
-"""The broker's delivery limit was reached: every sidecar that got the message was lost."""
+"""Dead-letter reason: the broker's delivery limit was reached, because no sidecar settled the message."""
 QUEUE_GONE = "queue-gone"
-"""The queue was deleted before the next attempt, or a delayed event has no subscription."""
+"""Dead-letter reason: the queue was deleted before the next attempt, or a delayed event had no subscription."""
 REPLAY_LOOP = "loop"
-"""The message was replayed MAX_REPLAYS times."""
+"""Dead-letter reason: the message was already replayed from the dead-letter queue `MAX_REPLAYS` times."""
 
 MAX_REPLAYS = 10
-"""The maximum number of replays of one message, unless an operator forces another."""
+"""How often one message may be replayed from a dead-letter queue, unless an operator forces another replay."""
 
 LOST_TOPIC = "lost"
 """The topic shown for unroutable messages (`topology.LOST_QUEUE`)."""
 
 UNKNOWN_ID = "unknown"
-"""The id of an undecodable message."""
+"""The placeholder id of a message that cannot be decoded."""
 
 
 class DeadLetterEntry(NamedTuple):
@@ -65,13 +65,13 @@ class DeadLetterEntry(NamedTuple):
 
     id: str
     topic: str | None
-    """None if it is unknown, which can happen in `topology.LOST_QUEUE`."""
+    """The message's topic, or None if it is unknown, as it can be for an unroutable message."""
     reason: str
     detail: str
     at_ms: int | None
     """When the message was dead-lettered, in Unix milliseconds; None if unknown."""
     queue: str
-    """The message's source or destination: a queue name or `event.<event key>`; "" if unknown."""
+    """The queue that the message failed in or was addressed to, or `event.<routing key>`; "" if unknown."""
     stored_in: str
     """The queue that currently holds the message."""
     body: bytes
@@ -81,7 +81,7 @@ class DeadLetterEntry(NamedTuple):
     status: int | None = None
     """The status of the app's last response."""
     excerpt: bytes = b""
-    """The beginning of that response's body."""
+    """The beginning of the body of the app's last response."""
     attempts: int | None = None
     served_by: str = ""
     """The instance that dead-lettered the message, as <service>/<version>/<instance>."""
@@ -91,7 +91,7 @@ class DeadLetterEntry(NamedTuple):
     truncated: bool = False
     """Whether `body` was truncated to fit the broker's message size limit."""
     encoded_properties: bytes | None = None
-    """The properties of `body`, if that is a native AMQP message which the broker itself dead-lettered."""
+    """The encoded AMQP properties of a native message that the broker itself dead-lettered; otherwise None."""
 
     @property
     def request(self) -> Request | None:
@@ -123,7 +123,7 @@ def parse_dead_letter(
     reply_to: str,
     headers: Mapping[str, Any],
 ) -> DeadLetterEntry:
-    """Parse a message from the queue `stored_in`, given its body and AMQP properties. Accepts any input."""
+    """Parse a message from the dead-letter queue `stored_in`. A malformed message raises no error."""
     records, decode_error = _decode_records(body, content_type)
     first = records[0] if len(records) == 1 else None
     if isinstance(first, DeadLetter):
@@ -136,7 +136,7 @@ def parse_dead_letter(
 
 
 def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
-    """Return the records and "", or no records and the decoding error."""
+    """Decode a message body into (records, error text). On failure there are no records; on success no text."""
     if content_type != CONTENT_TYPE:
         return (), f"not a meshq message: its content type is {content_type[:100] or 'missing'}"
     try:

@@ -50,14 +50,15 @@ message.
 UNLIMITED_DELIVERIES = 1_000_000
 
 Arguments = tuple[tuple[str, str | int], ...]
-"""Names and values, in a hashable form."""
+"""The `x-` arguments of a queue or exchange, as a tuple of (name, value) pairs so that they are hashable."""
 
 OVERFLOW_REJECT_PUBLISH = ("x-overflow", "reject-publish")
-"""For messages that must not be lost: a full queue rejects new messages, and the publisher retries."""
+"""The overflow setting for messages that must not be lost: a full queue rejects them, and publishers retry."""
 OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
-"""A full queue drops its oldest message.
+"""The overflow setting with which a full queue drops its oldest message.
 
-For messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block others.
+It is used for messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block
+other queues when full.
 """
 
 
@@ -129,7 +130,7 @@ def _next_delay_exchange(level: int) -> str:
 
 
 def base_topology() -> Topology:
-    """Return the exchanges for calls, replies and dead letters, which every client checks first."""
+    """Return the topology with the call, reply and dead-letter exchanges, which every client checks first."""
     return Topology(tuple(ExchangeSpec(name) for name in (CALLS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE)))
 
 
@@ -169,23 +170,23 @@ def _delay_bindings() -> Iterator[Binding]:
 
 
 def dead_letter_topology(topic: str) -> Topology:
-    """Return a topic's dead-letter queue.
+    """Return the topology for a topic's dead-letter queue.
 
-    An app that only sends needs one too, for messages that the broker permanently rejects.
+    An app that only sends messages needs this queue too, for messages that the broker permanently rejects.
     """
     queue = _quorum_queue(dead_letter_queue(topic), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
     return Topology(queues=(queue,), bindings=(Binding(DEAD_LETTER_EXCHANGE, queue.name, queue.name),))
 
 
 def call_topology(topic: str) -> Topology:
-    """Return a topic's queue for request-reply calls."""
+    """Return the topology for a topic's request-reply queue."""
     # Request-reply calls are published without confirms, so their senders would not notice a rejection.
     queue = _quorum_queue(call_queue(topic), DELIVERY_LIMIT, OVERFLOW_DROP_HEAD)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, queue.name, call_routing_key(topic)),))
 
 
 def service_topology(topic: str, ordered: bool = False) -> Topology:
-    """Return a topic's queues for request-reply calls, durable messages and dead letters.
+    """Return the topology for a topic's request-reply, durable message and dead-letter queues.
 
     If `ordered` is set, the partition queues for messages with an ordering key are included.
     """
@@ -203,17 +204,20 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
 
 
 def _key_queue_topology(name: str, key: str) -> Topology:
-    """Return one partition queue for messages with an ordering key.
+    """Return the topology for one partition queue, which holds messages with an ordering key.
 
-    The queue has no dead-letter exchange, because expired request-reply calls must be discarded as in the call queue.
-    The sidecar dead-letters failed messages itself. Durable messages do not expire in this queue.
+    The queue has no dead-letter exchange, because expired request-reply calls must be discarded, not dead-lettered.
+    Durable messages do not expire in this queue, and the sidecar itself dead-letters those that fail.
     """
     queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, SINGLE_ACTIVE_CONSUMER)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _return_binding(name, name)))
 
 
 def results_topology(service: str) -> Topology:
-    """Return the queue for the results of a service's durable calls, shared by all its versions."""
+    """Return the topology for the queue that receives the results of a service's durable calls.
+
+    All versions of the service share this queue.
+    """
     queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
     binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
     return Topology(queues=(queue,), bindings=(binding, _return_binding(queue.name, queue.name)))
@@ -233,10 +237,10 @@ def _return_binding(queue: str, destination: str) -> Binding:
 def subscription_topology(
     queue: str, bindings: Sequence[Binding] = (), *, single_active_consumer: bool = False
 ) -> Topology:
-    """Return a durable subscription queue, and the binding through which retries return to it.
+    """Return the topology for a durable subscription queue, including the binding for delayed retries.
 
-    The broker dead-letters nothing from this queue, because dead-letter queues belong to major versions and this queue
-    does not. The sidecar enforces `DELIVERY_LIMIT` instead.
+    The queue has no dead-letter exchange: each major version has its own dead-letter queue, whereas all major versions
+    share the subscription queue. The sidecar enforces `DELIVERY_LIMIT` instead of the broker.
 
     Args:
         queue: The queue name.
@@ -253,7 +257,7 @@ def subscription_topology(
 
 
 def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> Topology:
-    """Return one instance's exclusive queue for a `broadcast` subscription.
+    """Return the topology for one instance's exclusive queue in a `broadcast` subscription.
 
     The queue is deleted when its connection closes, and retries that are still delayed then go to `LOST_QUEUE`. A full
     queue drops its oldest message, so that a slow instance does not block the others.
@@ -264,7 +268,10 @@ def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> To
 
 
 def event_bindings(queue: str, pattern: str, partition: int | str = "*") -> list[Binding]:
-    """Bind `queue` to the events, immediate and delayed, whose topic matches `pattern`, such as `payments.*.v1`."""
+    """Return the bindings that route immediate and delayed events to `queue` if their topic matches `pattern`.
+
+    An example pattern is `payments.*.v1`.
+    """
     key = f"{pattern}.{partition}"
     return [Binding(EVENTS_EXCHANGE, queue, key), _return_binding(queue, delayed_event_destination(key))]
 
@@ -274,16 +281,17 @@ MAX_LOG_BYTES = 2**30
 
 
 def log_topology(event_topic: str) -> Topology:
-    """Return the event log used for replays: a stream that is bounded by age and size."""
+    """Return the topology for an event log: a stream, bounded by age and size, that `replay` subscriptions read."""
     arguments = (("x-queue-type", "stream"), ("x-max-age", MAX_LOG_AGE), ("x-max-length-bytes", MAX_LOG_BYTES))
     queue = Queue(log_queue(event_topic), arguments)
     return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
 def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
-    """Return an instance's reply queue: an exclusive classic queue that is deleted when its connection closes.
+    """Return the topology for an instance's reply queue.
 
-    It stays nearly empty, because its consumer receives all messages immediately.
+    This is an exclusive classic queue, which is deleted when its connection closes. It stays nearly empty, because its
+    consumer receives all messages immediately.
     """
     queue = Queue(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
     return Topology(
@@ -295,7 +303,7 @@ T = TypeVar("T")
 
 
 class DesiredTopology:
-    """The topologies that a client currently needs declared."""
+    """The set of topologies that a broker client must currently keep declared."""
 
     def __init__(self, initial: Topology) -> None:
         self._declared = [initial]

@@ -15,7 +15,7 @@ MAX_EXCERPT_BYTES = 1024
 MAX_ORDERING_KEY_LENGTH = 200
 MAX_RETRY_STATE_LENGTH = 4096
 MAX_TRACE_LIST_LENGTH = 8192
-"""The size up to which W3C Baggage (section 3.3.2) requires propagation."""
+"""The maximum length of a `tracestate` or `baggage` value, from W3C Baggage (section 3.3.2)."""
 MESSAGE_ID_REGEX = re.compile(r"[A-Za-z0-9_-]{1,64}", re.ASCII)
 _VISIBLE_ASCII = re.compile(r"[\x21-\x7e]*", re.ASCII)
 
@@ -36,13 +36,13 @@ class NativeMessage(NamedTuple):
     """
 
     queue: str
-    """The external queue that it was consumed from; "" if it came from an exchange, a stream or a mesh queue."""
+    """The external queue that the message came from; "" if it came from an exchange, a stream or a mesh queue."""
     properties: bytes
-    """Encoded as on the wire (core/interop/amqp_properties.py)."""
+    """The message's AMQP properties, encoded as on the wire (see core/interop/amqp_properties.py)."""
     error: str = ""
-    """Why the properties cannot be decoded. The request then lacks the headers, and must not reach the app."""
+    """The error from decoding the properties, or "". A request with such an error must not reach the app."""
     body: bytes | None = None
-    """None if the request has the same body."""
+    """The original message body, or None if it is identical to the request's body."""
 
 
 class Request(NamedTuple):
@@ -72,7 +72,10 @@ class Request(NamedTuple):
     Its response is discarded, and it is dropped on failure, so it has no `reply_to`, `callback` or `reply_copy_to`.
     """
     replay_ms: int = 0
-    """For an event copied from an event log, the mesh time at which the replay began; otherwise 0."""
+    """For an event that a `replay` subscription read from an event log, the mesh time when that replay began.
+
+    0 for any other message.
+    """
     key_forwarded: bool = False
     """Whether the caller forwarded an idempotency key that it received with another request."""
     prefix: bytes = b""
@@ -84,13 +87,12 @@ class Request(NamedTuple):
     """
     unversioned: bool = False
     retry_state: str = ""
-    """The app's `Meshq-Retry-State` from the last attempt, which is passed to the next attempt.
+    """The app's `Meshq-Retry-State` header from the last attempt, which is passed to the next attempt.
 
-    For a request-reply call it is held in the store instead, under the idempotency key.
+    Only durable messages use this field. A request-reply call keeps the value in the store, under its idempotency key.
     """
     key_generated: bool = False
-    """Whether the caller's SDK generated the idempotency key (see core/delivery/idempotency.py). Hidden from the app.
-    """
+    """Whether the caller's SDK generated the idempotency key, in which case the key is hidden from the app."""
     native: NativeMessage | None = None
 
     @property
@@ -102,14 +104,17 @@ class Request(NamedTuple):
         return self.id, self.attempt, self.replays, self.replay_ms
 
     def with_native_body(self) -> "Request":
-        """Return the request with the body that was published, before it was taken out of an envelope."""
+        """Return the request with the original body of its native AMQP message, such as a whole Celery task."""
         if self.native is None or self.native.body is None:
             return self
         return self._replace(body=self.native.body, native=self.native._replace(body=None))
 
 
 class Response(NamedTuple):
-    """An app's response as it crosses the mesh. The fields from `failure_reason` on are set only in results."""
+    """An app's response as it crosses the mesh.
+
+    `failure_reason`, `callback` and the trace fields are set only in the result of a durable call.
+    """
 
     id: str
     status: int
@@ -168,5 +173,5 @@ def is_valid_id(text: str) -> bool:
 
 
 def is_valid_trace_list(text: str) -> bool:
-    """Return whether a result can carry this value of `tracestate` or `baggage`."""
+    """Return whether a `tracestate` or `baggage` value is printable ASCII and short enough to send in a result."""
     return len(text) <= MAX_TRACE_LIST_LENGTH and text.isascii() and text.replace("\t", "").isprintable()

@@ -116,15 +116,18 @@ from meshq.core.protocol.message import (
 CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
 WIRE_VERSION = 1
 NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
-"""First bytes that indicate a newer release. From 9 (a tab) on, the byte may be the start of plain text."""
+"""The values of a record's first byte that indicate a wire version from a newer release.
+
+The range ends before 9 (a tab), because higher values may be the first character of plain text.
+"""
 MAX_RECORD_HEADER_BYTES = 256 * 1024
-"""The size limit of a record's header. HTTP headers take at most 64 KiB, which leaves space for future keys."""
+"""The size limit of a record's msgpack header. HTTP headers use at most 64 KiB; the rest is for future keys."""
 MAX_HTTP_HEADERS = 512
 MAX_RECORDS = 1000
 
 _PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
-"""One shared packer: msgpack.packb allocates a buffer of 256 KiB for every call, often from the operating system."""
+"""Encodes msgpack with one shared packer, because `msgpack.packb` allocates a 256 KiB buffer on every call."""
 
 
 class DecodeError(ValueError):
@@ -132,7 +135,7 @@ class DecodeError(ValueError):
 
 
 class UnsupportedWireVersionError(DecodeError):
-    """A newer release wrote this message. Another instance may be able to read it."""
+    """The message has a newer wire version than this release reads. A newer instance may be able to read it."""
 
 
 def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
@@ -269,7 +272,7 @@ def _flatten_headers(headers: Headers) -> list[bytes]:
 
 
 def _reject_extension(code: int, data: bytes) -> Any:
-    raise DecodeError(f"msgpack extension type {code}, which wire version 1 does not use")
+    raise DecodeError(f"the record header has msgpack extension type {code}, which wire version 1 does not use")
 
 
 def _decode_record(header: bytes, payload: bytes) -> Message:
@@ -278,13 +281,13 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
     except DecodeError:
         raise
     except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
-        raise DecodeError(f"the header is not msgpack: {str(error)[:200]}") from error
+        raise DecodeError(f"the record header is not msgpack: {str(error)[:200]}") from error
     if not isinstance(fields, dict):
-        raise DecodeError(f"the header is a {type(fields).__name__}, not a map")
+        raise DecodeError(f"the record header is a {type(fields).__name__}, not a map")
     get = fields.get
     message_id = get("i")
     if not isinstance(message_id, str) or MESSAGE_ID_REGEX.fullmatch(message_id) is None:
-        raise DecodeError("field i is not a message id")
+        raise DecodeError("record field i is not a message id")
     kind = get("k")
     if kind == "q":
         return _decode_request(message_id, fields, payload)
@@ -295,7 +298,7 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
     if kind == "x":
         return _decode_dead_letter(message_id, fields, payload)
     raise DecodeError(
-        f"field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "field k is not a str"
+        f"record field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "record field k is not a str"
     )
 
 
@@ -303,9 +306,9 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
     get = fields.get
     method, target = get("m"), get("p")
     if not isinstance(method, str) or not method.isascii() or not is_valid_method(method_bytes := method.encode()):
-        raise DecodeError("field m is not a method")
+        raise DecodeError("record field m is not a valid HTTP method")
     if not isinstance(target, bytes) or not is_valid_target(target, method_bytes):
-        raise DecodeError("field p is not the path of a request")
+        raise DecodeError("record field p is not a valid request path")
     accepted_ms = _decode_uint(fields["a"], "a") if "a" in fields else None
     native = None
     if "am" in fields:
@@ -342,7 +345,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
 def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
     """Return the native message, and the part of the payload that is the HTTP body."""
     if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
-        raise DecodeError("field am is not a native AMQP message")
+        raise DecodeError("record field am is not a native AMQP message")
     native = NativeMessage(
         _decode_text(value[0], "am", 255), value[1], _decode_text(value[2], "am", MAX_RECORD_HEADER_BYTES)
     )
@@ -350,7 +353,7 @@ def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
     if size is None:
         return native, payload
     if size > len(payload):
-        raise DecodeError(f"field am claims a body of {size} bytes, but the payload has only {len(payload)}")
+        raise DecodeError(f"record field am claims a body of {size} bytes, but the payload has only {len(payload)}")
     start = len(payload) - size
     return native._replace(body=payload[start:]), payload[:start]
 
@@ -369,7 +372,7 @@ def _decode_durable_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, int
 
 def _decode_flag(value: Any, name: str) -> bool:
     if type(value) is not bool:
-        raise DecodeError(f"field {name} is not a boolean")
+        raise DecodeError(f"record field {name} is not a boolean")
     return value
 
 
@@ -377,7 +380,7 @@ def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) ->
     get = fields.get
     status = get("s")
     if type(status) is not int or not 200 <= status <= 999:
-        raise DecodeError("field s is not the status of a response")
+        raise DecodeError("record field s is not an HTTP status from 200 to 999")
     attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
     served_by = _decode_token(get("y", ""), "y", 300)
     return Response(
@@ -397,7 +400,7 @@ def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str,
 
 def _decode_trace_list(value: Any, name: str) -> str:
     if not isinstance(value, str) or not is_valid_trace_list(value):
-        raise DecodeError(f"field {name} is not printable ASCII of at most {MAX_TRACE_LIST_LENGTH} characters")
+        raise DecodeError(f"record field {name} is not printable ASCII of at most {MAX_TRACE_LIST_LENGTH} characters")
     return value
 
 
@@ -432,42 +435,42 @@ def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes)
 
 def _decode_excerpt(value: Any) -> bytes:
     if not isinstance(value, bytes) or len(value) > MAX_EXCERPT_BYTES:
-        raise DecodeError(f"field e is not an excerpt of at most {MAX_EXCERPT_BYTES} bytes")
+        raise DecodeError(f"record field e is not a response excerpt of at most {MAX_EXCERPT_BYTES} bytes")
     return value
 
 
 def _decode_ordering_key(value: Any) -> str:
     text = _decode_text(value, "x", MAX_ORDERING_KEY_LENGTH)
     if not text or not text.isprintable():
-        raise DecodeError("field x is not an ordering key")
+        raise DecodeError("record field x is not a valid ordering key")
     return text
 
 
 def _decode_path(value: Any, name: str) -> bytes:
     if not isinstance(value, bytes) or not is_valid_path(value):
-        raise DecodeError(f"field {name} is not a path")
+        raise DecodeError(f"record field {name} is not a valid URL path")
     return value
 
 
 def decode_headers(flat: Any) -> Headers:
     if not isinstance(flat, list) or len(flat) % 2:
-        raise DecodeError("field h is not an array of names and values")
+        raise DecodeError("record field h is not an array of header names and values")
     if not flat:
         return []
     names, values = flat[::2], flat[1::2]
     try:
         if has_control_chars(b"".join(values)):
-            raise DecodeError("field h contains a control character")
+            raise DecodeError("record field h (HTTP headers) contains a control character")
         if not are_valid_header_names(names):
-            raise DecodeError("field h contains an invalid header name")
+            raise DecodeError("record field h contains an invalid header name")
     except TypeError:  # join accepts no msgpack type but bytes
-        raise DecodeError("field h contains an item that is not bytes") from None
+        raise DecodeError("record field h (HTTP headers) contains an item that is not bytes") from None
     return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time
 
 
 def _decode_text(value: Any, name: str, max_length: int) -> str:
     if not isinstance(value, str) or len(value) > max_length:
-        raise DecodeError(f"field {name} is not a string of at most {max_length} characters")
+        raise DecodeError(f"record field {name} is not a string of at most {max_length} characters")
     return value
 
 
@@ -475,7 +478,7 @@ def _decode_token(value: Any, name: str, max_length: int) -> str:
     """Decode a string that becomes an HTTP header value, where a line break would allow header injection."""
     text = _decode_text(value, name, max_length)
     if not text.isascii() or not text.isprintable() or " " in text:
-        raise DecodeError(f"field {name} contains a character that is not visible ASCII")
+        raise DecodeError(f"record field {name} contains a character that is not visible ASCII")
     return text
 
 
@@ -483,5 +486,5 @@ def _decode_uint(value: Any, name: str) -> int | None:
     if value is None:
         return None
     if type(value) is not int or not 0 <= value < 2**53:
-        raise DecodeError(f"field {name} is not a number from 0 to 2^53")
+        raise DecodeError(f"record field {name} is not an integer from 0 to 2^53")
     return value

@@ -21,7 +21,7 @@ CONSUMER_TAG = "meshq"
 """The consumer tag of every sidecar consumer. It can be constant because each consumer has its own channel."""
 
 DELAY_LEVELS = 20
-"""Level i waits 2^i seconds, so the longest delay is 2^20 - 1 s: 12 days and 3 hours."""
+"""The number of delay queues. Queue i holds a message for 2^i seconds, so the longest delay is about 12 days."""
 MAX_DELAY_SECONDS = 2**DELAY_LEVELS - 1
 
 DELAY_QUEUES = tuple(f"{DELAY_EXCHANGE}.{level}" for level in range(DELAY_LEVELS))
@@ -54,7 +54,10 @@ def reply_routing_key(service: str, instance: str, epoch: str) -> str:
 
 
 def reply_queue_from_key(reply_to: str) -> str:
-    """Return the queue for a `reply_routing_key`, for clients that reply through the default exchange."""
+    """Return the name of the reply queue that a reply routing key leads to.
+
+    External clients need it because they reply through the default exchange.
+    """
     return reply_queue(*reply_to.split("."))
 
 
@@ -88,7 +91,7 @@ def results_routing_key(service: str) -> str:
 
 
 def subscription_queue(service: str, name: str, source: str) -> str:
-    """Return the queue of a subscription, which all major versions of the service share.
+    """Return the name of a subscription's queue, which all major versions of the service share.
 
     `source` identifies the subscribed events (`Subscription.source`). The name contains only its checksum, because the
     whole name must fit in a 255-byte routing key of the delay exchange.
@@ -97,12 +100,15 @@ def subscription_queue(service: str, name: str, source: str) -> str:
 
 
 def partition_queue(queue: str, partition: int) -> str:
-    """Return one of the queues that replace the subscription queue `queue` in `ordered` mode."""
+    """Return the name of one partition queue of an `ordered` subscription, whose base queue name is `queue`."""
     return f"{queue}.k{partition}"
 
 
 def version_queue(queue: str, major: int) -> str:
-    """Return the queue for events that other major versions forward from the subscription queue to `major`."""
+    """Return the name of the version queue that holds one major version's share of a subscription's events.
+
+    Instances of other major versions forward those events to it from the subscription queue `queue`.
+    """
     return f"{queue}.v{major}"
 
 
@@ -111,7 +117,7 @@ def broadcast_queue(topic: str, name: str, instance: str) -> str:
 
 
 def event_routing_key(event_topic: str, partition: int = 0) -> str:
-    """Return the routing key on the events exchange."""
+    """Return the routing key with which an event is published to the events exchange."""
     return f"{event_topic}.{partition}"
 
 
@@ -141,7 +147,7 @@ def delay_routing_key(seconds: int, destination: str) -> str:
 
 
 def delayed_event_destination(event_key: str) -> str:
-    """Return the `destination` of `delay_routing_key` for an event."""
+    """Return the destination of a delayed event, `event.<routing key>`, as `delay_routing_key` expects it."""
     return f"event.{event_key}"
 
 
@@ -200,10 +206,10 @@ class SubscriptionQueue(NamedTuple):
     service: str
     name: str
     base: str
-    """The name without the partition or the major version, as `subscription_queue` returns it."""
+    """The queue name without its partition or major version suffix."""
     partition: int | None
     major: int | None
-    """Set for a version queue."""
+    """The major version if this is a per-version queue (see `version_queue`), otherwise None."""
 
 
 def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
@@ -241,7 +247,10 @@ def parse_queue_name(queue: str) -> QueueName | None:
 
 
 def _validate_queue_name(topic: str, kind: str) -> QueueName | None:
-    """Return None if the topic is invalid, which can happen because a service may declare `meshq.<service>.*`."""
+    """Return the `QueueName` for a topic and kind, or None if the topic is invalid.
+
+    Invalid topics can occur because a service may declare any queue named `meshq.<service>.*`.
+    """
     try:
         parse_topic(topic)
     except InvalidNameError:
@@ -268,7 +277,10 @@ def parse_reply_service(key: str) -> str:
 
 
 def parse_partition(queue: str) -> int | None:
-    """Return the partition of a key queue (5 for `meshq.orders.v2.key.5`), or None for other queues."""
+    """Return the partition number in an ordering-key queue's name, or None for other queues.
+
+    For example, `meshq.orders.v2.key.5` gives 5.
+    """
     name = parse_queue_name(queue)
     return int(queue.rpartition(".")[2]) if name is not None and name.kind == "key" else None
 

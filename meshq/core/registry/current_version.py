@@ -15,11 +15,14 @@ from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, S
 UNAVAILABLE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN, InstanceState.DRAINING})
 """States of instances that are probably not consuming messages."""
 RESUMABLE_STATES = frozenset({InstanceState.PAUSED, InstanceState.UNHEALTHY})
-"""States of instances that are expected to resume, so calls wait for them."""
+"""The states of temporarily inactive instances. Calls wait for such an instance instead of failing over."""
 
 
 def current_major(service: ServiceRecord, pinned: int | None = None) -> int:
-    """Return the current major version. The service must have at least one."""
+    """Return the service's current major version, or `pinned` if an operator chose a registered version.
+
+    The service must have at least one major version.
+    """
     if pinned is not None and pinned in service.majors:
         return pinned
     record = service.current
@@ -59,10 +62,11 @@ def get_rollout_majors(service: ServiceRecord, major: int) -> set[int]:
 
 
 def get_record_update(service: ServiceRecord, pinned: int | None) -> CurrentVersionRecord | None:
-    """Return the record that should replace the registry's, or None if that is up to date.
+    """Return the current-version record to write to the registry, or None if the stored one is up to date.
 
-    Nothing is recorded until a call or an operator has determined the current version. Removing a pin also updates the
-    record, so that a call still in flight to the previously pinned version cannot determine it.
+    No record is written until an unversioned call or an operator has determined the current version. Removing an
+    operator's pin also updates the record, so that a call still in flight to the previously pinned version cannot make
+    that version current again.
     """
     record = service.current
     is_pinned = pinned in service.majors
@@ -76,9 +80,9 @@ def get_record_update(service: ServiceRecord, pinned: int | None) -> CurrentVers
 
 
 def get_first_call_record(service: ServiceRecord, pinned: int | None, major: int) -> CurrentVersionRecord | None:
-    """Return the record to write after an unversioned call reached `major`, or None if one is not needed.
+    """Return the record that makes `major` the current version after it received the first unversioned call.
 
-    The first such call determines the current version.
+    Returns None if the service already has a current-version record, or an operator has pinned a version.
     """
     record = service.current
     if pinned in service.majors or record is not None:
@@ -110,7 +114,11 @@ def _rank(service: ServiceRecord, major: int) -> int:
 
 
 def _find_successor(service: ServiceRecord, major: int, workloads: set[str]) -> int:
-    """Return the highest ready major version in `workloads`, else in any workload, else `major` itself."""
+    """Return the major version that should replace `major` as the current version.
+
+    This is the highest ready version in one of the `workloads`, or else the highest ready version in any workload. If
+    no version is ready, it is `major` itself.
+    """
     ready = _count_ready(service)
     successors = [other for other in ready if _get_workloads(service, other) & workloads]
     return max(successors or ready, default=major)

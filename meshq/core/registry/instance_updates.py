@@ -9,9 +9,9 @@ from meshq.core.units import parse_duration_ms
 MAX_REASON_LENGTH = 200
 MAX_METADATA_ENTRIES = 64
 MAX_METADATA_BYTES = 4096
-"""The total UTF-8 size of all names and values. It is limited because every sidecar holds a copy."""
+"""The maximum total UTF-8 size of an instance's metadata, which is limited because every sidecar holds a copy."""
 MAX_CAPACITY = 10_000
-"""The same limit as for MESHQ_APP_CONCURRENCY."""
+"""The highest concurrency limit that an app may set for itself. MESHQ_APP_CONCURRENCY has the same maximum."""
 
 
 class PauseRequest(NamedTuple):
@@ -19,7 +19,7 @@ class PauseRequest(NamedTuple):
 
     reason: str
     duration_ms: int | None
-    """None pauses until the instance is resumed."""
+    """The length of the pause, or None to pause until the instance is resumed."""
 
 
 class InstancePatch(NamedTuple):
@@ -29,7 +29,7 @@ class InstancePatch(NamedTuple):
     """The changed entries. A None value removes the entry."""
     capacity: int | None
     sets_capacity: bool
-    """Whether the patch contains `capacity`. If so, None restores the configured value."""
+    """Whether the patch contains the key `capacity`. A null capacity restores the configured concurrency limit."""
 
 
 def parse_pause(body: bytes | None) -> PauseRequest:
@@ -114,7 +114,7 @@ def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, An
     unknown = sorted(fields.keys() - allowed_keys)
     if unknown:
         raise ValueError(
-            f"unknown: {', '.join(name[:40] for name in unknown[:5])}; valid keys are {_format_keys(allowed_keys)}"
+            f"unknown keys: {', '.join(name[:40] for name in unknown[:5])}; valid keys are {_format_keys(allowed_keys)}"
         )
     return fields
 

@@ -31,7 +31,10 @@ HEARTBEAT_INTERVAL_SECONDS = 5.0
 DOWN_RETENTION_MS = 600_000
 """An instance that is down is deleted after this time."""
 PAUSE_RETENTION_MS = 30 * 24 * 3_600_000
-"""How long an operator's pause is retained after its instance has deregistered. Most ids are never reused."""
+"""How long the registry keeps an operator's pause command after the paused instance has deregistered.
+
+The pause must expire eventually, because most instance ids are never used again.
+"""
 
 
 ADMIN_ENDPOINT = "meshq-admin"
@@ -76,9 +79,9 @@ class OperatorCommands(NamedTuple):
     """An operator's commands to an instance, which the instance cannot revoke."""
 
     pause: Pause | None = None
-    """Remains in effect when another process registers with the same id."""
+    """The operator's pause, if any. It remains in effect when another process registers with the same id."""
     drain: bool = False
-    """Applies only to the currently registered process."""
+    """Whether the operator requested a drain. This applies only to the process that is currently registered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +94,7 @@ class Instance:
     majors: tuple[int, ...]
     """The major versions that it serves; empty for a client-only app."""
     state: InstanceState
-    """The state that the instance reports. In a snapshot it is the result of `visible_state`."""
+    """The state that the instance reports. In a snapshot, it also reflects pauses, lease expiry and eviction."""
     address: str = ""
     """The sidecar's address, for display only. meshq never connects to it."""
     metadata: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
@@ -119,7 +122,10 @@ class CurrentVersionRecord(NamedTuple):
     scaled_to_zero: bool = False
     """Whether the version has no instances because it was scaled to zero, not because it was removed."""
     pinned: bool = False
-    """Whether an operator chose the version. The record is valid while the route policy has this `current`."""
+    """Whether an operator chose this version, by setting `current` in the route policy.
+
+    A pinned record is ignored once the route policy no longer names the version.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,15 +134,16 @@ class ServiceRecord:
 
     name: str
     majors: Mapping[int, Version]
-    """Maps each major version to the full version that selectors are matched against while it has no instance.
+    """Maps each major version that was ever registered to its last known full version.
 
-    That is the lowest version that was ready when it last had ready instances, or else the first version registered.
+    Selectors are matched against that full version while the major version has no instance. It is the lowest version
+    that was ready when the major version last had ready instances, or else the first version registered.
     """
     instances: tuple[Instance, ...] = ()
     current: CurrentVersionRecord | None = None
-    """None until the first unversioned call."""
+    """The record of the service's current major version; None until the first unversioned call."""
     subscriptions: tuple[SubscriptionDeclaration, ...] = ()
-    """The subscriptions that each major version declares, also while it has no instance."""
+    """The subscriptions that each major version declares, including major versions without instances."""
 
     def get_instances(self, major: int) -> list[Instance]:
         return [i for i in self.instances if major in i.majors]
@@ -169,9 +176,9 @@ class Snapshot:
     policies: Mapping[str, Policy] = field(default_factory=lambda: MappingProxyType({}))
     """The route policy of each service that has one."""
     policy_updated_ms: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """When each service's policy was last set or removed, by the registry's clock.
+    """When each service's route policy was last set or removed, by the registry's clock.
 
-    The newer of two policies applies, even if the registry has lost it.
+    After a registry data loss, these times show whether a sidecar's cached policy is newer than the registry's.
     """
     epoch: str = ""
     """An identifier that changes when the registry loses data.
@@ -234,12 +241,12 @@ SELF_PRESERVATION_FRACTION = 0.15
 SELF_PRESERVATION_COUNT = 3
 """Up to this many expired leases never start self-preservation mode, however small the mesh."""
 EVICTION_GRACE_MS = 2 * LEASE_TTL_MS
-"""The grace period without evictions after the registry restarts, or after an expired lease is renewed.
+"""How long evictions are suspended after the registry restarts, or after an expired lease is renewed.
 
-Both indicate a registry or network failure, after which all instances need time to send a heartbeat.
+Both events indicate a registry or network failure, after which all instances need time to send a heartbeat.
 """
 GRACE_SPACING_FACTOR = 4
-"""Grace periods start at least this many times `EVICTION_GRACE_MS` apart.
+"""The minimum time between the starts of two eviction grace periods, as a multiple of `EVICTION_GRACE_MS`.
 
 This prevents one flapping instance from blocking all evictions.
 """
@@ -303,12 +310,12 @@ class ReadinessInputs(NamedTuple):
 
 
 class Readiness(NamedTuple):
-    """The result of `evaluate_readiness`."""
+    """An instance's state and whether it consumes messages, as computed by `evaluate_readiness`."""
 
     reported_state: InstanceState
     """The state sent to the registry. Pauses are stored separately, because they have an end time and an author."""
     state: InstanceState
-    """The state that readers see."""
+    """The state shown to the registry's clients: `reported_state`, or `PAUSED` during a pause."""
     consumes: bool
 
 

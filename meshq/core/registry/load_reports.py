@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 MAX_TOPICS = 200
-"""Each map is limited to this many of the busiest topics, so that a heartbeat stays small."""
+"""The maximum number of topics in each section of a load report, so that heartbeats stay small."""
 MAX_TEXT_LENGTH = 200
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class InboundStats(NamedTuple):
     busy_squares: float = 0.0
     """The sum of the squared processing times, for computing their variance."""
     handled: int = 0
-    """Messages that the app accepted."""
+    """The number of messages that the app accepted."""
     failed: int = 0
     """Messages that failed: retried, dead-lettered or left without a response."""
     requeued: int = 0
@@ -49,9 +49,12 @@ class InboundStats(NamedTuple):
     The broker counts each as one consumed and one newly published message.
     """
     last_failure: str = ""
-    """The latest outcome counted in `failed` or `errors`: an HTTP status or a `FailureKind.label`."""
+    """The most recent failure: the app's HTTP status, or the reason for a missing response, such as `timeout`."""
     errors: int = 0
-    """Request-reply calls with a status of 500 or above. They are not retried, so they do not limit autoscaling."""
+    """The number of request-reply calls to which the app responded with a status of 500 or above.
+
+    They are counted separately from `failed` because they are not retried, and so must not limit autoscaling.
+    """
 
 
 class OutboundStats(NamedTuple):
@@ -77,7 +80,7 @@ class NotReadyStatus(NamedTuple):
 
     @property
     def reason_line(self) -> str:
-        """`reason` on one line: an app's health message may contain anything."""
+        """The reason as a single line. An app's health check message may contain line breaks."""
         return " ".join(self.reason.split())
 
 
@@ -88,7 +91,7 @@ class LoadReport:
     inbound: Mapping[str, InboundStats] = field(default_factory=lambda: MappingProxyType({}))
     outbound: Mapping[str, OutboundStats] = field(default_factory=lambda: MappingProxyType({}))
     spooled: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Durable calls on the sidecar's disk, without delayed ones."""
+    """The number of durable calls in the sidecar's spool, by topic, excluding delayed calls."""
     slots: int = 0
     """The number of messages that the app can handle concurrently."""
     retrying: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
@@ -98,9 +101,12 @@ class LoadReport:
     external_queues: tuple[str, ...] = ()
     """Queues of external AMQP clients from which the app receives messages."""
     replay_progress: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Maps a replay subscription's event log to its length when it was fully copied; -1 while the copy lags."""
+    """Maps each event log that a `replay` subscription reads to the log's length when the reader last caught up.
+
+    The value is -1 while the reader is behind.
+    """
     unready: NotReadyStatus | None = None
-    """None if the app is ready, or there is no app."""
+    """Why the app is not ready, and for how long. None if it is ready, or if the sidecar has no app."""
 
 
 class InstanceReport(NamedTuple):
@@ -108,7 +114,7 @@ class InstanceReport(NamedTuple):
 
     service: str
     instance: str
-    """The instance id, or ":" and the queue of a replay subscription, whose report needs no instance."""
+    """The id of the reporting instance, or `:<queue name>` for the progress report of a `replay` subscription."""
     at_ms: int
     """When the report arrived, in Unix milliseconds by the registry's clock."""
     report: LoadReport
@@ -157,9 +163,9 @@ def decode_report(packed: bytes) -> LoadReport:
     try:
         content = msgpack.unpackb(packed)
     except (ValueError, msgpack.UnpackException, RecursionError) as error:
-        raise ValueError("the report is not msgpack") from error
+        raise ValueError("the load report is not msgpack") from error
     if not isinstance(content, dict):
-        raise ValueError("the report is not a map")  # noqa: TRY004 - one error for all unreadable input
+        raise ValueError("the load report is not a map")  # noqa: TRY004 - one error for all unreadable input
     return LoadReport(
         _decode_topic_map(
             content,
@@ -198,27 +204,27 @@ def decode_report(packed: bytes) -> LoadReport:
 def _decode_topic_map(content: dict[Any, Any], key: str, decode: Callable[[Any], T]) -> Mapping[str, T]:
     raw = content.get(key, {})
     if not isinstance(raw, dict) or not all(isinstance(topic, str) for topic in raw):
-        raise ValueError(f"{key} is not a map by topic")
+        raise ValueError(f"load report field {key} is not a map keyed by topic")
     return MappingProxyType({topic: decode(raw[topic]) for topic in list(raw)[:MAX_TOPICS]})
 
 
 def _decode_names(content: dict[Any, Any], key: str) -> tuple[str, ...]:
     names = content.get(key, [])
     if not isinstance(names, list) or not all(isinstance(topic, str) for topic in names):
-        raise ValueError(f"{key} is not a list of names")
+        raise ValueError(f"load report field {key} is not a list of names")
     return tuple(names[:MAX_TOPICS])
 
 
 def _decode_row(row: Any, min_length: int, *decoders: Callable[[Any], Any]) -> Iterator[Any]:
-    """Decode the elements of a row. Older releases wrote only the first `min_length`."""
+    """Decode the elements of a statistics array. Older releases wrote only the first `min_length` elements."""
     if not isinstance(row, list) or len(row) < min_length:
-        raise ValueError(f"a row is not an array of at least {min_length} elements")
+        raise ValueError(f"a load report entry is not an array of at least {min_length} elements")
     return (decode(value) for decode, value in zip(decoders, row, strict=False))
 
 
 def _decode_count(value: Any) -> int:
     if type(value) is not int or value < 0:
-        raise ValueError(f"{value!r} is not a count")
+        raise ValueError(f"{value!r} is not a non-negative integer")
     return value
 
 

@@ -1,4 +1,4 @@
-"""Carries the registry snapshot across a loss of registry data.
+"""Preserves the contents of the registry snapshot when the registry loses data.
 
 Redis may restart empty, with data that is some minutes old, or without one shard of a cluster. Instances must not
 disappear just because the registry lost them, and a route policy stays in effect until a newer one replaces it.
@@ -16,9 +16,9 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 REREGISTRATION_WINDOW_SECONDS = LEASE_TTL_MS / 1000
-"""The time that instances have to register again after a data loss.
+"""The time that instances have to register again after the registry has lost data.
 
-Until it ends, they stay in the snapshot, so that no call to them is rejected.
+During this time the lost instances stay in the snapshot, so that no call to them is rejected.
 """
 
 MajorVersions = Mapping[int, Version]
@@ -28,13 +28,13 @@ class LostServiceData(NamedTuple):
     """The data of one service that the registry lost."""
 
     majors: MajorVersions
-    """Majors that have queues, but no instance to register them again."""
+    """The major versions that have queues, but no instance that could register them again."""
     policy: Policy | None = None
-    """Major versions that have queues, but no instance that could register them again."""
+    """The route policy to restore, or None if the policy was removed or needs no restoring."""
     policy_updated_ms: int = 0
     """When the policy was set or removed, or 0 if the registry has the newest policy."""
     current: CurrentVersionRecord | None = None
-    """None if the registry has the latest record."""
+    """The current-version record to restore, or None if the registry has the latest one."""
 
 
 class SnapshotRecovery:
@@ -42,7 +42,7 @@ class SnapshotRecovery:
 
     def __init__(self) -> None:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
-        """The latest snapshot, completed with the lost data; `EMPTY_SNAPSHOT` before the first."""
+        """The latest registry snapshot with the lost data added back; `EMPTY_SNAPSHOT` until the first one arrives."""
         self._registry_snapshot: Snapshot = EMPTY_SNAPSHOT
         """The latest snapshot as the registry returned it."""
         self._policy_snapshot: Snapshot = EMPTY_SNAPSHOT
@@ -50,18 +50,19 @@ class SnapshotRecovery:
         self._pre_loss_snapshot: Snapshot | None = None
         """The last snapshot before a loss; None once the re-registration window has ended."""
         self.recovery_deadline = math.inf
-        """The end of that window by the clock passed to `on_snapshot`; infinity if there was no recent loss."""
+        """The monotonic time at which the re-registration window ends; infinity if there was no recent data loss."""
         self._lost_majors: Mapping[str, MajorVersions] = {}
         """Per service, the major versions known before the loss that the registry has not listed since."""
         self._current: Mapping[str, CurrentVersionRecord] = {}
         """Per service, the latest record of its current major version."""
         self._declarations: Mapping[str, tuple[SubscriptionDeclaration, ...]] = {}
-        """Per service, the pre-loss subscriptions of the major versions that have had no instance since."""
+        """Per service, the subscriptions known before the data loss, for major versions without an instance since."""
 
     def seed(self, cached: Snapshot) -> None:
-        """Start from a snapshot that an earlier process cached.
+        """Initialise the recovery state from a snapshot that an earlier process cached on disk.
 
-        Its policies stay in effect until there are newer ones, unless the registry was reset in the meantime.
+        The cached route policies stay in effect until there are newer ones, unless the registry was reset in the
+        meantime.
         """
         self._policy_snapshot = cached
         self._current = _latest_current_records({}, cached)
@@ -103,9 +104,9 @@ class SnapshotRecovery:
 
     @property
     def lost_data(self) -> Mapping[str, LostServiceData]:
-        """The data to write back to the registry, per service.
+        """The lost data to write back to the registry, per service.
 
-        Versions are included only after the re-registration window has ended.
+        Major versions and current-version records are included only after the re-registration window has ended.
         """
         lost_majors = {} if self.is_recovering else self._lost_majors
         by_service = {name: LostServiceData(majors) for name, majors in lost_majors.items()}
@@ -169,7 +170,7 @@ def _with_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersions]) -
 def _keep_absent_declarations(
     lost: Mapping[str, tuple[SubscriptionDeclaration, ...]], snapshot: Snapshot
 ) -> dict[str, tuple[SubscriptionDeclaration, ...]]:
-    """Retain the lost subscriptions of versions that are scaled to zero, and so cannot report them again."""
+    """Return the lost subscriptions of major versions that have no instance to declare them again."""
     retained = {}
     for name in lost.keys() & snapshot.services.keys():
         service = snapshot.services[name]

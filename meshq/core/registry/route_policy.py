@@ -40,7 +40,7 @@ class Deprecation(NamedTuple):
     """A deprecation notice, added to every response of the version (RFC 9745, RFC 8594)."""
 
     since_ms: int
-    """Unix milliseconds."""
+    """When the version was deprecated, in Unix milliseconds."""
     sunset_ms: int | None = None
     """When the version will be removed, in Unix milliseconds."""
     link: str = ""
@@ -48,7 +48,10 @@ class Deprecation(NamedTuple):
 
 
 class RetryPolicy(NamedTuple):
-    """The total number of attempts, and the delay in seconds before each retry. The last delay is reused."""
+    """The total number of attempts, and the delay in seconds before each retry.
+
+    If there are more retries than delays, the last delay is used for the remaining retries.
+    """
 
     attempts: int = 5
     delays: tuple[float, ...] = (1.0, 5.0, 30.0, 120.0)
@@ -62,7 +65,7 @@ class Policy:
     weights: Mapping[int, int] = field(default_factory=lambda: MappingProxyType({}))
     """Each major version's share of the unversioned calls. Versions that are not listed receive none."""
     sticky: str = ""
-    """A lower-case header name. Calls with the same value in this header go to the same version."""
+    """The lower-case name of the header for sticky routing, or "". Equal values are routed to the same version."""
     mirror: Mirror | None = None
     fallback: tuple[int, ...] = ()
     """Fallback major versions in order of preference, for unversioned calls under `WhenAbsent.FALLBACK`."""

@@ -29,7 +29,7 @@ from meshq.core.scaling.policy import scaling_as_json
 from meshq.core.units import format_duration_ms, format_timestamp, parse_duration_ms, parse_timestamp
 
 LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
-"""Visible ASCII without " < >, because the URL goes into a Link header."""
+"""The pattern of a deprecation link: an HTTP(S) URL without the characters " < >, which break a Link header."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
@@ -38,7 +38,7 @@ _T = TypeVar("_T")
 
 
 def policy_as_json(policy: Policy) -> dict[str, Any]:
-    """Return the normalised form, which omits defaults. It is also valid input for the API."""
+    """Return the route policy in its normalised JSON form, which omits defaults and is valid control API input."""
     result: dict[str, Any] = {"service": policy.service}
     if policy.current is not None:
         result["current"] = policy.current
@@ -112,20 +112,20 @@ def parse_retry(value: object) -> RetryPolicy:
     if not re.fullmatch(r"[1-9][0-9]?", attempts, re.ASCII):
         raise ValueError(f"{attempts[:40]!r} is not a number of attempts from 1 to 99, as in 5:1s,5s,30s,2m")
     if len(delays) > MAX_DELAYS:
-        raise ValueError(f"{len(delays)} delays are more than the limit of {MAX_DELAYS}")
+        raise ValueError(f"{len(delays)} retry delays are more than the limit of {MAX_DELAYS}")
     return RetryPolicy(int(attempts), tuple(_parse_delay(delay) for delay in delays) or RetryPolicy().delays)
 
 
 def _parse_delay(text: str) -> float:
     milliseconds = parse_duration_ms(text)
     if milliseconds > MAX_CALL_DELAY_SECONDS * 1000:
-        raise ValueError(f"{text[:40]!r} is longer than 12 days")
+        raise ValueError(f"retry delay {text[:40]!r} is longer than 12 days")
     return milliseconds / 1000
 
 
 def _require(value: _T, is_valid: object) -> _T:
     if not is_valid:
-        raise ValueError(f"unexpected value {value!r:.80}")
+        raise ValueError(f"unexpected value {value!r:.80} in the stored route policy")
     return value
 
 
@@ -196,11 +196,12 @@ POLICY_KEYS = ("service", *_DECODERS)
 
 
 def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
-    """Decode the normalised form, skipping the keys that this release cannot read.
+    """Decode a stored route policy, skipping the keys that this release cannot read.
 
     Returns:
-        The policy and "". If the record or its `allow` list is unreadable, the policy allows only operators, because
-        the real list might exclude anyone else, and the text gives the reason.
+        The policy and an error text, which is normally "". If the whole record or its `allow` list is unreadable, the
+        text gives the reason. The policy then allows calls only from operators, because the real list might exclude any
+        other caller.
     """
     operators = frozenset({OPERATOR_NAME})
     if not isinstance(stored, dict):

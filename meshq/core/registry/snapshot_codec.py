@@ -42,7 +42,7 @@ class CachedSnapshot(NamedTuple):
 
     snapshot: Snapshot
     saved_ms: int
-    """Mesh time in Unix milliseconds."""
+    """The mesh time at which the snapshot was saved, in Unix milliseconds."""
 
 
 def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
@@ -71,10 +71,10 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
     """Decode a snapshot and mark it as stale. Raise ValueError if the data is corrupt or in another format version."""
     header_size = len(_MAGIC) + _DIGEST_BYTES
     if not data.startswith(_MAGIC):
-        raise ValueError("the file was written by another version of meshq")
+        raise ValueError("the snapshot file was written by another version of meshq")
     packed = data[header_size:]
     if hashlib.sha256(packed).digest() != data[len(_MAGIC) : header_size]:
-        raise ValueError("the file is damaged: checksum mismatch")
+        raise ValueError("the snapshot file is damaged: checksum mismatch")
     try:
         content = msgpack.unpackb(packed)
         services = {name: _decode_service(name, majors, rows, content) for name, majors, rows in content["services"]}
@@ -91,7 +91,7 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
         )
         return CachedSnapshot(snapshot, int(content["saved"]))
     except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, InvalidNameError) as error:
-        raise ValueError(f"the file cannot be read: {error!r}") from error
+        raise ValueError(f"the snapshot file cannot be read: {error!r}") from error
 
 
 def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
@@ -143,7 +143,10 @@ _COLUMNS: dict[str, Callable[[Any], Any]] = {
     "commands": lambda row: OperatorCommands(_decode_pause(row[0]), row[1]),
     "workload": str,
 }
-"""The attributes of an instance in row order, each with its decoder. Older releases wrote no workload."""
+"""The `Instance` attributes in the order in which they are stored, each with its decoder.
+
+Files from older releases lack the last one, `workload`.
+"""
 
 
 def _decode_instance(service: str, row: list[Any]) -> Instance:

@@ -25,7 +25,7 @@ MAX_BLOCKING_WAIT_SECONDS = 600.0
 MAX_TIMESTAMP_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
 NOT_READY_STATES = frozenset({InstanceState.STARTING, InstanceState.UNHEALTHY})
-"""States for which the sidecar reports a reason."""
+"""The instance states for which the sidecar reports why its app is not ready."""
 
 
 def services_response(snapshot: Snapshot, body: object) -> HttpResponse:
@@ -58,15 +58,18 @@ def services_as_json(snapshot: Snapshot) -> list[dict[str, Any]]:
 
 
 def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
-    """Return one service with its instances. Raise an `unknown-service` ProblemError if it is not registered."""
+    """Return one service and its instances as JSON. Raise an `unknown-service` ProblemError if it is unknown."""
     service = snapshot.services.get(name)
     if service is None:
-        raise problem_error(Code.UNKNOWN_SERVICE, f"{name[:60]!r} was never registered")
+        raise problem_error(Code.UNKNOWN_SERVICE, f"service {name[:60]!r} was never registered")
     return {**service_as_json(service, snapshot.policies.get(name)), "instances": instances_as_json(snapshot, name)}
 
 
 def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
-    """Return a service, with `current` if it has several major versions, and `panic` in panic mode."""
+    """Return a service as JSON.
+
+    The key `current` is present only if the service has several major versions, and `panic` only in panic mode.
+    """
     result: dict[str, Any] = {"name": service.name, "versions": versions_as_json(service)}
     if len(service.majors) > 1:
         result["current"] = current_major(service, None if policy is None else policy.current)
@@ -74,9 +77,9 @@ def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, 
 
 
 def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
-    """Return a row for each version with instances, and for each major version without any.
+    """Return one JSON object for each version that has instances, and for each major version that has none.
 
-    The latter are included because their queues may still hold messages.
+    Major versions without instances are included because their queues may still hold messages.
     """
     by_version: dict[Version, list[Instance]] = {}
     for instance in service.instances:
@@ -104,7 +107,7 @@ def instances_as_json(snapshot: Snapshot, service_name: str | None = None) -> li
 
 
 def instance_as_json(instance: Instance) -> dict[str, Any]:
-    """Return an instance. `endpoints` and `pause` are present only if they apply."""
+    """Return an instance as JSON. The keys `endpoints` and `pause` are omitted if the instance has none."""
     result: dict[str, Any] = {
         "id": instance.id,
         "service": instance.service,
@@ -135,7 +138,7 @@ def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable
 
 
 def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
-    """Return the pause that ends last, or None."""
+    """Return the operator's pause or the instance's own as JSON, whichever ends later; None if it has neither."""
     pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
     candidates = [
         (inf if pause.until_ms is None else pause.until_ms, author, pause)
@@ -149,7 +152,7 @@ def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
 
 
 def pause_as_json(pause: Pause) -> dict[str, Any]:
-    """Return a pause. `until` is None if it lasts until the instance is resumed."""
+    """Return a pause as JSON. Its `until` is None if the pause lasts until the instance is resumed."""
     return {"reason": pause.reason, "until": format_unix_ms(pause.until_ms)}
 
 

@@ -19,19 +19,19 @@ from meshq.core.scaling.model import Sample
 SMOOTHING_SECONDS = 60.0
 """Minimum time constant of the arrival rate's EWMA."""
 SMOOTHING_MESSAGES = 20.0
-"""At low rates, the time constant grows to the time in which this many messages arrive."""
+"""At low arrival rates, the EWMA's time constant is extended to the time in which this many messages arrive."""
 WINDOW_SECONDS = 10.0
-"""Minimum length of the recent window, whose rate is compared with the smoothed rate."""
+"""Minimum length of the recent window: the latest period, whose arrival rate is compared with the average."""
 WINDOW_MESSAGES = 8.0
-"""At low rates, the recent window grows to the time in which this many messages arrive."""
+"""At low arrival rates, the window for measuring the recent rate is extended to cover this many messages."""
 WINDOW_WAIT_FRACTION = 0.5
-"""The recent window is at least this fraction of the target wait."""
+"""The window for measuring the recent arrival rate is at least this fraction of the target queue wait."""
 Z_SCORE_THRESHOLD = 3.0
 """Standard deviations of a Poisson process beyond which a rate change counts as significant."""
 KNOWN_BURST_FACTOR = 1.2
-"""A burst counts as known if it is at most this many times as large as an earlier one."""
+"""A burst of arrivals counts as a repeat of an earlier burst if it is at most this many times as large."""
 LONG_WAIT_FACTOR = 2.0
-"""If the target wait is at least this many startup times, replicas requested during a burst start in time."""
+"""The ratio of target queue wait to replica startup time from which new replicas can absorb a burst in time."""
 BURST_WAIT_FRACTION = 0.5
 """Fraction of the target wait that a burst may spend queued. The rest is a margin for random variation."""
 TREND_WINDOW_SECONDS = 120.0
@@ -41,10 +41,10 @@ MAX_EXTRAPOLATION_FACTOR = 1.5
 
 
 def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
-    """Return the history extended by a sample whose queue counts are known.
+    """Return the arrival history with one more sample, which must include the broker's message counts.
 
-    A sample without `dequeued` is skipped, and the next sample covers both intervals. If the counter was reset or the
-    set of queues changed, messages are assumed to have arrived at the smoothed rate.
+    A sample without a `dequeued` count is skipped, and the next sample covers both intervals. If that counter was reset
+    or the set of queues changed, messages are assumed to have arrived at the smoothed rate.
     """
     if sample.dequeued is None:
         return arrivals
@@ -170,8 +170,8 @@ def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon: float) -
 def _is_known_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool:
     """Return whether the recent arrivals are no larger than an earlier burst.
 
-    Spans of 1, 2, 4 and 8 windows are compared. With only one window, a sustained rise would match its own beginning
-    and be mistaken for a burst.
+    The comparison is made over periods of 1, 2, 4 and 8 times `window`. With only the shortest period, a sustained rise
+    would match its own beginning and be mistaken for a burst.
     """
     max_span = (now - arrivals.times[0]) / 2
     spans = [seconds for seconds in (window, 2 * window, 4 * window, 8 * window) if seconds < max_span]

@@ -27,7 +27,7 @@ class _Counter:
     """Time of the last reading that included this counter."""
     value: float = 0.0
     peak: float | None = None
-    """The value before a decrease.
+    """The counter's highest value before it decreased, or None if it has not decreased.
 
     If the counter returns to this value, the decrease was probably an incomplete reading, and the rise has already been
     counted.
@@ -86,7 +86,7 @@ class CounterSet:
 
 
 MAX_MISSED_READINGS = 200
-"""A source is no longer tracked after it has been missing from this many readings."""
+"""A counter is no longer tracked after it has been missing from this many consecutive readings."""
 
 
 class CounterSum:
@@ -98,7 +98,7 @@ class CounterSum:
     def __init__(self) -> None:
         self.total = 0.0
         self._last_values: dict[str, tuple[float, int]] = {}
-        """(Last value, number of the reading that contained it) by counter name."""
+        """Maps each counter name to its last value and the sequence number of the reading that contained it."""
         self._readings = 0
 
     @property
@@ -129,7 +129,7 @@ class DequeueCounter:
         self._total = 0.0
         self._handled: float | None = None
         self._broker_counted_at: float | None = None
-        """Time of the broker's last count, or of the first reading if it has reported none."""
+        """Time at which the broker last reported counts, or time of the first reading if it never has."""
         self._uses_instance_counts = False
 
     def update(self, now: float, broker_counts: Mapping[str, float] | None, handled: float | None) -> float | None:

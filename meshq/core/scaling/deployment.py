@@ -73,7 +73,7 @@ class ScalingSteps(NamedTuple):
     """The next scaling actions, to be applied in field order."""
 
     to_drain: tuple[PodInstance, ...]
-    """Instances to request a drain from."""
+    """The instances that should receive a drain command."""
     deletion_costs: Mapping[str, int]
     """New deletion cost by pod name, only for pods whose cost changes."""
     replicas: int
@@ -130,10 +130,10 @@ def plan_scaling(
 def _compute_replicas(
     live_pods: Sequence[Pod], retained: Sequence[Pod], deletable: set[str], draining_count: int, desired: int
 ) -> int:
-    """Return the replica count to set, given the names of the `deletable` pods.
+    """Return the replica count to set on the Deployment, given the names of the `deletable` pods.
 
-    New pods are started before any pod is deleted. The exception is unschedulable pods: they may need the capacity that
-    a deletion frees, so they are deleted too and requested again afterwards.
+    New pods are started before any pod is deleted. The exception is unschedulable pods: they may need the node capacity
+    that a deletion frees, so they are deleted too and requested again afterwards.
     """
     unschedulable = {pod.name for pod in retained if pod.unschedulable}
     if deletable and _count_deleted_first(live_pods, deletable | unschedulable) > len(unschedulable) > 0:
@@ -143,7 +143,7 @@ def _compute_replicas(
 
 
 def _count_deleted_first(live_pods: Sequence[Pod], deletable: set[str]) -> int:
-    """Return how many of the `deletable` pods, once marked, a ReplicaSet deletes before any other pod."""
+    """Return how many `deletable` pods a ReplicaSet would delete before any other, given a low deletion cost."""
     order = sorted(live_pods, key=lambda pod: (*_deletion_rank(pod), pod.name not in deletable))
     return sum(1 for _ in takewhile(lambda pod: pod.name in deletable, order))
 
@@ -156,7 +156,10 @@ def _deletion_rank(pod: Pod) -> tuple[bool, bool, bool]:
 def _compute_deletion_costs(
     live_pods: Sequence[Pod], deletable: set[str], instances_by_pod: Mapping[str, Sequence[PodInstance]]
 ) -> Mapping[str, int]:
-    """Return the deletion costs that must change. A marked pod that is no longer deletable is reset to 0."""
+    """Return the new pod-deletion-cost annotation for each pod whose cost must change.
+
+    A pod that has a negative cost but is no longer deletable is reset to 0.
+    """
     retained_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable}
     costs: dict[str, int] = {}
     for pod in sorted(live_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name)):
@@ -193,7 +196,7 @@ def _group_instances_by_pod(
 
 
 def instance_prefix_for_pod(pod: str) -> str:
-    """Return the prefix of instance IDs in this pod: its name, truncated if it is too long."""
+    """Return the prefix of the instance IDs in a pod, which is the pod name, truncated if it is too long."""
     return strip_instance_suffix(make_instance_id(pod, _SUFFIX_PLACEHOLDER))
 
 
@@ -203,4 +206,4 @@ def strip_instance_suffix(instance: str) -> str:
 
 
 _SUFFIX_PLACEHOLDER = "aaaaaa"
-"""Has the same length as the random suffix of an instance ID."""
+"""A dummy value with the same length as the random suffix of an instance ID."""

@@ -1,4 +1,4 @@
-"""Builds decisions with the human-readable reasons and terms that `meshq scale explain` shows."""
+"""Builds scaling decisions, with the explanations and input values that `meshq scale explain` shows."""
 
 import math
 from collections.abc import Mapping

@@ -16,20 +16,21 @@ class ArrivalHistory:
     """Cumulative arrivals over time, derived as dequeued messages plus the change in queue depth."""
 
     times: tuple[float, ...] = ()
-    """Times of the samples with known counts, going back at most `ARRIVAL_HISTORY_SECONDS`."""
+    """The sample times at which the broker's counts were available, within the last `ARRIVAL_HISTORY_SECONDS`."""
     totals: tuple[float, ...] = ()
     """Cumulative arrivals at each of `times`. Never decreases."""
     deficit: float = 0.0
-    """Negative arrivals carried over, to be subtracted from the next arrivals.
+    """The number of overcounted arrivals, to be subtracted from the next arrivals.
 
-    Counts taken at slightly different moments can add up to less than an earlier total.
+    The queue depth and the dequeued count are read at slightly different moments, so a message can be counted in both.
+    The next sample then yields a negative number of arrivals, which is carried over here.
     """
     smoothed_rate: float | None = None
     """Exponentially weighted moving average of the arrival rate, in messages per second."""
     dequeued_total: float = 0.0
-    """`Sample.dequeued` of the last sample that had a value for it."""
+    """The cumulative number of dequeued messages in the last sample that reported it."""
     depth: int = 0
-    """Waiting plus in-flight messages in that sample."""
+    """The number of waiting and in-flight messages in the last sample that reported a dequeued count."""
     last_dequeued: float = 0.0
     """The increase of `dequeued_total` between the last two samples."""
 
@@ -40,11 +41,12 @@ class ServiceTimes:
 
     messages: float = 0.0
     busy_seconds: float = 0.0
-    """Sum of the messages' service times. `busy_squares` is the sum of their squares."""
+    """Sum of the messages' service times, in seconds."""
     busy_squares: float = 0.0
+    """Sum of the squared service times, for computing their variance."""
     failed: float = 0.0
     stuck_since: float | None = None
-    """Time since which messages have been in flight, if none has ever completed."""
+    """When messages were first seen in flight. Set only until the first message completes."""
     recent_samples: tuple[tuple[float, float, float], ...] = ()
     """(Time, in-flight messages, cumulative dequeued messages) of the recent samples that had a backlog."""
 
@@ -66,13 +68,13 @@ class ScalingHistory:
     """Everything that the recommender retains about one consumer group. Times are monotonic seconds."""
 
     last_sample: Sample | None = None
-    """The last sample with known counts."""
+    """The last sample that included the broker's message counts."""
     arrivals: ArrivalHistory = field(default_factory=ArrivalHistory)
     service_times: ServiceTimes = field(default_factory=ServiceTimes)
     first_sample_at: float | None = None
-    """The time of the first sample with known counts."""
+    """The time of the first sample that included the broker's message counts."""
     rate_recommendations: tuple[tuple[float, int], ...] = ()
-    """(Time, replicas) recommended for arrivals and in-flight work within the stabilization window.
+    """The (time, replica count) estimates for arrivals and in-flight work within the stabilization window.
 
     An entry is dropped when a later one equals or exceeds it, so the first entry is the window's maximum.
     """
@@ -82,11 +84,11 @@ class ScalingHistory:
     """The replica count of the last decision."""
     scaled_down_at: float | None = None
     flapped_at: float | None = None
-    """Time of the last scale-down that was reversed within `FLAP_WINDOW_SECONDS`."""
+    """Time of the last scale-down that was followed by a scale-up within `FLAP_WINDOW_SECONDS`."""
     stabilization_factor: float = 1.0
     """Multiplier of the stabilization window. It grows each time a scale-down is reversed."""
     last_busy_at: float | None = None
-    """Last time at which there was work."""
+    """The last time at which the consumer group had messages or other work."""
     throughput: float | None = None
     """Smoothed dequeue rate, in messages per second."""
     scale_up_trial: ScaleUpTrial | None = None

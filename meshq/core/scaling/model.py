@@ -65,15 +65,18 @@ class Sample:
 
     at: float
     counted_at: float | None
-    """Time of the broker's counts. If None, they are unavailable and the queue counts below must be ignored."""
+    """Time at which the broker's message counts were taken.
+
+    None if they are unavailable; `waiting`, `in_flight` and `dequeued` must then be ignored.
+    """
     waiting: int | None
-    """Ready messages in all queues, on all nodes."""
+    """The number of messages that are ready for delivery, across all queues and broker nodes."""
     in_flight: int | None
     """Messages delivered to consumers and not yet settled."""
     dequeued: float | None
     """Cumulative messages that left the queues (acknowledged, dead-lettered or expired). May reset."""
     reported_at: float | None
-    """Time of the oldest instance report included, or None if there is none."""
+    """Time of the oldest load report included in this sample, or None if it includes none."""
     replicas: int | None
     """Existing and requested instances, excluding draining ones."""
     ready: int | None
@@ -93,13 +96,13 @@ class Sample:
     startup_seconds: float | None = None
     """The 90th percentile of the measured time from requesting a replica to its first message."""
     other_work: str | None = ""
-    """Description of any other work that requires one instance. Empty if there is none, None if unknown."""
+    """Why one instance is needed although no message is queued; "" if none is needed, None if this is unknown."""
     serial_queues: int = 0
     """Number of non-empty queues that only one replica consumes at a time."""
     parallel_share: float = 1.0
-    """Fraction of all messages that are not in such serial queues."""
+    """Fraction of all messages that are in queues which several replicas can consume in parallel."""
     age_is_upper_bound: bool = False
-    """Whether estimated ages are only upper bounds, because the backlog has request-reply calls, which expire."""
+    """Whether the estimated message age may be too high, because request-reply calls in the backlog can expire."""
     oldest_call_seconds: float | None = None
     """Age of the oldest request-reply call, as reported by its caller.
 

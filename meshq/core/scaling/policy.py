@@ -7,7 +7,7 @@ from meshq.core.scaling.model import DURATION_FIELDS, ScalingPolicies, ScalingPo
 from meshq.core.units import format_duration_ms
 
 POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy))
-"""The keys of a single version's policy."""
+"""The JSON keys of one version's scaling policy."""
 
 
 def scaling_as_json(scaling: ScalingPolicies) -> dict[str, Any]:

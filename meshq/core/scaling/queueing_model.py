@@ -21,15 +21,18 @@ from meshq.core.scaling.arrivals import count_peak_arrivals
 from meshq.core.scaling.history import ArrivalHistory
 
 MAX_UTILIZATION = 0.92
-"""Maximum mean utilization of the slots. Above it, waits grow faster than an autoscaler can react."""
+"""Maximum mean utilization of the replicas. Above it, queue waits grow faster than an autoscaler can react."""
 MAX_ERLANG_LOAD = 2000
-"""Above this offered load, only `MAX_UTILIZATION` applies: waits are negligible and Erlang C is slow."""
+"""The offered load above which the Erlang C formula is skipped, and only `MAX_UTILIZATION` applies.
+
+At such loads, queue waits are negligible and the formula is slow to compute.
+"""
 BURST_WINDOWS_SECONDS = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 320.0)
 BURST_MARGIN = 1.2
 
 
 class GroupLoad(NamedTuple):
-    """The inputs of the queueing formulas for one consumer group, all of them known."""
+    """The measured load of one consumer group and its scaling targets: the inputs of the queueing formulas."""
 
     arrival_rate: float
     """Forecast arrival rate, in messages per second."""
@@ -59,7 +62,7 @@ class GroupLoad(NamedTuple):
 
 
 class ReplicaEstimates(NamedTuple):
-    """The number of replicas required by each of the three kinds of demand."""
+    """The replicas required for new arrivals, for the backlog, and for the messages in flight."""
 
     for_arrivals: int
     for_backlog: int
@@ -147,7 +150,7 @@ def _replicas_for_long_messages(load: GroupLoad) -> int:
 
 
 def replicas_for_past_bursts(arrivals: ArrivalHistory, load: GroupLoad, max_replicas: int) -> int:
-    """Return the standing replicas that would have met the target wait in every burst in the history.
+    """Return how many replicas must stay running to meet the target wait in bursts like those in the history.
 
     The model assumes that the group scales up to `max_replicas` one startup time after a burst begins. The result
     includes `BURST_MARGIN`, and is 0 if that scale-up alone would have been fast enough.

@@ -38,7 +38,7 @@ from meshq.core.scaling.service_time import (
 STABILIZATION_SECONDS = 300.0
 """Default scale-down stabilization window. It is extended to twice the startup time if that is longer."""
 BACKLOG_STABILIZATION_SECONDS = 60.0
-"""Like `STABILIZATION_SECONDS`, for replicas that were needed only to clear a backlog."""
+"""The scale-down stabilization window for replicas that were needed only to clear a backlog."""
 FLAP_WINDOW_SECONDS = 600.0
 """A scale-up within this time after a scale-down counts as flapping."""
 MAX_STABILIZATION_FACTOR = 3.0
@@ -55,7 +55,7 @@ MAX_TREND_AGE_SECONDS = 120.0
 FAILURE_RATIO_THRESHOLD = 0.20
 """Above this failure ratio, more replicas would only produce more failures."""
 MAX_SCALE_FACTOR_WHILE_FAILING = 1.5
-"""While messages fail, the backlog estimate is capped at this multiple of the arrival estimate.
+"""While many messages fail, a backlog can raise the replica count to at most this many times what arrivals need.
 
 The factor exceeds 1 because retries need capacity too.
 """
@@ -105,7 +105,7 @@ def _has_fresh_counts(sample: Sample) -> bool:
 
 
 def _has_fresh_reports(sample: Sample) -> bool:
-    """Return whether all instances have reported recently. True if no instance is ready."""
+    """Return whether all instances have sent a load report recently. True if no instance is ready."""
     if sample.replicas is None or sample.ready is None:
         return False
     if sample.ready == 0:
@@ -116,7 +116,10 @@ def _has_fresh_reports(sample: Sample) -> bool:
 
 
 def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int:
-    """Return the replicas for an extrapolated rising rate while counts are unavailable, or 0 without a trend."""
+    """Return the replicas needed if the arrival rate keeps rising, or 0 if it was not rising.
+
+    This is used while the broker's message counts are unavailable.
+    """
     if history.last_sample is None or sample.at - history.last_sample.at > MAX_TREND_AGE_SECONDS:
         return 0
     rate = forecast_rising_rate(history.arrivals, sample.at, get_startup_seconds(sample, policy))
@@ -129,9 +132,10 @@ def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: Scaling
 
 
 def _get_current_replicas(history: ScalingHistory, sample: Sample) -> int | None:
-    """Return the last desired replica count, or initially the observed count; None if unknown.
+    """Return the replica count of the last decision or, before the first one, the observed count; None if unknown.
 
-    The observed count is not used afterwards: a rollout adds surge replicas, and would add more after each decision.
+    The observed count is not used after that, because it includes a rollout's surge replicas. Adopting it would raise
+    the desired count with every decision.
     """
     return sample.replicas if history.desired is None else history.desired
 
@@ -214,7 +218,7 @@ def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
 
 
 def _initial_estimates(sample: Sample, current: int) -> ReplicaEstimates:
-    """Return the estimates to use until the load is known.
+    """Return the replica estimates to use until the arrival rate and service time have been measured.
 
     If messages are pending, the existing replicas are kept, with a minimum of one to measure the service time.
     """
@@ -316,7 +320,7 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
 def _record_recommendations(
     history: ScalingHistory, sample: Sample, policy: ScalingPolicy, estimates: ReplicaEstimates, window: float
 ) -> ScalingHistory:
-    """Record the estimates for stabilization. The backlog estimate has a shorter window than the rate estimate."""
+    """Add the replica estimates to the scale-down stabilization windows. Backlog estimates use a shorter window."""
     backlog_window = min(window, max(BACKLOG_STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy)))
     for_rate = _clamp(
         _cap_for_single_consumer_queues(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
@@ -334,7 +338,7 @@ def _record_recommendations(
 def _append_recommendation(
     recommendations: tuple[tuple[float, int], ...], now: float, required: int, window: float
 ) -> tuple[tuple[float, int], ...]:
-    """Append a recommendation, dropping entries that are older than `window` seconds or not larger than it.
+    """Append a replica count, dropping entries that are older than `window` seconds or not larger than the new one.
 
     The first entry is therefore the window's maximum.
     """

@@ -9,17 +9,17 @@ from meshq.core.scaling.service_time import estimate_service_seconds
 
 THROUGHPUT_SMOOTHING_SECONDS = 2 * SAMPLE_INTERVAL_SECONDS
 TRIAL_SECONDS = 4 * SAMPLE_INTERVAL_SECONDS
-"""Time after a scale-up at which its effect is measured, or two service times if that is longer."""
+"""The time from a scale-up until its effect on throughput is measured. At least two service times are used."""
 MIN_THROUGHPUT_GAIN_FRACTION = 0.25
 """A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
 MIN_TRIAL_MESSAGES = 10.0
-"""A trial is inconclusive if the added replicas are expected to process fewer messages than this."""
+"""A scale-up's effect is not evaluated if the added replicas should process fewer messages than this."""
 SATURATION_HOLD_SECONDS = 300.0
 """After an ineffective scale-up, no replicas are added for this long, or until the queue is empty."""
 
 
 def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
-    """Update the throughput, and start or evaluate the trial that checks whether a scale-up raised it."""
+    """Update the measured throughput, and start or finish checking whether a scale-up has raised it."""
     previous = history.last_sample
     if previous is None or sample.dequeued is None or previous.dequeued is None or sample.at <= previous.at:
         return history

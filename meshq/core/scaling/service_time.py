@@ -12,7 +12,10 @@ from meshq.core.scaling.history import ServiceTimes
 from meshq.core.scaling.model import Sample
 
 DECAY_SECONDS = 60.0
-"""Time constant of the decay of the service time sums. They never decay below `MIN_MESSAGE_WEIGHT` messages."""
+"""The time constant with which older service time measurements lose weight.
+
+Their total weight never decays below that of `MIN_MESSAGE_WEIGHT` messages.
+"""
 MIN_MESSAGE_WEIGHT = 20.0
 INITIAL_MESSAGE_WEIGHT = 50.0
 """Maximum weight, in messages, of everything that the instances processed before the first sample."""
@@ -21,7 +24,7 @@ SLOWDOWN_WINDOW_SECONDS = 10.0
 Z_SCORE_THRESHOLD = 3.0
 """A throughput shortfall of this many Poisson standard deviations means that the app has slowed down."""
 MAX_SLOWDOWN_FACTOR = 5.0
-"""Cap on the detected slowdown. Beyond it the app is probably hung, and more replicas would hang too."""
+"""The largest slowdown of the app that is compensated. A slower app is probably hung, so more replicas won't help."""
 MIN_SERVICE_SECONDS = 1e-4
 """Lower bound of the service time, so that a measured 0 does not make a replica infinitely fast."""
 

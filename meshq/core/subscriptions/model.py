@@ -26,7 +26,7 @@ from meshq.core.protocol.declarations import (
 from meshq.core.protocol.message import Request
 
 MULTI_LABEL_WILDCARDS = ("**", "#")
-"""Wildcards for any number of labels."""
+"""The wildcards that match any number of dot-separated labels in an event name."""
 
 
 class SubscriptionMode(Enum):
@@ -54,7 +54,7 @@ class EventPattern(NamedTuple):
 
     @property
     def binding_pattern(self) -> str:
-        """The pattern for a topic exchange: `payments.*.v1`."""
+        """The pattern in AMQP topic exchange syntax, with the major version appended, as in `payments.*.v1`."""
         labels = ("#" if label in MULTI_LABEL_WILDCARDS else label for label in self.text.split("."))
         return f"{'.'.join(labels)}.v{self.major}"
 
@@ -87,7 +87,7 @@ class Subscription:
     """An app's subscription to events or to an external source."""
 
     name: str
-    """With the service and the `source`, this identifies the subscription in all major versions."""
+    """The subscription's name. The service, name and `source` together identify it across major versions."""
     events: EventPattern | ExternalSource
     path: str
     """The app's path that receives the events. For an `ExternalSource` it is a `PathTemplate`."""
@@ -96,7 +96,10 @@ class Subscription:
     """Lower-case header names and values. The app receives only events that match them all."""
     start: ReplayStart = "first"
     method: str = "POST"
-    """Only a subscription to `ExternalSource` may set this and the following fields."""
+    """The HTTP method of the requests to the app.
+
+    This field and the following ones can be changed only for a subscription to an `ExternalSource`.
+    """
     sends_replies: bool = True
     """Whether the app's response is sent as the reply to a message with `reply_to`."""
     celery: bool = False
@@ -104,12 +107,12 @@ class Subscription:
     dead_letters: ExternalSource | None = None
     """An external exchange or queue that receives the dead letters instead of the mesh's dead-letter queue.
 
-    Without a key, messages keep their routing key.
+    If it specifies no routing key, each message keeps its original one.
     """
 
     @property
     def source(self) -> str:
-        """The identity of the subscribed messages: `payments.*.v1` for events, `queue invoices` for an external one."""
+        """A string that identifies the subscribed events or external source, as in `payments.*.v1` or `queue jobs`."""
         return self.events.binding_pattern if isinstance(self.events, EventPattern) else str(self.events)
 
     def to_declaration(self, major: int) -> "SubscriptionDeclaration":
@@ -150,7 +153,7 @@ class SubscriptionDeclaration(NamedTuple):
     name: str
     mode: SubscriptionMode
     source: str
-    """See `Subscription.source`."""
+    """The subscribed event pattern or external source, in the format of `Subscription.source`."""
 
     def __str__(self) -> str:
         return f"{self.major} {self.name} {self.mode.value} {self.source}"
@@ -168,7 +171,10 @@ class SubscriptionDeclaration(NamedTuple):
 
     @property
     def is_split(self) -> bool:
-        """Whether single events are divided among major versions, through version queues."""
+        """Whether the subscription's events are distributed among major versions one by one, by traffic weight.
+
+        Other modes assign whole queues to versions.
+        """
         return self.mode in (SubscriptionMode.SHARED, SubscriptionMode.REPLAY)
 
     def is_same_subscription(self, other: "SubscriptionDeclaration") -> bool:
@@ -179,7 +185,11 @@ class SubscriptionDeclaration(NamedTuple):
         )
 
     def queues(self, service: str) -> list[str]:
-        """Return the durable queues for new events: one, one per partition, or none in `broadcast` mode."""
+        """Return the names of the subscription's durable queues.
+
+        There is normally one. An `ordered` event subscription has one per partition, and a `broadcast` subscription has
+        none.
+        """
         if self.mode is SubscriptionMode.BROADCAST:
             return []
         queue = topology.subscription_queue(service, self.name, self.source)
@@ -188,7 +198,7 @@ class SubscriptionDeclaration(NamedTuple):
         return [queue]
 
     def version_queues(self, service: str, majors: Iterable[int]) -> list[str]:
-        """Return the version queues of these major versions; empty unless the subscription `is_split`."""
+        """Return the per-version queue names for `majors`. Only `shared` and `replay` subscriptions have any."""
         return [topology.version_queue(self.queues(service)[0], major) for major in majors] if self.is_split else []
 
 
@@ -199,7 +209,7 @@ def reader_id(subscription: Subscription, instance: str) -> str:
 
 
 def build_subscription_topology(subscription: Subscription, service: str, major: int, instance: str = "") -> Topology:
-    """Return the subscription's queues and bindings, without its version queues.
+    """Return the topology for a subscription's queues, except the per-version queues used for traffic splitting.
 
     `major` and `instance` matter only in `broadcast` mode.
     """
@@ -242,7 +252,10 @@ def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | No
 
 
 def _accepted_encodings(name: str, value: str) -> tuple[bytes, ...]:
-    """Return the header encodings of a filter value. Most publishers percent-encode CloudEvents attributes, not all."""
+    """Return the header values that match a filter value.
+
+    A CloudEvents attribute matches both plain and percent-encoded, because not all publishers encode it.
+    """
     raw = value.encode()
     return (raw, percent_encode(value).encode()) if name.startswith("ce-") else (raw,)
 

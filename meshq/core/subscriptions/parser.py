@@ -83,9 +83,9 @@ def parse_subscription(raw: object, name: str | None = None) -> Subscription:
     if not path and is_valid("path"):
         errors.append(("path", "is required"))
     if mode is SubscriptionMode.REPLAY and isinstance(events, EventPattern) and events.has_wildcard:
-        errors.append(("events", "replay reads the log of one event: use an event name without wildcards"))
+        errors.append(("events", "replay mode reads the log of one event: use an event name without wildcards"))
     if start is not None and mode is not SubscriptionMode.REPLAY and is_valid("mode"):
-        errors.append(("from", "needs mode: replay"))
+        errors.append(("from", "a start position needs mode: replay"))
     if isinstance(events, ExternalSource):
         errors += _validate_external(raw, events, mode, header_filter)
     if errors or events is None:
@@ -123,11 +123,11 @@ def _validate_external(
     if not source.stream and mode not in (SubscriptionMode.SHARED, SubscriptionMode.ORDERED):
         yield "mode", "must be shared or ordered for an external queue or exchange"
     if header_filter and source.queue:
-        yield "filter", "the queue's non-matching messages would be lost: use an exchange and a key instead"
+        yield "filter", "filtering an external queue would lose the other messages: use an exchange and a key instead"
 
 
 def _looping_destinations(source: ExternalSource) -> list[dict[str, str]]:
-    """Return the values of deadLetters that are certain to route back to the subscription itself."""
+    """Return the `deadLetters` destinations that would route dead letters back into the same subscription."""
     if source.exchange:
         return [{"exchange": source.exchange}, {"exchange": source.exchange, "key": source.key}]
     return [{"queue": source.queue or source.stream}]
@@ -142,7 +142,7 @@ def parse_external_source(value: object) -> ExternalSource:
         raise ValueError(f"expected exactly one of queue, exchange and stream, as in {example}")
     fields = {key: name for key, name in value.items() if key != "offset"}
     if not all(isinstance(name, str) and 0 < len(name.encode("utf-8", "replace")) <= 255 for name in fields.values()):
-        raise ValueError(f"names must be strings of 1 to 255 bytes, as in {example}")
+        raise ValueError(f"names and routing keys must be strings of 1 to 255 bytes, as in {example}")
     source = ExternalSource(**fields)
     for resource in (source.queue, source.exchange, source.stream):
         if resource.startswith(topology.NAME_PREFIX):
@@ -229,7 +229,7 @@ def _parse_json_list(text: str) -> list[object]:
     try:
         items = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"begins like a JSON list, but is not JSON: {error}") from error
+        raise ValueError(f"the value begins like a JSON list, but is not JSON: {error}") from error
     assert isinstance(items, list)  # JSON that begins with [ is a list
     return items
 
@@ -237,7 +237,8 @@ def _parse_json_list(text: str) -> list[object]:
 def validate_subscription_name(value: object) -> str:
     if not isinstance(value, str) or _NAME.fullmatch(value) is None:
         raise ValueError(
-            f"{str(value)[:80]!r} is not a name: use up to {MAX_NAME_LENGTH} lower-case letters, digits and hyphens, "
+            f"{str(value)[:80]!r} is not a subscription name: "
+            f"use up to {MAX_NAME_LENGTH} lower-case letters, digits and hyphens, "
             "not starting or ending with a hyphen"
         )
     return value
@@ -302,7 +303,7 @@ def parse_mode(value: object) -> SubscriptionMode:
         return SubscriptionMode(value)
     except ValueError:
         choices = ", ".join(mode.value for mode in SubscriptionMode)
-        raise ValueError(f"{str(value)[:40]!r} is not a mode; choose from {choices}") from None
+        raise ValueError(f"{str(value)[:40]!r} is not a subscription mode; choose from {choices}") from None
 
 
 def parse_method(value: object) -> str:
@@ -331,9 +332,9 @@ def parse_filter(value: object) -> tuple[tuple[str, str], ...]:
         if not (lowered.isascii() and are_valid_header_names([lowered.encode()])):
             raise ValueError(f"{str(name)[:80]!r} is not a valid header name")
         if lowered.startswith("meshq-"):
-            raise ValueError(f"{lowered} is not a header of the event: the sidecar adds it at delivery")
+            raise ValueError(f"cannot filter on {lowered}: the sidecar adds this header only at delivery")
         if lowered in filters:
-            raise ValueError(f"{lowered} is named twice")
+            raise ValueError(f"header {lowered} is named twice in the filter")
         filters[lowered] = _filter_value(lowered, expected)
     return tuple(filters.items())
 
@@ -349,7 +350,7 @@ def _filter_value(name: str, value: object) -> str:
 
 
 def parse_replay_start(value: object) -> ReplayStart:
-    """Parse the start of a replay: "first", "next", a message offset, or a time."""
+    """Parse the position at which a `replay` subscription starts: "first", "next", a stream offset, or a time."""
     if isinstance(value, datetime):
         return format_timestamp(value)
     if isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 2**63:

@@ -10,12 +10,12 @@ from meshq.core.subscriptions.model import Subscription, SubscriptionDeclaration
 from meshq.core.subscriptions.parser import parse_subscription
 
 ORPHANED_AFTER_MS = 30_000
-"""A subscription is orphaned after this time without a report. Instances report every `REPORT_INTERVAL_SECONDS`."""
+"""A subscription counts as orphaned once no instance has reported it to the registry for this long."""
 REPORT_INTERVAL_SECONDS = 10.0
 EVENTS_PATH = "/.meshq/on/"
-"""The path prefix, followed by the subscription name, under which an SDK app receives events.
+"""The path prefix under which an SDK app receives events. The subscription name follows it.
 
-The app dispatches by event and ignores the subscription name.
+The app chooses the handler by event name, and ignores the subscription name in the path.
 """
 
 
@@ -25,7 +25,7 @@ class SubscriptionRecord(NamedTuple):
     major: int
     subscription: Subscription
     created_by_app: bool
-    """Whether the app created the subscription, and so may create it again. Otherwise it is from the settings."""
+    """Whether the app created the subscription at run time, as opposed to the sidecar's settings defining it."""
     idle_ms: int = 0
     """The time since an instance last reported the subscription."""
 

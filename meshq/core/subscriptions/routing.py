@@ -36,7 +36,7 @@ An instance counts as soon as its sidecar has registered, so this does not inclu
 
 
 def primary_major(weights: Weights) -> int:
-    """Return the version with the highest weight. The highest version wins a tie."""
+    """Return the major version with the highest weight. If weights are equal, the highest version wins."""
     return max(weights, key=lambda major: (weights[major], major))
 
 
@@ -90,7 +90,7 @@ class EventRoutes:
         return {primary_major(weights): 1}
 
     def absent_consumers(self, queue: str) -> set[int]:
-        """Return the `consumers` that have no instance."""
+        """Return the major versions that are assigned to consume the queue, but have no instance."""
         return self.consumers(queue).keys() - self._present
 
     def _weights(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
@@ -136,7 +136,10 @@ def _restrict(weights: Weights, majors: Collection[int]) -> Weights:
 
 
 class StoppedVersions:
-    """Distinguishes versions that have stopped from those that are scaled to zero, which start when events arrive."""
+    """Tracks the major versions that did not start although events were waiting for them.
+
+    This distinguishes a stopped version from one that is scaled to zero, which starts when events arrive.
+    """
 
     def __init__(self) -> None:
         self.majors: frozenset[int] = frozenset()
@@ -144,7 +147,7 @@ class StoppedVersions:
         self._waiting_since: dict[int, float] = {}
 
     def update(self, service: ServiceRecord, awaited: Collection[int], now: float) -> None:
-        """Add an observation.
+        """Mark versions as stopped if events have waited for them too long, and unmark those that have an instance.
 
         Args:
             service: The service in the latest snapshot.
@@ -182,7 +185,7 @@ class EventSplitter:
         self._sticky = b""
 
     def set_weights(self, weights: Weights, sticky: str) -> None:
-        """Set the weights, and the header (or "") whose values each stick to one version."""
+        """Set the traffic weight of each major version, and the header used for sticky routing ("" for none)."""
         self._sticky = sticky.encode()
         if weights != self._weights:
             self._weights, self._credits = weights, dict.fromkeys(weights, 0)
@@ -203,7 +206,7 @@ class EventSplitter:
 
 
 def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
-    """Return `EventRoutes.consumers` for a queue of any service; empty if the service is not in the snapshot."""
+    """Return the major versions that consume a subscription queue, with their weights; empty for an unknown service."""
     parsed = topology.parse_subscription_queue(queue)
     if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
         return {}
@@ -212,7 +215,7 @@ def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
 
 
 def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> Iterator[str]:
-    """Yield the subscription queues that receive this event and have a consuming version without instances."""
+    """Yield the subscription queues that receive this event and whose consumer must be scaled up from zero."""
     for name, service in snapshot.services.items():
         matching = [item for item in service.subscriptions if _matches(item.source, event_topic)]
         if not matching or {item.major for item in matching} <= present_versions(service):
@@ -224,7 +227,10 @@ def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> 
 
 @lru_cache(maxsize=16384)
 def _matches(pattern: str, event_topic: str) -> bool:
-    """Match as an AMQP topic exchange does. Any service can supply a pattern, so this must not backtrack."""
+    """Return whether an event topic matches a binding pattern, by the rules of an AMQP topic exchange.
+
+    Any service can supply a pattern, so the algorithm avoids backtracking, which a crafted pattern could exploit.
+    """
     labels = event_topic.split(".")
     matched = {0}  # the numbers of labels that the words so far can match
     for word in pattern.split("."):

@@ -1,1 +1,1 @@
-"""Routing, sinks, size limits, load shedding and adaptive concurrency."""
+"""Traffic management: routing, external AMQP destinations, size limits, load shedding and concurrency limits."""

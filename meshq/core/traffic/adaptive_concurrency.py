@@ -13,11 +13,11 @@ section 3.1), until a message times out.
 from math import ceil
 
 INITIAL_LIMIT = 3
-"""The limit until the first message completes. It assumes that a message takes a third of the timeout."""
+"""The concurrency limit until the first message completes, assuming that each takes a third of the timeout."""
 UNCONTENDED_LATENCY_FACTOR = 1.5
 """A message that takes at most this multiple of the baseline latency is assumed not to have queued in the app."""
 PROBE_INCREMENT = 1 / 32
-"""How much one message raises the limit outside slow start."""
+"""How much each promptly processed message raises the concurrency limit when slow start does not apply."""
 SMOOTHING_SAMPLES = 8
 """The approximate number of responses in the moving averages."""
 
@@ -37,11 +37,11 @@ class AdaptiveConcurrencyLimit:
         self._proven_concurrency = float(min(initial_limit, max_concurrency))
         """The number of messages that the app is known to process in parallel."""
         self._overload_threshold = float(max_concurrency)
-        """The concurrency above which a message has timed out. Slow start ends here."""
+        """The concurrency above which messages have timed out. Slow start stops raising the limit at this value."""
         self._baseline_seconds: float | None = None
         """The average latency of a message that runs alone."""
         self._seconds_per_message: float | None = None
-        """The inverse of the app's throughput, as a conservative moving average."""
+        """The moving average of the app's time per message: each latency divided by the concurrency at its start."""
         self._in_flight = 0
         self.limit = int(self._proven_concurrency)
 
@@ -105,5 +105,5 @@ class AdaptiveConcurrencyLimit:
         )
 
     def on_cancel(self) -> None:
-        """Release a message whose outcome is no measure of the app's speed."""
+        """Remove a message from the in-flight count without using its latency to adjust the limit."""
         self._in_flight -= 1

@@ -19,9 +19,10 @@ GROWTH_MARGIN_BYTES = 16 * 1024
 
 
 def fits_broker_limit(size: int, max_bytes: int | None) -> bool:
-    """Return whether a durable request of `size` encoded bytes, its retries and its dead letter fit the broker.
+    """Return whether a durable request of `size` bytes is within the broker's message size limit.
 
-    `max_bytes` is the broker's message size limit, or None if it is unknown.
+    A margin is added, because the message grows when it is retried or dead-lettered. `max_bytes` is the broker's limit,
+    or None if it is unknown.
     """
     return max_bytes is None or size + GROWTH_MARGIN_BYTES <= max_bytes
 
@@ -68,7 +69,10 @@ def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
 
 
 def _without_unwrapped_bodies(body: bytes) -> bytes:
-    """Keep only the published body of each native message. The sidecar can unwrap it again."""
+    """Shrink a message by dropping each HTTP body that was extracted from a native AMQP body.
+
+    The native body is kept, so the sidecar can extract the HTTP body again.
+    """
     return b"".join([encode(item.with_native_body() if isinstance(item, Request) else item) for item in decode(body)])
 
 
@@ -96,14 +100,18 @@ MAX_BATCH_REPLIES = 50
 """The maximum number of replies or results in a batch."""
 MAX_BATCH_CALLS = 16
 BATCH_CAPACITY_DIVISOR = 4
-"""A batch of calls goes to one instance, so its size is limited to the instance's capacity divided by this.
+"""A batch of calls holds at most the receiving instance's concurrency limit divided by this number.
 
-Concurrent calls then still spread over instances, and an app with little capacity receives them one by one.
+A whole batch goes to one instance. Small batches let concurrent calls still spread over instances, and an app with a
+low limit receives its calls one by one.
 """
 
 
 def split_into_batches(items: Iterable[T], size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
-    """Yield `items` in order, in batches of at most `max_items` and `MAX_BATCH_BYTES`. A larger item goes alone."""
+    """Yield `items` in order, in batches of at most `max_items` items and `MAX_BATCH_BYTES` bytes.
+
+    An item that exceeds `MAX_BATCH_BYTES` forms a batch of its own.
+    """
     batch: list[T] = []
     total = 0
     for item in items:

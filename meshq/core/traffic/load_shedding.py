@@ -7,18 +7,24 @@ reply rate. While the service keeps up, or is unavailable, that rate does not re
 from math import ceil, inf
 
 MIN_WINDOW_REPLIES, MIN_WINDOW_SECONDS, MAX_WINDOW_SECONDS = 10, 1.0, 10.0
-"""The reply rate is measured over at least this many replies, in a window between these two durations."""
+"""The bounds of the window over which the reply rate is measured.
+
+A window ends once it has the minimum replies and the minimum duration, or when it reaches the maximum duration.
+"""
 MAX_WAIT_FRACTION = 0.8
 """A call is shed if its estimated wait exceeds this fraction of its remaining time."""
 
 
 QUEUEING_THRESHOLD = 0.25
-"""No call is shed until the last latency exceeds the minimum latency by this fraction of the remaining time."""
-REORDERING_THRESHOLD = 0.25
-"""The reordering, as a fraction of a call's latency, beyond which the wait cannot be estimated.
+"""The queueing delay from which calls may be shed, as a fraction of the time until a call's deadline.
 
-If a call is overtaken by one sent that much later, the service does not reply in queue order. It may serve long polls,
-for example.
+The delay is measured as the latest latency minus the minimum latency.
+"""
+REORDERING_THRESHOLD = 0.25
+"""How far out of order a reply may arrive, as a fraction of its latency, before load shedding is suspended.
+
+If a call is overtaken by one sent that much later, the service does not reply in queue order, so its queue wait cannot
+be estimated. It may serve long polls, for example.
 """
 
 
@@ -47,7 +53,7 @@ class LoadShedder:
         self._min_latency = min(self._min_latency, seconds)
 
     def get_retry_after(self, pending: int, remaining_seconds: float, now: float) -> int:
-        """Return 0 to send a call, or the seconds after which to retry it if it would miss its deadline.
+        """Return 0 if a new call can meet its deadline, otherwise the `Retry-After` seconds for rejecting it.
 
         Args:
             pending: The number of earlier calls that are waiting for a reply.

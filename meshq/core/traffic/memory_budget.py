@@ -11,7 +11,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, HttpRequest, HttpResponse
 
 SMALL_BODY_BYTES = 16 * 1024
-"""Smaller bodies are not counted, because the number of messages bounds them."""
+"""Bodies below this size do not count against a memory budget; limits on the message count bound their total."""
 
 
 class MemoryReservation:
@@ -30,10 +30,10 @@ class MemoryReservation:
 
 
 class MemoryBudget:
-    """A budget of `max_bytes` for message bodies. A larger body is admitted if nothing else is reserved.
+    """A memory budget of `max_bytes` for message bodies. A larger body is admitted if nothing else is reserved.
 
-    A few named clients cannot exhaust the budget, because each may hold only as much as it leaves free. One client can
-    hold half, and a second one then a quarter. Over time both settle at a third.
+    A few clients cannot exhaust the budget, because each client may reserve only as many bytes as then remain free. One
+    client can reserve half, and a second one then a quarter. Over time, two competing clients get a third each.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -83,7 +83,7 @@ class ResponseRecipient(Protocol):
     """A connection that may be closed if its client does not read its responses."""
 
     client: str
-    """The client name for `MemoryBudget.has_capacity`."""
+    """The name of the client, under which its share of the memory budget is tracked."""
 
     @property
     def unread_bytes(self) -> int: ...
@@ -104,7 +104,7 @@ class ResponseBufferBudget(MemoryBudget):
     def __init__(self, max_bytes: int) -> None:
         super().__init__(max_bytes)
         self.recipients: dict[ResponseRecipient, None] = {}
-        """The recipients with unread responses, as an ordered set. Each removes itself."""
+        """The connections with unread responses, as an ordered set. Each connection removes its own entry."""
 
     def admit(
         self, request: HttpRequest, response: HttpResponse, recipient: ResponseRecipient | None = None

@@ -82,13 +82,16 @@ MAX_SELECTOR_MISSES = 3
 
 
 class MirrorRoute(NamedTuple):
-    """The topic that receives mirrored calls, and the mirrored share as `threshold` out of `DRAW_RANGE`."""
+    """The topic that receives mirrored calls. The mirrored fraction of calls is `threshold / DRAW_RANGE`."""
 
     topic: str
     threshold: int
 
     def should_mirror(self, random: bytes) -> bool:
-        """Return whether to mirror the call with these 16 random bytes. Traffic splitting uses other bytes of them."""
+        """Return whether to mirror a call, given its 16 random bytes.
+
+        This uses different bytes than traffic splitting does, so that the two choices are independent.
+        """
         return int.from_bytes(random[8:12], "big") < self.threshold
 
 
@@ -99,13 +102,16 @@ class Route(NamedTuple):
     selector: str
     """The selector that the receiver must satisfy, or "" if any instance of the topic will do."""
     metric_event: str = ""
-    """`fallback` or `panic` if the call is counted in that metric, otherwise ""."""
+    """`fallback` if the call is routed to a fallback version, `panic` if it is sent in panic mode, otherwise "".
+
+    The value selects the metric that counts the call.
+    """
     deprecation_headers: HeaderPairs = ()
     """Headers to add to the response if the version is deprecated."""
     timeout_ms: int | None = None
     mirror: MirrorRoute | None = None
     topic_to_activate: str = ""
-    """The topic to scale from zero, or "". Each call with such a topic is reported to `meshq signals`."""
+    """The topic that must be scaled up from zero, or "". The call is then reported to the autoscaling service."""
     worker: ExternalWorker | None = None
     """The external AMQP client that receives these calls, if any. `topic` is then the service name."""
 
@@ -165,7 +171,10 @@ class RouteTable:
 
 
 def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
-    """Return the route of an operator's message: to the version with the largest weight, ignoring `allow`."""
+    """Return the route for a message that an operator sends.
+
+    If traffic is split, the version with the largest weight is used. The route policy's `allow` list is not checked.
+    """
     resolved = _resolve(address, snapshot)
     return resolved.primary if isinstance(resolved, WeightedRoutes) else resolved
 
@@ -237,7 +246,10 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
 
 
 def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
-    """Route unversioned calls. A weighted version that never existed is skipped, and the others share its weight."""
+    """Route calls that name no version, by the route policy's weights or else to the current major version.
+
+    A version that has a weight but was never registered is skipped, and the other versions share its traffic.
+    """
     if not policy.weights:
         return _route_to_current(service, policy)
     weights = {major: weight for major, weight in policy.weights.items() if weight and major in service.majors}
@@ -259,7 +271,7 @@ def _route_by_weight(
 
 
 def _route_to_current(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
-    """Route to the current major version, or to others while they replace it or while it is unavailable."""
+    """Route to the current major version, or to other versions during a rolling update or while it is unavailable."""
     current = current_major(service, policy.current)
     weights = get_default_weights(service, policy.current)
     resolved = _route_by_weight(service, policy, weights)
@@ -269,7 +281,10 @@ def _route_to_current(service: ServiceRecord, policy: Policy) -> Route | Problem
 
 
 def _route_with_fallback(service: ServiceRecord, policy: Policy, major: int) -> Route | Problem:
-    """Route to a version that the caller did not choose, allowing a fallback. Ready instances beat suspect ones."""
+    """Route to `major`, or to a fallback version if the route policy allows it and `major` has no ready instance.
+
+    A version with a ready instance is preferred over one whose instances' leases have expired.
+    """
     if policy.when_absent is WhenAbsent.FALLBACK:
         choices = (major, *policy.fallback)
         available = (
@@ -334,7 +349,7 @@ def _has_instance_in(service: ServiceRecord, major: int, states: frozenset[Insta
 
 
 def _has_selected_major(service: ServiceRecord, selector: Selector | None) -> bool:
-    """Return whether the addressed major version is registered. Other selectors were already resolved to one."""
+    """Return whether the major version that the selector names is registered; True if it names no single one."""
     return selector is None or selector.major is None or selector.major in service.majors
 
 
@@ -352,7 +367,7 @@ def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
     known_services = ", ".join(sorted(snapshot.services)[:10]) or "none yet"
     return Problem(
         Code.UNKNOWN_SERVICE,
-        f"{address.service!r} was never registered and has no queue; services known: {known_services}",
+        f"service {address.service!r} was never registered and has no queue; services known: {known_services}",
     )
 
 
@@ -384,7 +399,7 @@ def _describe_states(service: ServiceRecord, major: int) -> str:
 
 
 DRAW_RANGE = 2**32
-"""The range of a random draw."""
+"""The exclusive upper bound of the random numbers used for traffic splitting and mirroring."""
 
 
 class WeightedPicker:

@@ -29,16 +29,22 @@ SINK_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "celery"), ("service", "
 SINK_EXAMPLE = '{event: orders.placed, to: {exchange: shop, key: "order.{type}"}}'
 WORKER_EXAMPLE = "{service: thumbnails, to: {queue: thumbnails}}"
 ORDERING_KEY_HEADER = "meshq-key"
-"""The header with the ordering key."""
+"""The AMQP header that carries the ordering key in a native message."""
 DISCARD_REPLY_TO = f"{NAME_PREFIX}nobody"
-"""The `reply_to` of a durable call: no queue has this name. Many workers fail on a message without a `reply_to`."""
+"""The `reply_to` of a durable call to an external worker. No queue has this name, so replies are discarded.
+
+The property cannot be omitted, because many workers fail on a message without it.
+"""
 MAX_TYPE_BYTES = 255
 MAX_DETAIL_LENGTH = 1000
 _EXCLUDED_HEADERS = frozenset(
     b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key "
     b"amqp-header-authorization amqp-header-cookie".split()
 )
-"""Headers meant for the sidecar, and credentials, which any consumer of the exchange could otherwise read."""
+"""The HTTP headers that are not copied to a native AMQP message.
+
+They are either meant for the sidecar, or are credentials, which any consumer of the exchange could read.
+"""
 
 
 class EventSink(NamedTuple):
@@ -46,7 +52,7 @@ class EventSink(NamedTuple):
 
     event: EventAddress
     exchange: str
-    """"" for a queue, whose name is then in `key`."""
+    """The name of the exchange, or "" if the destination is a queue. `key` is then the queue name."""
     key: KeyTemplate
     cloudevents: bool = False
     """Whether the event's attributes are sent too, as in the AMQP binding of CloudEvents 1.0.2 (section 3.1.3)."""
@@ -58,9 +64,9 @@ class ExternalWorker(NamedTuple):
     """An external AMQP client that serves calls and replies to `reply_to` (MESHQ_CALL)."""
 
     service: str
-    """The name by which apps call it."""
+    """The service name under which apps call this worker."""
     exchange: str
-    """"" for a queue, whose name is then in `key`."""
+    """The name of the exchange, or "" if the destination is a queue. `key` is then the queue name."""
     key: KeyTemplate
     celery: bool = False
     """Whether each call is sent as a Celery task."""
@@ -112,7 +118,11 @@ def _parse_worker(raw: object) -> ExternalWorker:
 
 
 def _parse_destination(reader: MappingReader, key: str) -> _ExchangeAndKey:
-    """Parse `to` as an entry's last key, require `to` and `key`, and raise all of the entry's errors."""
+    """Parse the `to` key of an entry, after all its other keys have been read.
+
+    Raises:
+        MappingValidationError: `to` or the key named by `key` is missing, or any key of the entry was invalid.
+    """
     destination = reader.get("to", _parse_queue_or_exchange, ("", KeyTemplate("")))
     reader.require(key, "to")
     reader.raise_if_invalid()
@@ -154,7 +164,7 @@ def describe_destination(exchange: str, key: str) -> str:
 
 def _validate_external_name(name: str) -> str:
     if name.startswith(NAME_PREFIX):
-        raise ValueError(f"{name[:80]} belongs to the mesh, whose services need no entry here")
+        raise ValueError(f"{name[:80]} belongs to the mesh: name an external queue or exchange, or remove this entry")
     return name
 
 
@@ -220,8 +230,10 @@ def to_native_request(
 
 def explain_unroutable_worker_call(service: str, exchange: str, key: str) -> Problem:
     """Return the error for a call to an external worker that the broker returned as unroutable."""
-    cause = f"the exchange {exchange} has no queue for {key}" if exchange else f"there is no queue {key}"
-    return Problem(Code.UNKNOWN_SERVICE, f"calls to {service} leave the mesh (MESHQ_CALL), and {cause}")
+    cause = (
+        f"the exchange {exchange} has no queue bound for routing key {key}" if exchange else f"there is no queue {key}"
+    )
+    return Problem(Code.UNKNOWN_SERVICE, f"calls to {service} go to an external worker (MESHQ_CALL), but {cause}")
 
 
 def to_native_dead_letter(
@@ -273,7 +285,10 @@ def _check_size(headers: Headers) -> None:
 
 
 def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], service: str, now_ms: int) -> Headers:
-    """Add defaults for properties that the app did not set: `defaults`, and those of every message."""
+    """Return the headers without `_EXCLUDED_HEADERS`, plus default values for the AMQP properties that they lack.
+
+    The defaults are the entries of `defaults`, the app id, the timestamp and persistent delivery mode.
+    """
     http_headers = [pair for pair in headers if pair[0].lower() not in _EXCLUDED_HEADERS]
     defaults |= {
         b"Amqp-App-Id": service.encode(),
@@ -286,4 +301,4 @@ def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], ser
 
 
 def _template_error(target: EventSink | ExternalWorker, error: MissingFieldError) -> ProblemError:
-    return problem_error(Code.BAD_HEADER, f"{target[0]} goes to {describe_target(target)}: {error}")
+    return problem_error(Code.BAD_HEADER, f"cannot send {target[0]} to {describe_target(target)}: {error}")

@@ -190,7 +190,7 @@ INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("WAIT_FOR", "billing,orders@^2.3", "orders@\\^2.3 is this service itself"),
     ("LOG_EVENTS", "Payments,orders.placed@x", "'Payments' is not an event name.*; 'x' is not a major version"),
     ("SUBSCRIBE", "payments.settled=/x", "not of the form name:event@1=/path"),
-    ("SUBSCRIBE", "a:b=/x:shard, c:d=x", "'shard' is not a mode.*path: 'x' is not a path"),
+    ("SUBSCRIBE", "a:b=/x:shard, c:d=x", "'shard' is not a subscription mode.*path: 'x' is not a path"),
     ("SUBSCRIBE", "a:b=/x, a:c=/y", "2 subscriptions are called 'a'"),
     ("SUBSCRIBE", "[{", "begins like a JSON list, but is not JSON"),
     ("SUBSCRIBE", '[{"event": "a"}, 5]', "entry 1: path: is required; entry 2: expected a map"),

@@ -192,7 +192,7 @@ def test_structured_data_is_encoded_by_content_type(
         ({"myExt": "a"}, "'myExt': an attribute name"),
         ({"ext": {"a": 1}}, "the attribute 'ext' must be a string, an integer or a boolean"),
         ({"ext": 1.5}, "the attribute 'ext' must be a string"),
-        ({"ext": "\ud800"}, "the attribute 'ext' is not Unicode text"),
+        ({"ext": "\ud800"}, "the attribute 'ext' contains a lone surrogate"),
         ({"data": 1, "data_base64": "AA=="}, "data or data_base64, not both"),
         ({"data_base64": "%%"}, "data_base64 is not Base64"),
         ({"data_base64": 7}, "data_base64 is not Base64"),

@@ -17,7 +17,7 @@ INVALID_PAUSES = {
     b'{"reason": 5}': "reason:",
     b'{"reason": "a\\nb"}': "reason:",
     b'{"reason": "' + b"x" * 201 + b'"}': "reason:",
-    b'{"until": "5m"}': "unknown: until",
+    b'{"until": "5m"}': "unknown keys: until",
     b'{"reason": 1, "for": "x"}': "; for:",
 }
 INVALID_PATCHES = {
@@ -30,7 +30,7 @@ INVALID_PATCHES = {
     b'{"capacity": true}': "capacity:",
     b'{"capacity": 10001}': "from 0 to 10000",
     b'{"capacity": "8"}': "capacity:",
-    b'{"state": "ready"}': "unknown: state",
+    b'{"state": "ready"}': "unknown keys: state",
     # One part is valid, and must not be applied either.
     b'{"metadata": {"a": "b"}, "capacity": 9}': "MESHQ_APP_CONCURRENCY",
     b'{"metadata": {"a": "' + b"x" * 4096 + b'"}, "capacity": 3}': "4096 bytes",
