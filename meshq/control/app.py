@@ -214,7 +214,9 @@ async def run(control_settings: ControlSettings, listen: str, port: int, hosts: 
         raise InvalidSettingsError(
             [SettingError("--port", f"{listen} port {port}: {error.strerror or error}")]
         ) from error
-    logger.info("control API of mesh %s on http://%s", settings.mesh, format_host_port(listen, bound_port))
+    logger.info(
+        "control API for mesh %s is listening on http://%s", settings.mesh, format_host_port(listen, bound_port)
+    )
     if beyond_loopback and not settings.api_token:
         logger.warning(
             "the control API listens on a non-loopback address without MESHQ_API_TOKEN; all changes will be rejected"
@@ -222,5 +224,5 @@ async def run(control_settings: ControlSettings, listen: str, port: int, hosts: 
     if not tokens.secrets:
         logger.info("MESHQ_CONTROL_SECRET is not set, so containers without a sidecar cannot register")
     await stop.wait()
-    logger.info("stopping")
+    logger.info("shutting down the control API")
     await control.close()

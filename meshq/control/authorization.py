@@ -36,14 +36,19 @@ class ApiAccessRules:
     def check_reader(self, request: HttpRequest) -> None:
         """Check that the request may read the state of the mesh."""
         if self.read_token and not _has_token(request, self.read_token, self.operator_token):
-            raise problem_error(Code.DENIED, "send MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN in Meshq-Token")
+            raise problem_error(
+                Code.DENIED,
+                "a valid token is required: send MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN in Meshq-Token",
+            )
 
     def check_operator(self, request: HttpRequest) -> None:
         """Check that the request may send and read messages."""
         _check_same_site(request)
         if self.operator_token:
             if not _has_token(request, self.operator_token):
-                raise problem_error(Code.DENIED, "send the operator token (MESHQ_API_TOKEN) in Meshq-Token")
+                raise problem_error(
+                    Code.DENIED, "a valid token is required: send the operator token (MESHQ_API_TOKEN) in Meshq-Token"
+                )
         elif self.beyond_loopback:
             raise problem_error(
                 Code.DENIED,
@@ -99,7 +104,10 @@ class ApiAccessRules:
         return classify_host(host, self.domain) is HostKind.LOCAL
 
     def _is_foreign_origin(self, origin: str, request_host: str) -> bool:
-        """Return whether `origin` is untrusted. An origin equal to the validated `request_host` is the dashboard."""
+        """Return whether `origin` is untrusted.
+
+        An origin whose host equals the already validated `request_host` is trusted, because it is the dashboard's.
+        """
         scheme, _, host = origin.partition("://")
         is_same_origin = scheme in ("http", "https") and (host == request_host.lower() or bare_host(host) in self.hosts)
         return not is_same_origin and is_foreign_origin(origin, self.domain)
@@ -116,9 +124,10 @@ def _has_token(request: HttpRequest, *tokens: str) -> bool:
 
 
 def _is_csrf_safe(request: HttpRequest) -> bool:
-    """Return whether a web page cannot forge the request.
+    """Return whether the request is safe from cross-site request forgery (CSRF).
 
-    A PUT of JSON or YAML and a request with `Meshq-Api` both need a CORS preflight, which the API rejects.
+    A PUT of JSON or YAML and a request with the `Meshq-Api` header are safe: a browser sends them cross-site only after
+    a CORS preflight, which the API rejects.
     """
     content_type = (get_header(request.headers, b"content-type") or b"").partition(b";")[0].strip().lower()
     is_put = request.method == b"PUT" and content_type.endswith((b"json", b"yaml"))

@@ -21,12 +21,12 @@ def parse_json(request: HttpRequest) -> Any:
     """
     document = _load_json(_get_limited_body(request).strip() or b"{}")
     if document is None:  # FastAPI would treat it as an omitted body, and apply the defaults
-        raise problem_error(Code.BAD_REQUEST, "body: give a map, not null")
+        raise problem_error(Code.BAD_REQUEST, "body: must be a map, not null")
     return document
 
 
 def parse_json_or_yaml(request: HttpRequest) -> Any:
-    """Parse the body as JSON or YAML, according to its content type. If that names neither, try both.
+    """Parse the body as JSON or YAML, according to its content type. For any other content type, try both.
 
     Raises:
         ProblemError: The body is too large or invalid.
@@ -44,7 +44,7 @@ def parse_json_or_yaml(request: HttpRequest) -> Any:
 def _get_limited_body(request: HttpRequest) -> bytes:
     body = request.body or b""
     if len(body) > MAX_BODY_BYTES:
-        raise problem_error(Code.TOO_LARGE, f"the body is over {MAX_BODY_BYTES:,} bytes")
+        raise problem_error(Code.TOO_LARGE, f"the body exceeds the limit of {MAX_BODY_BYTES:,} bytes")
     return body
 
 
@@ -96,6 +96,8 @@ def _check_yaml_structure(events: Iterable[object]) -> None:
     for event in events:
         depth += isinstance(event, CollectionStartEvent) - isinstance(event, CollectionEndEvent)
         if isinstance(event, AliasEvent):
-            raise problem_error(Code.BAD_REQUEST, "the YAML has an alias (*name): write out its value")
+            raise problem_error(
+                Code.BAD_REQUEST, "YAML aliases (*name) are not allowed: replace the alias with its value"
+            )
         if depth > MAX_YAML_DEPTH:
             raise problem_error(Code.BAD_REQUEST, f"the YAML is nested more than {MAX_YAML_DEPTH} levels deep")

@@ -51,7 +51,7 @@ class ServerCertificate(NamedTuple):
 
     server: str
     expires_at: datetime | None
-    """None if the certificate is not valid for this server."""
+    """When the certificate expires, or None if the certificate is not valid for this server."""
     error: str = ""
 
 
@@ -72,7 +72,7 @@ class BrokerInfo(NamedTuple):
     nodes: list[dict[str, Any]]
     vhosts: list[dict[str, Any]]
     policies: list[dict[str, Any]]
-    """User policies and operator policies."""
+    """The RabbitMQ policies of both kinds: regular policies and operator policies."""
     limits: list[dict[str, Any]]
     queues: list[dict[str, Any]]
 
@@ -136,7 +136,11 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
 
 
 def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
-    """Check the policies that RabbitMQ applies: the matching user and operator policy of highest priority."""
+    """Report RabbitMQ policies that delete or limit the mesh's queues or messages.
+
+    RabbitMQ applies only the matching regular policy and the matching operator policy with the highest priority, so
+    only those two are checked.
+    """
     hint = 'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
     for is_operator_policy in (False, True):
         matching = [
@@ -248,7 +252,7 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
 
 
 def _find_versions_without_rate(overview: Overview) -> list[str]:
-    """Return the ready versions that have no rate yet, because computing a rate takes two reports."""
+    """Return the ready versions whose request rate is still unknown. A rate needs two load reports."""
     return [
         f"{name} {version['version']}"
         for name, service in overview["services"].items()

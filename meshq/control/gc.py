@@ -1,11 +1,11 @@
-"""Garbage collection of orphaned queues, whose version is no longer in the registry.
+"""Garbage collection of orphaned queues: queues whose service version is no longer in the registry.
 
-A registered version may just be scaled to zero, and only `meshq retire` removes it. Nothing is deleted while the
-registry may be missing services.
+A registered version without instances may just be scaled to zero, so only `meshq retire` removes its queues. Nothing is
+deleted while the registry may be missing services.
 
-That condition cannot always be detected: after data loss, running services register again, but services that are scaled
-to zero do not. Callers of a deleted queue get an error, whereas a service whose subscription was deleted silently
-misses every event. Subscription queues are therefore deleted only with `?force=true`.
+An incomplete registry cannot always be detected: after data loss, running services register again, but services that
+are scaled to zero do not. Callers of a deleted queue get an error, whereas a service whose subscription was deleted
+silently misses every event. Subscription queues are therefore deleted only with `?force=true`.
 """
 
 from collections.abc import Sequence
@@ -69,7 +69,10 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
 
 
 async def find_orphans(retirer: VersionRetirer, *, force: bool) -> list[dict[str, Any]]:
-    """Return a row for each orphaned queue, with the `outcome` that `delete_orphans` would have."""
+    """Return a JSON row for each orphaned queue, without deleting anything.
+
+    Each row's `outcome` predicts whether `delete_orphans` would delete or keep the queue.
+    """
     all_queues = await retirer.require_queue_list()
     # Read the registry after the queue list, so that the snapshot includes services that have just started.
     orphans = select_orphans(all_queues, await retirer.registry_cache.fetch_complete())
@@ -77,7 +80,11 @@ async def find_orphans(retirer: VersionRetirer, *, force: bool) -> list[dict[str
 
 
 async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, force: bool) -> list[dict[str, Any]]:
-    """Delete the named queues that are orphaned, empty and unused. Return a row for each named orphan."""
+    """Delete those of `queues` that are orphaned, are empty and have no consumer.
+
+    Returns:
+        A JSON row with the outcome for each of `queues` that is orphaned.
+    """
     rows = {row["queue"]: row for row in await find_orphans(retirer, force=force) if row["queue"] in queues}
     undeleted = await retirer.delete_queues([queue for queue, row in rows.items() if not row["detail"]])
     for queue, reason in undeleted.items():

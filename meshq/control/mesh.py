@@ -179,14 +179,14 @@ class ControlledMesh:
                 expected += subscription_queues(snapshot)
             retrying = queues.count_pending_retries(await self.get_reports(REPORT_CACHE_SECONDS))
         except UnavailableError as error:
-            logger.warning("%s; only the queues that the broker lists are shown", error)
+            logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
         listed_names = {stats.queue for stats in listed}
         queried = await broker.stats([queue for queue in expected if queue not in listed_names])
         return queues.build_rows([*listed, *queried], include_all, retrying, snapshot)
 
     @property
     def listing_warning(self) -> str:
-        """The reason and remedy if the last attempt to list the broker's queues failed, else ""."""
+        """A warning with the cause and the remedy if the last attempt to list the broker's queues failed, else ""."""
         return self._listing_error and (
             f"{self._listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). "
             "Without it, only the queues of registered services are shown, with their ready message counts"
@@ -199,7 +199,10 @@ class ControlledMesh:
         return self._dead_letters
 
     async def call(self, request: HttpRequest, address: Address, target: bytes, prefix: bytes = b"") -> HttpResponse:
-        """Make a call, as a sidecar would. The result of a durable call (`Prefer: respond-async`) is not stored."""
+        """Send a call to a service and return the response, as a sidecar would.
+
+        The result of a durable call (`Prefer: respond-async`) is not stored.
+        """
         await self.registry_cache.fetch()
         self._require_broker()
         assert self._caller is not None
@@ -293,7 +296,7 @@ class ControlledMesh:
         except OSError as error:
             message = str(error)
             if message != self._listing_error:
-                logger.warning("%s; only the statistics available over AMQP are shown", message)
+                logger.warning("cannot list the queues: %s; showing only the statistics available over AMQP", message)
             self._listing_error = message
             return None
         self._listing_error = ""
@@ -301,7 +304,10 @@ class ControlledMesh:
 
 
 def _without_location(response: HttpResponse) -> HttpResponse:
-    """Remove the Location header from a 202 receipt, because the control API stores no results to point to."""
+    """Remove the Location header from a durable call's 202 response.
+
+    The header would point to the call's result, which the control API does not store.
+    """
     if response.status != 202 or get_header(response.headers, b"meshq-served-by") is not None:
         return response
     return response._replace(headers=[pair for pair in response.headers if pair[0] != b"Location"])

@@ -21,9 +21,9 @@ from meshq.core.subscriptions.model import ExternalSource, SubscriptionMode
 from meshq.core.subscriptions.parser import default_subscription_name
 
 QueueInfo = Mapping[str, Any]
-"""The response of `GET /api/queues/<vhost>/<name>`."""
+"""One queue as returned by RabbitMQ's management API (`GET /api/queues/<vhost>/<name>`)."""
 CONSUMED_STATS = ("ack", "deliver_no_ack")
-"""The message statistics that count messages permanently removed by a consumer."""
+"""The keys of RabbitMQ's `message_stats` that count the messages which consumers have permanently removed."""
 
 
 def check_queue(queue: QueueInfo) -> Iterator[Finding]:
@@ -55,7 +55,8 @@ def check_queue(queue: QueueInfo) -> Iterator[Finding]:
 def check_share(queue: QueueInfo, percent: int) -> Finding:
     """Report how many sidecars and old consumers are needed for the sidecars to get `percent` of the messages.
 
-    The calculation assumes that the broker delivers round-robin.
+    Old consumers are the queue's consumers that are not meshq sidecars. The calculation assumes that the broker
+    delivers round-robin.
     """
     old_consumers = sum(consumer.get("consumer_tag") != CONSUMER_TAG for consumer in queue.get("consumer_details", []))
     if has_single_active_consumer(queue) or queue.get("type") == "stream":

@@ -37,7 +37,7 @@ class PendingRetries(NamedTuple):
 
     messages: int = 0
     failures: frozenset[str] = frozenset()
-    """The latest failure (`InboundStats.last_failure`) of each instance."""
+    """The latest failure (`InboundStats.last_failure`) of each instance that has messages waiting for a retry."""
 
 
 def count_pending_retries(reports: Iterable[InstanceReport]) -> Mapping[str, PendingRetries]:

@@ -19,7 +19,7 @@ from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceState,
 from meshq.interfaces import FencedError
 
 MAX_INSTANCES_PER_SERVICE = 5000
-"""Limits the damage that a stolen registration token can do."""
+"""The maximum number of registered instances of a service. It limits the damage from a stolen registration token."""
 
 
 class RegistrationResult(NamedTuple):
@@ -49,7 +49,7 @@ async def register(cache: RegistryCache, requested: Instance) -> RegistrationRes
         if record is not None and len(record.instances) >= MAX_INSTANCES_PER_SERVICE:
             raise problem_error(
                 Code.OVERLOADED,
-                f"{requested.service} has {len(record.instances):,} instances already, which is the limit",
+                f"{requested.service} has reached the limit of registered instances ({len(record.instances):,})",
             )
     await cache.registry.register(requested)
     registered = _find_instance(await cache.fetch(), requested.service, requested.id) or requested
@@ -99,7 +99,7 @@ def _find_instance(snapshot: Snapshot, service: str, instance_id: str) -> Instan
 
 
 def _can_renew(existing: Instance, requested: Instance) -> bool:
-    """Return whether the two differ only in fields that a heartbeat can update."""
+    """Return whether `existing` and `requested` differ only in fields that a heartbeat can update."""
     return (
         existing.version == requested.version
         and dict(existing.endpoints) == dict(requested.endpoints)

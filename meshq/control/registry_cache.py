@@ -17,18 +17,19 @@ from meshq.registry_restore import RegistryRestorer
 from meshq.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0
-"""The timeout of one long poll for a change, and the interval of background polling."""
+"""The timeout of one long poll for a registry change, and the interval between background polls of the registry."""
 RETRY_INTERVAL_SECONDS = 1.0
 """The retry interval while the registry is unavailable."""
 MAX_BLOCKING_QUERIES = 1000
-"""The maximum number of concurrent blocking queries. Each holds a connection."""
+"""The maximum number of concurrent blocking queries (long polls). Each one keeps a client connection open."""
 
 
 @contextmanager
 def translate_registry_errors() -> Iterator[None]:
     """Convert `RegistryUnavailableError` to `UnavailableError`.
 
-    The control API does this for every request, so only code that continues without the registry needs this.
+    Use it only in code that catches `UnavailableError` to continue without the registry. For uncaught errors, the API's
+    exception handler does the same conversion.
     """
     try:
         yield
@@ -37,7 +38,7 @@ def translate_registry_errors() -> Iterator[None]:
 
 
 def registry_unavailable_error(error: RegistryUnavailableError) -> UnavailableError:
-    return UnavailableError(f"{error}; is it running, and is its URL correct?")
+    return UnavailableError(f"{error}; check that the registry is running and that its URL is correct")
 
 
 class SingleFlight:
@@ -58,7 +59,9 @@ class SingleFlight:
         """The error message of the last request, or "" if it succeeded."""
 
     async def run(self, is_needed: Callable[[], bool]) -> None:
-        """Wait for a shared request, or perform one if `is_needed()` is still true once the lock is acquired.
+        """Perform the request, or share the outcome of one that another caller starts after this call.
+
+        The request is skipped if `is_needed()` returns False once the lock is acquired.
 
         Raises:
             RegistryUnavailableError: The request failed.
@@ -89,7 +92,7 @@ class RegistryCache:
         self._registry = registry
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self._changed = asyncio.Event()
-        """Set whenever the revision changes, and then replaced by a new event."""
+        """An event that is set when the registry's revision changes, and is then replaced by a new event."""
         self._blocking_queries = 0
         self._watch_task: asyncio.Task[None] | None = None
         self._snapshot_request = SingleFlight(self._read_snapshot)
@@ -98,10 +101,10 @@ class RegistryCache:
         self._tasks = BackgroundTasks()
 
     def start_polling(self) -> None:
-        """Poll the registry in the background, even without requests.
+        """Start polling the registry in the background, even while there are no API requests.
 
-        Reading with the operator's permissions evicts expired instances. The poller also restores data that the
-        registry has lost.
+        As a side effect, each read evicts expired instances, because it uses the operator's permissions. The poller
+        also restores data that the registry has lost.
         """
         if self._registry is not None:
             self._tasks.start(self._poll(self._registry), "poll the registry")
@@ -140,7 +143,7 @@ class RegistryCache:
         return self.snapshot
 
     async def fetch_complete(self) -> Snapshot:
-        """Return a snapshot that is safe for deciding which services no longer exist.
+        """Return a snapshot that is current and complete, so that a service missing from it really no longer exists.
 
         Raises:
             UnavailableError: The registry is unavailable, or may have lost services.
@@ -187,7 +190,7 @@ class RegistryCache:
         if self._blocking_queries >= MAX_BLOCKING_QUERIES:
             raise problem_error(
                 Code.OVERLOADED,
-                f"{self._blocking_queries:,} blocking queries are already waiting: retry later, or omit index",
+                f"{self._blocking_queries:,} blocking queries are already waiting: retry later, or omit ?index=",
             )
         self._blocking_queries += 1
         try:

@@ -32,9 +32,12 @@ from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats
 
 DEFAULT_IDLE_MS = 3_600_000
-"""A caller whose last call is more recent than this is assumed to be active."""
+"""The default time for which a version must have received no calls before it can be retired."""
 MAX_DELETION_POLLS, DELETION_POLL_INTERVAL_SECONDS = 10, 0.5
-"""The number and interval of checks that deleted queues are gone. The management API may list them a little longer."""
+"""How many times, and at what interval, to check that deleted queues are gone.
+
+The management API may still list a queue shortly after its deletion.
+"""
 
 NOT_DELETED_MESSAGE = "was not deleted: it got a message, it has a consumer, or this user may not delete it. Try again"
 DELETION_UNKNOWN_MESSAGE = "may still exist: the broker did not respond. Try again"
@@ -58,7 +61,7 @@ class Retirement:
     version: ServiceMajor
     retired: bool
     reasons: list[Obstacle]
-    """The obstacles. After a forced retirement, the obstacles that were overridden."""
+    """The obstacles that prevent retirement or, after a forced retirement, the obstacles that were overridden."""
     queues: list[str]
     """The queues that are deleted with the version."""
     warning: str = ""
@@ -154,10 +157,10 @@ class VersionRetirer:
         return await self._find_undeleted(must_disappear)
 
     async def _find_undeleted(self, queues: list[str]) -> dict[str, str]:
-        """Return the reason for each of `queues` that may still exist.
+        """Return the queues among `queues` that may still exist, each mapped to a message that explains why.
 
-        `Broker.stats` has no counts for a deleted queue, nor for one that times out. The queue list, if available,
-        distinguishes the two cases.
+        `Broker.stats` returns no counts both for a deleted queue and for a query that timed out. The management API's
+        queue list, if available, distinguishes the two cases.
         """
         all_queues = await self.list_queues()
         existing = {stats.queue for stats in await self._require_broker().stats(queues) if stats.ready is not None}
@@ -195,7 +198,7 @@ def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
 def _select_results_queue(
     version: ServiceMajor, service: ServiceRecord | None, all_queues: Sequence[QueueStats]
 ) -> list[str]:
-    """Return the service's results queue as a one-item list if this is its last version, else an empty list."""
+    """Return a list with the service's results queue if `version` is the service's last version, else an empty list."""
     if service is not None and (
         set(service.majors) - {version.major} or any(item.state is not InstanceState.DOWN for item in service.instances)
     ):

@@ -23,7 +23,7 @@ class Obstacle(NamedTuple):
     """The instance, caller, queue, subscription or route policy key that still uses the version."""
     detail: str
     forcible: bool = False
-    """Whether --force overrides it. That loses no data, but may surprise a remaining user of the version."""
+    """Whether --force overrides the obstacle. Doing so loses no data, but may affect a client of the version."""
 
 
 def select_topic_queues(topic: str, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
@@ -55,9 +55,9 @@ def select_subscription_queues(
 
 
 def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
-    """Return the per-version subscription queues that have no consumer once `major` is retired.
+    """Return the per-version subscription queues that will have no consumer once `major` is retired.
 
-    These are the version's own queues, or those of all versions if at most one version remains.
+    These are the queues of `major`. If at most one major version remains, they also include that version's queues.
     """
     named = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
     majors = {major, *service.majors} if len(service.majors.keys() - {major}) <= 1 else {major}
@@ -69,7 +69,7 @@ def find_forwarding_obstacles(
 ) -> Iterator[Obstacle]:
     """Yield an obstacle for each per-version subscription queue that may hold events.
 
-    Consumers are not an obstacle, because they delete the queue once its version is retired.
+    A consumer of such a queue is not an obstacle, because it deletes the queue itself once the version is retired.
     """
     ready = {stats.queue: stats.ready for stats in live_stats}
     for stats in listed_stats:
@@ -144,7 +144,10 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
 
 
 def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
-    """Return a warning if any messages are delayed, else "". Delay queues do not reveal their messages' targets."""
+    """Return a warning if any messages in the mesh are delayed, else "".
+
+    The warning cannot be limited to one version, because queue statistics do not show where a delayed message is going.
+    """
     named = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
     waiting = sum(stats.ready or 0 for stats, name in named if name is not None and name.kind == "delay")
     if not waiting:

@@ -17,11 +17,11 @@ AdminRequestSender = Callable[[str, int, HttpRequest, float], Awaitable[HttpResp
 """Sends one HTTP request. The arguments are the host, the port, the request and the timeout in seconds."""
 MAX_CONCURRENT_QUERIES = 100
 QUERY_TIMEOUT_SECONDS = 5.0
-"""The timeout for one sidecar."""
+"""The timeout for the request to one sidecar."""
 TOTAL_TIMEOUT_SECONDS = 15.0
-"""The timeout for all sidecars together."""
+"""The overall timeout for querying all sidecars."""
 MAX_JSON_NUMBER = 1e15
-"""Larger numbers in a response are rejected. As milliseconds, this is about 30,000 years."""
+"""The limit above which a number in a sidecar's response is rejected. In milliseconds, it is about 30,000 years."""
 
 
 def get_queryable_instances(snapshot: Snapshot) -> list[Instance]:
@@ -78,5 +78,5 @@ def has_fields(record: Any, fields: Mapping[str, tuple[type, ...]]) -> bool:
 
 
 def _has_valid_type(value: Any, types: tuple[type, ...]) -> bool:
-    """Check the type, and reject NaN, infinities and huge numbers, all of which `json.loads` accepts."""
+    """Return whether `value` has one of `types`. NaN, infinities and huge numbers, which `json.loads` accepts, fail."""
     return type(value) in types and (type(value) not in (int, float) or abs(value) < MAX_JSON_NUMBER)

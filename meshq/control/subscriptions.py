@@ -60,7 +60,7 @@ class SubscriptionState(NamedTuple):
 
     @property
     def is_used(self) -> bool:
-        """Whether an instance consumes the subscription, or still reports it."""
+        """Whether an instance is consuming the subscription or still declares it."""
         return self.state == ACTIVE or (
             self.state == WAITING and not all(record.is_orphaned for record in self.records)
         )
@@ -85,7 +85,10 @@ class SubscriptionAdmin:
         return sorted(rows, key=lambda row: (row["event"] is None, row["event"] or "", row["service"], row["name"]))
 
     async def preview_removal(self, service: str, name: str) -> dict[str, Any]:
-        """Perform a dry run of `remove`, with the same errors. `dropped` is None if the broker reports no count."""
+        """Return the result that `remove` would return, or raise the same errors, without removing anything.
+
+        The result's `dropped` count is None if the broker does not report the length of every queue.
+        """
         ready_by_queue = {
             queue.queue: queue.ready
             for subscription in await self._find_unused(service, name)
@@ -107,7 +110,7 @@ class SubscriptionAdmin:
         broker = self.get_broker()
         dropped = sum([await broker.delete_queue(queue) or 0 for queue in queue_names])
         if consumed := await broker.stats(queue_names):
-            raise ConflictError(f"{consumed[0].queue} has a consumer again: try again when it has none")
+            raise ConflictError(f"{consumed[0].queue} was not deleted: stop its consumer and try again")
         for record in (record for subscription in unused for record in subscription.records):
             await self.registry_cache.registry.remove_subscription(service, record)
         return {"service": service, "name": name, "queues": queue_names, "dropped": dropped}
@@ -174,7 +177,10 @@ def subscription_queues(snapshot: Snapshot) -> list[str]:
 
 
 class _SubscriptionKey(NamedTuple):
-    """The key that groups the queues of one subscription. `base` is "" for a broadcast subscription."""
+    """The key that groups the queues of one subscription.
+
+    `base` is the queue name without a partition or version suffix, or "" for a broadcast subscription.
+    """
 
     service: str
     name: str

@@ -30,7 +30,7 @@ from meshq.core.registry.views import format_unix_ms
 from meshq.interfaces import BroadcastChannel, Clock
 
 MAX_TAPPED_INSTANCES = 100
-"""The maximum number of instances that are queried. In a larger mesh, they are a sample."""
+"""The maximum number of instances that one poll of a tap queries. In a larger mesh, a subset is queried."""
 PERMIT_TTL_MS = 120_000
 
 _OPTIONAL_STR = (str, NoneType)
@@ -51,9 +51,11 @@ _MESSAGE_FIELDS: dict[str, tuple[type, ...]] = {
 
 
 class TapCollector:
-    """Polls the sidecars' taps and merges their messages.
+    """Polls the sidecars for tapped messages and merges the results.
 
-    Each service gets its own tap token, because a shared token would let a service read other services' messages.
+    A sidecar returns tapped messages only for a token that it was sent through the registry, in a short-lived grant
+    called a permit. Each service gets its own token, because a shared token would let a service read other services'
+    messages.
     """
 
     def __init__(self, send_request: AdminRequestSender, registry_cache: RegistryCache, clock: Clock) -> None:
@@ -62,7 +64,7 @@ class TapCollector:
         self._clock = clock
         self._secret = secrets.token_bytes(32)
         self._permit_expiry_ms: dict[str, int] = {}
-        """Maps each service to the mesh time until which its sidecars accept the token."""
+        """Maps each service to the mesh time until which its sidecars accept this collector's tap token."""
 
     async def poll(self, query: Mapping[str, str]) -> dict[str, Any]:
         """Return the messages observed since the last poll of the tap `query["tap"]`.
@@ -70,7 +72,7 @@ class TapCollector:
         Raises:
             ProblemError: The tap name or a filter is invalid.
             UnavailableError: No registry snapshot is available.
-            RegistryUnavailableError: The tap permits could not be sent to the sidecars.
+            RegistryUnavailableError: The tap's access tokens could not be sent to the sidecars.
         """
         if not is_valid_id(query["tap"]):
             raise problem_error(Code.BAD_REQUEST, "tap: choose a name that consists of letters and digits")

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 MIN_SECRET_LENGTH = 16
-"""In characters. An attacker who has one token can brute-force a short secret offline."""
+"""The minimum length of a secret, in characters. An attacker with one token can brute-force a short secret offline."""
 
 
 def parse_secrets(text: str) -> tuple[str, ...]:

@@ -1,7 +1,7 @@
 """Traces one message for `meshq trace` and the dashboard, through `GET /v1/trace/<id>`.
 
-The sources are every sidecar's journal (core/diagnostics/journal.py), the dead letters, and the broker's queue
-statistics. trace_timeline.py merges them into one timeline.
+The sources are every sidecar's journal (its in-memory record of recent messages; see core/diagnostics/journal.py), the
+dead letters, and the broker's queue statistics. trace_timeline.py merges them into one timeline.
 """
 
 from collections.abc import Awaitable, Callable
@@ -131,7 +131,7 @@ class TraceCollector:
 
 
 NO_DEAD_LETTER_QUEUE_CODES = (Code.UNKNOWN_SERVICE, Code.BAD_REQUEST)
-"""The error codes for a topic without a dead-letter queue and for a malformed topic."""
+"""The error codes that listing dead letters raises for a topic that has no dead-letter queue or is malformed."""
 
 _TEXT, _NUMBER, _FLAG = (str,), (int, float), (bool,)
 _OPTIONAL_NUMBER, _OPTIONAL_TEXT, _CODE = (*_NUMBER, NoneType), (*_TEXT, NoneType), (int, str, NoneType)

@@ -15,10 +15,15 @@ Rows = Sequence[Mapping[str, Any]]
 
 
 _HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "dead", "left")
-"""The kinds of steps that record past events, in their order within a millisecond. Others describe the current state.
+"""The kinds of journal steps that record past events. All other kinds describe a message's current state.
+
+Steps with the same timestamp are sorted in this order.
 """
 _STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "done")
-"""Message states, most urgent first. An event's state is the most urgent one among its subscribers."""
+"""The states of a traced message, from the one that most needs attention to the one that least does.
+
+An event with several subscribers is reported with the first state that applies to any of them.
+"""
 
 
 class _Outcome(NamedTuple):
@@ -87,7 +92,10 @@ def build_trace(
 
 
 def _step_sort_key(step: Step) -> tuple[bool, int, int]:
-    """Sort steps by time, but always put `sent` first, because the clocks of two machines may differ."""
+    """Return the key that sorts steps by time.
+
+    The `sent` step always sorts first, because the sender's clock may be ahead of the receiver's.
+    """
     return step["step"] != "sent", step["at"], _HISTORY_STEPS.index(step["step"])
 
 
@@ -104,7 +112,7 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
     Time spent in a dead-letter queue does not count.
     """
     enqueued: dict[str, tuple[int, int]] = {}
-    """Maps each topic to the replay count and the time at which the message re-entered the queue."""
+    """Maps each topic to the message's replay count and the time at which it last re-entered that topic's queue."""
     for step in history:
         if step["step"] == "replayed":
             enqueued = {topic: (replays + 1, step["at"]) for topic, (replays, _) in enqueued.items()}

@@ -32,7 +32,7 @@ def _parse_names_or_wildcard(value: Any) -> Any:
     if value == WILDCARD:
         return None
     if not isinstance(value, list | None):
-        raise ValueError('give a list such as [billing], or "*" for all')  # noqa: TRY004 - as pydantic requires
+        raise ValueError('must be a list such as [billing], or "*" for all')  # noqa: TRY004 - as pydantic requires
     return value or []  # an empty key allows nothing, like a missing one
 
 
@@ -43,7 +43,7 @@ def _as_list(value: Any) -> Any:
 def _parse_destination(value: Any) -> ExternalSource:
     destination = parse_external_source(value)
     if destination.stream:
-        raise ValueError('give a queue or an exchange, as in {exchange: shop, key: "order.*"}')
+        raise ValueError('must be a queue or an exchange, as in {exchange: shop, key: "order.*"}')
     return destination
 
 
@@ -58,7 +58,7 @@ def _check_listed(service: str, info: ValidationInfo) -> str:
 
 def _check_not_operator(service: str) -> str:
     if service == OPERATOR_NAME:
-        raise ValueError(f"{OPERATOR_NAME} is the control API's user, and is added automatically")
+        raise ValueError(f"{OPERATOR_NAME} is the control API's user, and is added automatically: remove this entry")
     return service
 
 
@@ -68,9 +68,9 @@ def _server_url_validator(scheme: str) -> BeforeValidator:
         if url in (None, ""):
             return ""
         if not isinstance(url, str) or url.partition("://")[0].partition("+")[0] not in (scheme, f"{scheme}s"):
-            raise ValueError(f"give a URL that begins with {scheme}://")
+            raise ValueError(f"must be a URL that begins with {scheme}://")
         if "@" in url:
-            raise ValueError("omit the user and password: each service gets its own")
+            raise ValueError("remove the user and password from the URL: each service gets its own credentials")
         return url
 
     return BeforeValidator(check, json_schema_input_type=Annotated[str, Field(pattern=f"^({scheme}[^@]*)?$")] | None)
@@ -101,21 +101,21 @@ class ServiceAccess(StrictModel):
 
     # None in the first three fields stands for "*".
     calls: Annotated[tuple[Annotated[str, AfterValidator(_check_listed)], ...] | None, _NamesOrWildcard] = ()
-    """The services that it may call, or `"*"` for all. Each needs an entry in `services`."""
+    """The services that this service may call, or `"*"` for all. Each must have an entry in `services`."""
     publishes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
-    """The events that it may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
+    """The events that this service may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
     subscribes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
-    """The events that it may subscribe to, as names or patterns such as `payments.#`, or `"*"` for all."""
+    """The events that this service may subscribe to, as names or patterns such as `payments.#`, or `"*"` for all."""
     logs: tuple[EventPattern, ...] | None = None
-    """The events for which it may create an event log (MESHQ_LOG_EVENTS)."""
+    """The events for which this service may create an event log, a stream for replay (MESHQ_LOG_EVENTS)."""
     sources: Sources = Field((), alias="from")
-    """The queues, exchanges and streams of external AMQP clients that it may consume from."""
+    """The queues, exchanges and streams outside the mesh that this service may consume from."""
     destinations: Destinations = Field((), alias="to")
-    """The queues and exchanges of external AMQP clients that it may publish to."""
+    """The queues and exchanges outside the mesh that this service may publish to."""
     answers: StrictBool = False
-    """Whether it may reply to external AMQP clients, which set `reply_to`."""
+    """Whether this service may send replies to external AMQP clients that set `reply_to`."""
     namespace: Namespace | None = None
-    """The Kubernetes namespace of its pods. Default: the `namespace` at the top of the file."""
+    """The Kubernetes namespace of this service's pods. Default: the `namespace` at the top of the file."""
 
 
 class Network(StrictModel):
@@ -135,7 +135,7 @@ class AccessPolicy(StrictModel):
     mesh: MeshName = "default"
     """The name of the mesh."""
     namespace: Namespace = "default"
-    """The Kubernetes namespace of the services that specify none."""
+    """The default Kubernetes namespace, for services that do not specify their own."""
     broker: Annotated[str, _server_url_validator("amqp")] = ""
     """The URL at which pods reach RabbitMQ, without credentials: `amqp://rabbitmq.infra`."""
     registry: Annotated[str, _server_url_validator("redis")] = ""
@@ -149,7 +149,7 @@ class AccessPolicy(StrictModel):
         Network | None,
         BeforeValidator(lambda value: None if value == {} else value, Network | _Empty | None),
     ] = None
-    """The peers for the NetworkPolicy. Without this key, no NetworkPolicy is rendered."""
+    """The servers that the generated NetworkPolicy allows pods to reach. Without this key, none is generated."""
 
     @property
     def vhost(self) -> str:

@@ -9,32 +9,35 @@ from pydantic_core import ErrorDetails, InitErrorDetails, PydanticCustomError
 
 _STRUCTURE_MESSAGES = {
     "missing": "is required",
-    "string_type": "give text",
+    "string_type": "must be a string",
     "string_too_short": "is empty",
     "too_short": "is empty",
-    "too_long": "give at most {max_length} entries, not {actual_length}",
-    "dict_type": "give a map",
-    "model_type": "give a map",
-    "model_attributes_type": "give a map",
-    "list_type": "give a list",
-    "tuple_type": "give a list",
+    "too_long": "must have at most {max_length} entries, not {actual_length}",
+    "dict_type": "must be a map",
+    "model_type": "must be a map",
+    "model_attributes_type": "must be a map",
+    "list_type": "must be a list",
+    "tuple_type": "must be a list",
 }
-"""Messages by pydantic error type. They omit the value, which may contain a password."""
+"""Replacement messages for pydantic's structural errors, keyed by error type.
+
+They do not quote the invalid value, which may contain a password.
+"""
 _VALUE_MESSAGES = {
-    "int_type": "give a whole number",
-    "int_parsing": "give a whole number",
-    "int_from_float": "give a whole number",
-    "float_type": "give a number",
-    "float_parsing": "give a number",
-    "finite_number": "give a number",
-    "bool_type": "give true or false",
-    "bool_parsing": "give true or false",
+    "int_type": "must be a whole number",
+    "int_parsing": "must be a whole number",
+    "int_from_float": "must be a whole number",
+    "float_type": "must be a number",
+    "float_parsing": "must be a number",
+    "finite_number": "must be a number",
+    "bool_type": "must be true or false",
+    "bool_parsing": "must be true or false",
     "greater_than": "must be greater than {gt:g}",
     "greater_than_equal": "must be greater than or equal to {ge:.10g}",
     "less_than": "must be less than {lt:g}",
     "less_than_equal": "must be less than or equal to {le:.10g}",
-    "literal_error": "give {expected}",
-    "enum": "give {expected}",
+    "literal_error": "must be {expected}",
+    "enum": "must be {expected}",
 }
 
 
@@ -57,7 +60,7 @@ class StrictModel(BaseModel):
     @model_validator(mode="wrap")
     @classmethod
     def _reword_errors(cls, data: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
-        """Reword validation errors in the model, so that files, the CLI and the control API report the same text."""
+        """Replace pydantic's error messages with meshq's, so that files, the CLI and the control API share them."""
         try:
             return validate(data)
         except ValidationError as validation_error:

@@ -130,9 +130,9 @@ class Deprecation(StrictModel):
     """A deprecation notice, sent to callers in the Deprecation, Sunset and Link headers (RFC 9745, RFC 8594)."""
 
     since: TimestampMs | None = None
-    """When the version was deprecated. Default: when a policy first listed it."""
+    """When the version was deprecated. Default: the time at which a route policy first marked it as deprecated."""
     sunset: TimestampMs | None = None
-    """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. Not before `since`."""
+    """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. It must not be before `since`."""
     link: (
         Annotated[
             str, Field(max_length=MAX_LINK_LENGTH), matching(LINK_PATTERN, "a link such as https://example.com/migrate")
@@ -155,12 +155,15 @@ class Deprecation(StrictModel):
 
 
 class Retry(StrictModel):
-    """Retries of durable calls."""
+    """The retry policy for durable calls."""
 
     attempts: Attempts = core.RetryPolicy().attempts
     """The total number of attempts."""
     delays: list[Annotated[int, duration("12d")]] = Field(default_factory=list, max_length=MAX_DELAYS)
-    """The delay before each retry, up to 12d. The last one repeats. Default: `[1s, 5s, 30s, 2m]`."""
+    """The delay before each retry, each at most 12d.
+
+    The last delay is used for all further retries. Default: `[1s, 5s, 30s, 2m]`.
+    """
 
     def to_retry(self) -> core.RetryPolicy:
         return core.RetryPolicy(self.attempts, tuple(ms / 1000 for ms in self.delays) or core.RetryPolicy().delays)
@@ -179,13 +182,16 @@ class RoutePolicy(StrictModel):
     service: ServiceName | None = None
     """The name of the service. If given, it must be the service that the policy is set for."""
     current: Major | None = None
-    """The major version for unversioned calls when there are no weights. Default: tracked by the registry."""
+    """The major version that gets unversioned calls if there are no `weights`. Default: chosen by the registry."""
     weights: Weights | None = None
     """The traffic split for unversioned calls and events, by major version: `{"1": 90, "2": 10}`."""
     sticky: Sticky | None = None
-    """`header:X-User` sends requests with the same value of that header to the same version."""
+    """Sticky routing: `header:X-User` sends all requests with the same value of that header to the same version."""
     mirror: Mirror | None = None
-    """Mirrors calls to another version: `{to: "3", percent: 5}`. The weights must not send every call there."""
+    """Sends a copy of some calls to another major version: `{to: "3", percent: 5}`.
+
+    That version must not already receive all calls through `weights`.
+    """
     fallback: Fallback | None = None
     """The major versions to use, in order of preference, when the selected version has no ready instance."""
     when_absent: WhenAbsent | None = None
@@ -196,7 +202,7 @@ class RoutePolicy(StrictModel):
     deprecated: ByMajor[Deprecation | None] | None = None
     """The deprecated major versions: `{"1": {sunset: 2027-01-31}}`."""
     timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
-    """The timeout of calls that specify none, up to 24h."""
+    """The default timeout for calls that do not specify one. At most 24h."""
     retry: (
         Annotated[Retry, BeforeValidator(_expand_retry, json_schema_input_type=Retry | ShortRetry | Attempts)] | None
     ) = None
@@ -216,7 +222,9 @@ class RoutePolicy(StrictModel):
     def _check_mirror(cls, mirror: Mirror | None, info: ValidationInfo) -> Mirror | None:
         weighted = [major for major, weight in (info.data.get("weights") or {}).items() if weight]
         if mirror is not None and weighted == [mirror.to]:
-            raise ValueError(f"the weights send every call to {mirror.to} already, so there is nothing to mirror")
+            raise ValueError(
+                f"the weights send every call to version {mirror.to} already, so there is nothing to mirror"
+            )
         return mirror
 
     @field_validator("when_absent")

@@ -19,9 +19,9 @@ class ScalingTargets(StrictModel):
     """The autoscaling targets of one version of a service."""
 
     wait: Annotated[int, duration("24h", allow_zero=False)] | None = None
-    """How long a message may wait before an instance takes it. Default: 10s."""
+    """The target for the maximum time that a message waits in the queue before an instance takes it. Default: 10s."""
     quantile: Annotated[float, Field(strict=True, gt=0, lt=1)] | None = None
-    """The fraction of messages that must be taken within `wait`: above 0 and below 1. Default: 0.95."""
+    """The fraction of messages whose queueing time must be within `wait`: above 0 and below 1. Default: 0.95."""
     max: Annotated[int, integer(1, MAX_REPLICAS)] | None = None
     """The maximum number of replicas. Default: 20."""
     min: Annotated[int, integer(0, MAX_REPLICAS)] | None = None
@@ -29,9 +29,15 @@ class ScalingTargets(StrictModel):
     lead: _Period | None = None
     """The startup time of a replica, from the scale-up to its first message. Default: measured."""
     idle: _Period | None = None
-    """The idle time before the last replica is removed. Default: 3m, or ten times the service time if longer."""
+    """How long a version must be idle before it is scaled to zero.
+
+    Default: 3m, or ten times the mean service time if that is longer.
+    """
     stabilization: _Period | None = None
-    """How long fewer replicas must suffice before any are removed. Default: 5m, or twice `lead` if that is longer."""
+    """The scale-down stabilization window: how long the desired replica count must stay lower before it applies.
+
+    Default: 5m, or twice the startup time (`lead`) if that is longer.
+    """
 
     @field_validator("min")
     @classmethod
@@ -52,12 +58,15 @@ class ServiceScaling(ScalingTargets):
     """The autoscaling targets of a service."""
 
     versions: ByMajor[ScalingTargets] | None = None
-    """Overrides for single major versions: `{"1": {max: 2}}`."""
+    """Overrides of these targets for individual major versions: `{"1": {max: 2}}`."""
 
     @field_validator("versions", mode="before")
     @classmethod
     def _inherit_bounds(cls, versions: Any, info: ValidationInfo) -> Any:
-        """Copy `min` and `max` into each version, so that its own bound is checked against the inherited one."""
+        """Fill in the service's `min` and `max` for each version that does not override them.
+
+        A version that overrides only one bound is then validated against the inherited value of the other.
+        """
         if not isinstance(versions, dict):
             return versions
         bounds = {"min": info.data.get("min"), "max": info.data.get("max", MAX_REPLICAS)}

@@ -1,4 +1,4 @@
-"""Value types that the configuration formats share. Each has a JSON Schema that describes what users write."""
+"""Pydantic field types shared by the configuration formats. Each has a JSON Schema for the input that it accepts."""
 
 import re
 from collections import Counter
@@ -18,12 +18,18 @@ _T = TypeVar("_T")
 
 
 def with_schema(**keywords: Any) -> GetPydanticSchema:
-    """Return an annotation that adds JSON Schema keywords to a type, to document a rule of its validators."""
+    """Return a pydantic annotation that adds `keywords` to a type's JSON Schema.
+
+    Use it to document a rule that a custom validator enforces.
+    """
     return GetPydanticSchema(get_pydantic_json_schema=lambda schema, generate: generate(schema) | keywords)
 
 
 def matching(pattern: str, expected: str) -> GetPydanticSchema:
-    """Like `Field(pattern=...)`, but the error describes the `expected` text instead of quoting the pattern."""
+    """Return a pydantic annotation for a string that must match `pattern`.
+
+    Unlike with `Field(pattern=...)`, the error message shows the description in `expected` instead of the pattern.
+    """
 
     def check(text: str) -> str:
         if re.fullmatch(pattern, text, re.ASCII) is None:
@@ -39,12 +45,12 @@ def matching(pattern: str, expected: str) -> GetPydanticSchema:
 def as_text(value: Any) -> str:
     """Convert a string or number to a string, because YAML parses an unquoted `2` as a number."""
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise ValueError("give text")  # noqa: TRY004 - as pydantic requires
+        raise ValueError("must be a string")  # noqa: TRY004 - as pydantic requires
     return str(value)
 
 
 def parsed_by(parse: Callable[[str], object], *types: str, **keywords: Any) -> GetPydanticSchema:
-    """Return an annotation for a string that `parse` converts.
+    """Return a pydantic annotation for a string field that is converted with `parse`.
 
     Args:
         parse: Converts the string, or raises `ValueError`.
@@ -63,12 +69,15 @@ def _coerce_integral_float(value: Any) -> Any:
 
 def _reject_boolean(value: Any) -> Any:
     if isinstance(value, bool):
-        raise ValueError(f"give a whole number (given: {value})")  # noqa: TRY004 - as pydantic requires
+        raise ValueError(f"must be a whole number (given: {value})")  # noqa: TRY004 - as pydantic requires
     return _coerce_integral_float(value)
 
 
 def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
-    """Return an annotation for a bounded integer. It rejects booleans, and strings unless `strict=False` is used."""
+    """Return a pydantic annotation for an integer with inclusive bounds.
+
+    It always rejects booleans. It rejects numeric strings unless the model is validated with `strict=False`.
+    """
     bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_reject_boolean)]
     return GetPydanticSchema(lambda _, generate: generate(bounded))
 

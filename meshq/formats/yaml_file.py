@@ -126,7 +126,7 @@ class YamlDocument:
 
 class _Constructor(RoundTripConstructor):
     def construct_text(self, node: ScalarNode) -> str:
-        """Construct a string, joining the surrogate pairs with which JSON escapes characters such as emoji."""
+        """Construct a YAML string, joining the UTF-16 surrogate pairs that JSON uses to escape emoji."""
         return str(self.construct_scalar(node)).encode("utf-16", "surrogatepass").decode("utf-16")
 
     def construct_lenient_timestamp(self, node: ScalarNode) -> object:

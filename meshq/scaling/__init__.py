@@ -6,4 +6,4 @@ See docs/architecture.md, "Scaling".
 GRPC_PORT = 3591
 HTTP_PORT = 3592
 HTTPS_PORT = 3593
-"""Serves the same API as `HTTP_PORT` over TLS, for the kube-apiserver."""
+"""The port that serves the same API as `HTTP_PORT` over TLS, for the kube-apiserver."""

@@ -61,7 +61,7 @@ class SignalsSettings:
     prometheus_urls: str
     """Comma-separated Prometheus URLs of all broker nodes, used instead of the management API if not empty."""
     targets: tuple[ScaledDeployment, ...]
-    """The Deployments to scale in direct mode."""
+    """The Deployments that this server scales itself, without KEDA or an HPA (direct mode)."""
     tls: ServerTlsFiles | None
     """TLS files for the gRPC server and the External Metrics API."""
     service: str
@@ -223,7 +223,12 @@ class SignalsServer:
         return SignalsPorts(grpc_port, http_port, https)
 
     async def _create_direct_scaler(self) -> DirectScaler | None:
-        """Create the direct scaler if any Deployments are configured. Raise `InvalidSettingsError` on conflicts."""
+        """Return a `DirectScaler` for the Deployments in MESHQ_SIGNALS_DIRECT, or None if there are none.
+
+        Raises:
+            InvalidSettingsError: No Kubernetes client can be created, or another autoscaler targets one of the
+                Deployments.
+        """
         if not self._settings.targets:
             return None
         drains = DrainTracker(
@@ -248,7 +253,10 @@ class SignalsServer:
         return cluster
 
     async def _owns_external_metrics(self) -> bool:
-        """Return False only if another Service is known to provide the cluster's External Metrics API."""
+        """Return whether this server should serve the cluster's External Metrics API.
+
+        The result is False only if another Kubernetes Service is known to provide that API.
+        """
         own_service = self._settings.service
         if not own_service:
             return True
@@ -260,7 +268,7 @@ class SignalsServer:
             )
             return True
         if reason:
-            logger.error("not serving HTTPS: %s", reason)
+            logger.error("not serving the External Metrics API over HTTPS: %s", reason)
         return not reason
 
 
@@ -270,9 +278,10 @@ def get_topic_instances(snapshot: Snapshot, name: str) -> Sequence[Instance]:
 
 
 def _create_stats_source(settings: SignalsSettings, clock: Clock) -> tuple[ListQueues, Callable[[], str]]:
-    """Return a function that lists the broker's queues, and one that returns why statistics are incomplete.
+    """Return two functions: one lists the broker's queues, and the other returns why statistics are incomplete.
 
-    Raises `ValueError` if a URL is invalid.
+    Raises:
+        ValueError: A URL in the settings is invalid.
     """
     broker = settings.server.broker_url
     if settings.prometheus_urls:
@@ -311,7 +320,7 @@ async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> boo
         bound = await server.start(host, ports)
         https = f", HTTPS on {bound.https}" if bound.https else ""
         logger.info(
-            "signals of mesh %s: KEDA on %s:%d, HTTP on %d%s",
+            "autoscaling service for mesh %s is listening: KEDA on %s:%d, HTTP on %d%s",
             settings.server.mesh,
             host,
             bound.grpc,
@@ -319,11 +328,11 @@ async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> boo
             https,
         )
         for target in settings.targets:
-            logger.info("scaling Deployment %s by topic %s", target.name, target.topic)
+            logger.info("scaling Deployment %s directly, based on the load of topic %s", target.name, target.topic)
         for task in server.background_tasks:  # stop on a crash, rather than silently serving frozen values
             task.add_done_callback(lambda _: stop.set())
         await stop.wait()
-        logger.info("stopping")
+        logger.info("shutting down the autoscaling service")
         return not any(task.done() for task in server.background_tasks)
     finally:
         await server.close()

@@ -30,19 +30,22 @@ from meshq.scaling.subscriptions import AttributedStats
 from meshq.scaling.workloads import Workload
 
 SHARED_QUEUE_KINDS = frozenset({"call", "work", "key", "event"})
-"""The kinds of queues that the replicas of a topic share."""
+"""The kinds of queues that all replicas of a service version consume as competing consumers."""
 
 ReportsByInstance = Mapping[tuple[str, str], LoadReport]
 """Load reports by (service, instance ID)."""
 
 
 class SharedCounts(NamedTuple):
-    """Counts of the messages that all replicas share. A count is None if it is unknown for any queue."""
+    """Message counts for the queues that all replicas of a workload consume.
+
+    A count is None if it is unknown for any of those queues.
+    """
 
     waiting: int | None = 0
     in_flight: int | None = 0
     dequeued: Mapping[str, float] | None = MappingProxyType({})
-    """Cumulative dequeued messages by queue. They are not summed, because each counter can reset separately."""
+    """The cumulative number of dequeued messages, by queue. Not summed, because each counter can reset separately."""
     waiting_calls: int = 0
     """How many of the waiting messages are request-reply calls, which can expire."""
     single_consumer_depths: Mapping[str, int] = MappingProxyType({})
@@ -76,9 +79,9 @@ class MeshStats:
         self.result_queues: dict[str, QueueStats] = {}
         """The results queue of each service."""
         self.awaited_by: dict[str, str] = {}
-        """For each topic, a service whose startup is waiting for an instance of it."""
+        """Maps a topic to a service that is waiting for an instance of that topic before it starts."""
         self.other_queues: dict[str, QueueStats] = {}
-        """Event logs, and external queues and streams, by queue name."""
+        """Statistics of event logs and of queues and streams outside the mesh, by queue name."""
         self.calls: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
         """Request-reply call statistics by target topic and calling instance."""
         self.spooled: Counter[str] = Counter()
@@ -176,7 +179,7 @@ def describe_other_work(workload: Workload, mesh: MeshStats, external_queues: It
 
 
 def _iter_replay_progress(workload: Workload, mesh: MeshStats) -> Iterable[tuple[str, int]]:
-    """Yield each event log that a replay subscription copies, with the number of events copied so far.
+    """Yield each event log that a subscription is replaying, with the number of events copied from it so far.
 
     Removed subscriptions are skipped, because they have no queue.
     """

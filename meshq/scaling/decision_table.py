@@ -1,4 +1,4 @@
-"""The latest sample and decision of every topic, and the history that the next decision depends on."""
+"""The latest sample and scaling decision of every topic, and the history that the next decision depends on."""
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -13,7 +13,7 @@ from meshq.scaling.signals import DecisionRecord, ScalingSignal
 from meshq.scaling.workloads import Workload
 
 MAX_PAST_DECISIONS = 30
-"""Number of past decisions retained per topic. Only changes in a replica count are recorded."""
+"""The number of past scaling decisions kept per topic. A decision is kept only if a replica count changed."""
 
 
 @dataclass(slots=True)
@@ -31,9 +31,9 @@ class _Row:
 
 
 class DecisionTable:
-    """Holds the latest sample, decision and scaling history of each topic.
+    """Holds the latest sample, scaling decision and scaling history of each topic.
 
-    Times are seconds on the samples' clock, except `at_ms`, which is mesh time.
+    `now` and sample times are monotonic seconds. `at_ms` is mesh time in Unix milliseconds.
 
     Args:
         get_policy: Returns the scaling policy of a workload.
@@ -84,7 +84,10 @@ class DecisionTable:
         return inactive[0].workload.name if inactive else None
 
     def record_decisions(self) -> None:
-        """Append changed decisions to the past decisions. Call this after adopting another replica's decisions."""
+        """Add each topic's latest decision to its past decisions if the current or desired replica count changed.
+
+        Call this after `adopt`, so that the adopted decisions are the ones recorded.
+        """
         for row in self._rows.values():
             record = DecisionRecord(row.at_ms, row.sample, row.decision)
             if not row.past_decisions or _replica_counts(row.past_decisions[-1]) != _replica_counts(record):
@@ -110,10 +113,10 @@ class DecisionTable:
         }
 
     def adopt(self, desired_by_topic: Mapping[str, int]) -> set[str]:
-        """Adopt another replica's decisions, and return the topics whose decision changed.
+        """Replace the local decisions with those of another autoscaler replica, and return the topics that changed.
 
-        A topic that was activated since the last sample keeps its decision, because the other replica may not have seen
-        the message yet.
+        A topic that was scaled from zero since the last sample keeps its decision, because the other replica may not
+        have seen the activating message yet.
         """
         changed = set()
         for name, desired in desired_by_topic.items():

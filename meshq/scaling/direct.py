@@ -122,11 +122,11 @@ class DirectScaler:
         self._targets = targets
         self._drains = drains
         self._last_replicas: dict[str, int] = {}
-        """Replica count of each Deployment after the last pass."""
+        """The replica count of each Deployment after the last reconciliation pass."""
         self._last_errors: dict[str, str] = {}
         """The last logged error of each Deployment."""
         self._changed_topics: set[str] = set()
-        """Topics with new decisions since the last pass."""
+        """The topics that have new scaling decisions since the last reconciliation pass."""
         self._change_event = asyncio.Event()
 
     async def find_conflicts(self) -> Sequence[str]:
@@ -148,10 +148,10 @@ class DirectScaler:
             unsubscribe()
 
     async def reconcile(self) -> None:
-        """Run one reconciliation pass.
+        """Run one reconciliation pass, which applies the scaling decisions to the Deployments.
 
-        If there are new decisions, the pass covers only their targets and the targets without a signal. Otherwise it
-        covers all targets.
+        If any topics have new decisions, the pass covers only their Deployments and the Deployments whose topic has no
+        scaling signal. Otherwise it covers all Deployments.
         """
         changed, self._changed_topics = self._changed_topics, set()
         self._change_event.clear()
@@ -232,10 +232,12 @@ class DirectScaler:
         )
 
     async def _on_external_change(self, target: ScaledDeployment, replicas: int) -> None:
-        """Handle a replica count that is seen for the first time or was changed externally.
+        """Handle a Deployment whose replica count this scaler has not seen before, or did not set itself.
 
-        A manual change is logged and then overwritten. If another autoscaler targets the Deployment, this raises
-        `KubernetesApiError`, because the two would keep overwriting each other.
+        A manual change is logged, and the caller then overwrites it.
+
+        Raises:
+            KubernetesApiError: Another autoscaler targets the Deployment, so the two would keep overwriting each other.
         """
         expected = self._last_replicas.pop(target.name, None)
         if conflict := await self._find_conflict(target):

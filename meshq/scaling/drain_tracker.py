@@ -20,12 +20,16 @@ class _DrainProgress:
     started_at: float
     """Time at which the drain was requested, or the instance was first seen draining."""
     first_heartbeat_ms: int | None = None
-    """Time of the instance's latest heartbeat when it was first seen draining."""
+    """The timestamp of the instance's most recent heartbeat at the moment when it was first seen draining."""
     overdue_logged: bool = False
-    """Whether the overdue drain has been logged."""
+    """Whether the warning that this drain timed out has already been logged."""
 
     def is_done(self, instance: Instance, now: float) -> bool:
-        """Return whether a later heartbeat reported nothing in flight, or the drain timed out. Call on each pass."""
+        """Return whether the instance has finished draining, or the drain has timed out.
+
+        It has finished when a heartbeat newer than `first_heartbeat_ms` reports no messages in flight. Call this in
+        every reconciliation pass, because it also records `first_heartbeat_ms`.
+        """
         in_flight = instance.load.in_flight
         if self.first_heartbeat_ms is None and instance.state is InstanceState.DRAINING:
             self.first_heartbeat_ms = instance.last_seen_ms

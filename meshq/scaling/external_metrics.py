@@ -33,7 +33,7 @@ GROUP_VERSION = f"{GROUP}/{VERSION}"
 _BASE_PATH = f"/apis/{GROUP_VERSION}"
 _KIND = "ExternalMetricValueList"
 _KUBERNETES_PATH = re.compile(r"/(apis|openapi)(/|\Z)")
-"""The paths that a kube-apiserver requests."""
+"""Matches the URL paths that the kube-apiserver requests from an aggregated API server."""
 _REASONS = {400: "BadRequest", 404: "NotFound", 405: "MethodNotAllowed", 503: "ServiceUnavailable"}
 
 METRICS = {
@@ -42,7 +42,7 @@ METRICS = {
     "meshq-arrival-rate": "arrival_rate",
     "meshq-oldest-age-seconds": "oldest_age_seconds",
 }
-"""The gauge that provides the value of each external metric."""
+"""Maps the name of each external metric to the Prometheus gauge that provides its value."""
 
 
 class ExternalMetricValue(CamelCaseModel):
@@ -86,7 +86,7 @@ class StatusError(Exception):
 
 
 def add_routes(app: FastAPI, signals: SignalSource) -> None:
-    """Add the API to `app`. Errors on its paths are Status objects instead of problem+json."""
+    """Add the External Metrics API to `app`. Its errors are Kubernetes Status objects instead of problem+json."""
     # Client certificates are checked in the TLS handshake, if MESHQ_SIGNALS_CLIENT_CA is set.
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
 
@@ -101,7 +101,10 @@ def add_routes(app: FastAPI, signals: SignalSource) -> None:
     async def get_external_metric(
         namespace: str, metric: str, selector: Annotated[str, Query(alias="labelSelector")] = ""
     ) -> ExternalMetricValueList:
-        """One value for each major version that matches the selector, in any namespace. 503 if one is unknown."""
+        """Return the metric's value for each major version that matches the label selector.
+
+        The namespace is ignored. The response is a 503 if any of the values is unknown.
+        """
         return ExternalMetricValueList(items=get_metric_values(signals, metric.rstrip("/"), selector))
 
     app.include_router(router)
@@ -172,7 +175,7 @@ def _required_labels(selector: Sequence[LabelRequirement]) -> dict[str, str]:
 
 
 def _topic_from_labels(required: Mapping[str, str]) -> str:
-    """Return the topic or service that the labels identify, or an empty string if no signal can match them."""
+    """Return the topic or service name that the labels identify, or "" if no scaling signal can have those labels."""
     try:
         if "topic" in required:
             service, major = parse_topic(required["topic"])

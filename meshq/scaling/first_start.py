@@ -16,12 +16,13 @@ logger = logging.getLogger(__name__)
 
 
 def needs_first_start(signals: SignalSource, topic: str, *, only_from_zero: bool = False) -> bool:
-    """Return whether to request one replica for a topic that has no signal.
+    """Return whether to start one replica for a topic that has no scaling signal, so that it can register.
 
     Args:
-        signals: The source of the missing signal.
+        signals: The source of the scaling signals, which has none for `topic`.
         topic: The topic, or the name of a service.
-        only_from_zero: True if the caller never removes running replicas, and so need not wait for them to re-register.
+        only_from_zero: True if the caller only ever scales up from zero. The replica is then requested without first
+            waiting for running instances to register again.
     """
     # A registry that has just become available may have lost its data, and instances need time to register again.
     available_for = signals.registry_available_for

@@ -15,7 +15,7 @@ from meshq.scaling.signals import SignalSource, describe_missing_signal
 
 
 class Readiness(BaseModel):
-    """The readiness of this replica, and the state of the leader election."""
+    """The readiness of this autoscaler replica, and the state of the leader election."""
 
     ready: bool
     checks: dict[str, str]
@@ -32,7 +32,7 @@ def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metri
 
     @router.get("/v1/scale", responses=errors)
     async def list_decisions() -> list[ScaleStatus]:
-        """The desired replica count of every major version. 503 if there are no statistics yet."""
+        """Return the desired replica count of every major version, or 503 if there are no statistics yet."""
         latest = signals.list_signals()
         if not latest and signals.error:
             raise problem_error(Code.UNAVAILABLE, signals.error)
@@ -40,7 +40,7 @@ def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metri
 
     @router.get("/v1/scale/{service:path}", responses=errors)
     async def explain_decisions(service: str) -> list[ScaleExplanation]:
-        """The decision for each major version of a service, with its inputs. 404 if the service is unknown."""
+        """Return the scaling decision and its inputs for each major version of a service, or 404 if it is unknown."""
         latest = signals.list_service_signals(service)
         if not latest:
             code = Code.UNAVAILABLE if signals.error else Code.UNKNOWN_SERVICE
@@ -49,7 +49,7 @@ def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metri
 
     @router.get("/metrics", response_class=PlainTextResponse)
     async def metrics() -> Response:
-        """The decisions as Prometheus gauges."""
+        """Return the scaling decisions as Prometheus gauges."""
         return Response(render_metrics(), media_type=metrics_type)
 
     @router.get("/livez", response_class=PlainTextResponse)
@@ -58,7 +58,7 @@ def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metri
 
     @router.get("/readyz", responses={503: {"model": Readiness}})
     async def readiness(response: Response) -> Readiness:
-        """503 until the first statistics arrive, and 200 from then on."""
+        """Report readiness: 503 until the first queue statistics have been collected, and 200 from then on."""
         # Readiness is never withdrawn, because an APIService without endpoints blocks the deletion of namespaces.
         nonlocal is_ready
         is_ready = is_ready or not signals.error or bool(signals.list_signals())

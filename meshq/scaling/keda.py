@@ -33,9 +33,9 @@ from meshq.tasks import wait_for_event
 TRIGGER_KEYS = ("service", "version")
 POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy))
 TYPO_SIMILARITY_CUTOFF = 0.8
-"""The difflib similarity at which an unknown key counts as a misspelling."""
+"""The minimum difflib similarity to a valid key at which an unknown trigger key is reported as a misspelling."""
 FROM_ENV_SUFFIX = "FromEnv"
-"""For a key with this suffix, KEDA substitutes the variable's value but keeps the suffix."""
+"""The suffix of a trigger key whose value KEDA reads from an environment variable. KEDA keeps it in the key."""
 _MAJOR_PATTERN = re.compile(r"[=^~]?([0-9]+)(\..*)?", re.ASCII | re.DOTALL)
 
 
@@ -44,7 +44,10 @@ class Trigger(NamedTuple):
 
     service: str
     major: int | None
-    """The major version. None selects the current one, plus the versions that replace it during a rollout."""
+    """The major version to scale.
+
+    None selects the current major version, together with the versions that replace it during a rollout.
+    """
 
     @property
     def topic(self) -> str:
@@ -71,7 +74,10 @@ def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
 
 
 def _key_error(key: str) -> str:
-    """Return an error for a scaling policy key or a misspelled key. Other keys may be KEDA's, and return ""."""
+    """Return an error message if a trigger key belongs in the scaling policy or is misspelled, else "".
+
+    Other unknown keys are allowed, because they may be KEDA's own.
+    """
     key = key.removesuffix(FROM_ENV_SUFFIX)
     similar = get_close_matches(key.lower(), TRIGGER_KEYS + POLICY_KEYS, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
     if key in TRIGGER_KEYS or not similar:
@@ -102,7 +108,10 @@ class KedaScaler:
     def __init__(self, signals: SignalSource) -> None:
         self._signals = signals
         self._change_events = WeakValueDictionary[str, asyncio.Event]()
-        """An event per service that is set on its next change. It exists only while a stream is waiting on it."""
+        """For each service, an event that is set when its scaling signal next changes.
+
+        An entry exists only while a `watch_activity` stream is waiting for it.
+        """
         self._closing = False
         self._unwatch = signals.on_change(self._on_change)
 
@@ -116,7 +125,7 @@ class KedaScaler:
             changed.set()
 
     def validate_metadata(self, metadata: Mapping[str, str]) -> None:
-        """Validate the metadata. There is nothing to return, because all triggers have the same metric."""
+        """Validate a trigger's metadata. Nothing is returned, because the metric spec is the same for every trigger."""
         parse_trigger(metadata)
 
     def get_desired_replicas(self, metadata: Mapping[str, str]) -> int:
@@ -139,7 +148,10 @@ class KedaScaler:
         return replicas
 
     async def watch_activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]:
-        """Yield whether any replica is desired, now and after each change. Yield nothing while that is unknown."""
+        """Yield whether the workload should be active (have at least one replica), now and after each change.
+
+        Nothing is yielded while the desired replica count is unknown.
+        """
         trigger = parse_trigger(metadata)
         last_sent: bool | None = None
         while not self._closing:
@@ -163,7 +175,7 @@ class KedaScaler:
 
 
 def _is_active(signal: ScalingSignal) -> bool | None:
-    """Return whether any replica is desired, or None if that is unknown.
+    """Return whether the workload should have at least one replica, or None if that is unknown.
 
     A stale decision can activate a workload but never scale it to zero. That is safe because a stale decision is never
     below the current replica count.
@@ -175,5 +187,8 @@ def _is_active(signal: ScalingSignal) -> bool | None:
 
 
 def _is_awaiting_first_replica(signal: ScalingSignal) -> bool:
-    """Return whether to repeat the activation, in case KEDA failed to start the first replica."""
+    """Return whether replicas are desired but none is running yet.
+
+    The activation is then sent again, in case KEDA failed to start the first replica.
+    """
     return bool(signal.decision.desired) and signal.sample.replicas == 0

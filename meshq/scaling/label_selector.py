@@ -18,7 +18,10 @@ _VALUE_PATTERN = re.compile(_VALUE, re.ASCII)
 
 
 class LabelRequirement(NamedTuple):
-    """The label `key` must have one of `values`, or just exist if `values` is None. `negated` inverts the test."""
+    """One requirement of a Kubernetes label selector.
+
+    The label `key` must have one of `values`, or just exist if `values` is None. `negated` inverts the test.
+    """
 
     key: str
     values: frozenset[str] | None

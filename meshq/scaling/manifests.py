@@ -42,7 +42,7 @@ class ObjectRef(NamedTuple):
 
 
 DEFAULT_SERVER = ObjectRef("meshq-signals", "meshq")
-"""The Service and service account that `meshq install` creates by default."""
+"""The default name and namespace of the autoscaling service's Kubernetes Service and service account."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +294,7 @@ def _render_min_replicas(options: ManifestOptions) -> str:
 
 
 def _render_behavior(options: ManifestOptions) -> str:
-    """Render an HPA `behavior` that follows the metric immediately and exactly."""
+    """Render the HPA's `behavior` section, which turns off its stabilization, tolerance and scaling rate limits."""
     ignored = "a change of 10 % or less is ignored, such as one replica more or less above 10"
     if options.kubernetes >= TOLERANCE_ENABLED:
         advice = f"Without a tolerance of 0, {ignored}."

@@ -47,7 +47,7 @@ class PastDecision(_Decision):
 
 
 class ScaleCounts(CamelCaseModel):
-    """Cumulative counters, which may reset."""
+    """Cumulative message counters behind a scaling decision. They may reset to 0."""
 
     arrived: float | None = Field(description="Messages that have left the queues or are still in them.")
     handled: float | None
@@ -118,5 +118,5 @@ def _decision_fields(sample: Sample, decision: Decision) -> dict[str, Any]:
 
 
 def _to_timestamp(signal: ScalingSignal, at: float | None) -> str | None:
-    """Convert a time on the samples' clock to a timestamp in mesh time."""
+    """Convert a monotonic time in seconds, such as a sample's, to a formatted timestamp in mesh time."""
     return None if at is None else format_unix_ms(signal.at_ms - round((signal.sample.at - at) * 1000))

@@ -1,4 +1,4 @@
-"""Runs the sampler on demand, from the first request until `IDLE_TIMEOUT_SECONDS` after the last."""
+"""Runs the autoscaler's sampler on demand, from the first request until `IDLE_TIMEOUT_SECONDS` after the last."""
 
 import asyncio
 from typing import Any
@@ -9,9 +9,9 @@ from meshq.scaling.sampler import Sampler
 from meshq.tasks import BackgroundTasks
 
 IDLE_TIMEOUT_SECONDS = 600.0
-"""How long sampling continues after the last request. The history improves the next response."""
+"""How long sampling continues after the last request, so that the next request can use the collected history."""
 MIN_SAMPLES = 2
-"""Computing a rate requires two samples."""
+"""The number of samples to take before the first response. Computing a rate requires two."""
 
 
 class OnDemandSampler:
@@ -31,7 +31,7 @@ class OnDemandSampler:
         self._last_request_at = 0.0
         self._sampling_task: asyncio.Task[None] | None = None
         self._ready = asyncio.Event()
-        """Set after `MIN_SAMPLES` samples, or if sampling stops before that."""
+        """An event that is set once `MIN_SAMPLES` samples have been taken, or when sampling stops before that."""
 
     async def get_rows(self, service: str | None) -> list[dict[str, Any]]:
         """Return the JSON rows of `meshq scale status`, or of `meshq scale explain` if `service` is given.

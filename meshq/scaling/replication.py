@@ -25,7 +25,7 @@ DesiredReplicas = Mapping[str, int]
 
 
 class DecisionBroadcast(NamedTuple):
-    """The decisions of one replica, as sent to the others."""
+    """The scaling decisions of one autoscaler replica, as broadcast to the other replicas."""
 
     sampling_since_ms: int
     """Mesh time at which the sender began sampling."""
@@ -35,12 +35,12 @@ class DecisionBroadcast(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, str]:
-        """The sender's seniority. The replica with the lowest rank is followed."""
+        """A sort key that puts the replica that has been sampling longest first. The others follow that replica."""
         return self.sampling_since_ms, self.sender
 
 
 class DecisionReplicator:
-    """Publishes this replica's decisions, or receives those of an older replica.
+    """Broadcasts this autoscaler replica's scaling decisions, or receives those of an older replica.
 
     Args:
         registry: Carries the broadcasts.
@@ -65,7 +65,8 @@ class DecisionReplicator:
     def on_sample(self) -> None:
         """Record that a sample is being taken.
 
-        A replica that paused sampling loses its seniority, because its history has a gap.
+        If sampling was paused for longer than `STALE_AFTER_SECONDS`, this replica counts as newly started, because its
+        history has a gap.
         """
         now = self._clock.mesh_ms()
         if self._sampling_since_ms is None or now - self._last_sample_ms > STALE_AFTER_SECONDS * 1000:
@@ -83,7 +84,7 @@ class DecisionReplicator:
         return None if is_stale or broadcast.rank > (self._sampling_since_ms, self._name) else broadcast
 
     async def publish(self, desired: DesiredReplicas) -> None:
-        """Broadcast the decisions, unless this replica follows another."""
+        """Broadcast the desired replica counts, unless this autoscaler replica is using another replica's decisions."""
         if not self._publishes or self._sampling_since_ms is None or self.followed_broadcast is not None:
             return
         broadcast = DecisionBroadcast(self._sampling_since_ms, self._name, self._clock.mesh_ms(), desired)

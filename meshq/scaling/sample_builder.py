@@ -16,10 +16,10 @@ from meshq.scaling.workloads import Workload
 
 
 class Observation(NamedTuple):
-    """The raw data of one evaluation. A field is None if its server did not respond."""
+    """The raw broker and registry data of one autoscaler evaluation. A field is None if its query failed."""
 
     at: float
-    """Time of the observation, in seconds on the samples' clock."""
+    """The monotonic time of the observation, in seconds."""
     queues: Sequence[QueueStats] | None
     snapshot: Snapshot | None
     reports: Sequence[InstanceReport] | None
@@ -27,7 +27,7 @@ class Observation(NamedTuple):
 
 @dataclass(slots=True)
 class _WorkloadTotals:
-    """The totals for one topic over all instances that report on it."""
+    """The running totals of one topic's counters, summed over all instances that report on that topic."""
 
     busy_seconds: CounterSum = field(default_factory=CounterSum)
     busy_squares: CounterSum = field(default_factory=CounterSum)
@@ -40,20 +40,23 @@ class _WorkloadTotals:
     external_queues: frozenset[str] = frozenset()
     """The non-meshq queues that the topic's instances last reported consuming."""
     counted_queues: list[str] = field(default_factory=list)
-    """The subset of `external_queues` that the last sample with known counts includes."""
+    """The subset of `external_queues` that have broker statistics and are therefore included in the counts."""
     queues_changed: bool = False
-    """Whether `counted_queues` changed since that sample."""
+    """Whether `counted_queues` has changed since the last sample in which all message counts were known."""
 
 
 class SampleBuilder:
-    """Converts observations to samples, keeping running totals of counters that appear and disappear."""
+    """Converts observations to one sample per topic.
+
+    It keeps running totals, so that a sample's counters stay continuous when instances and queues come and go.
+    """
 
     def __init__(self) -> None:
         self._totals: dict[str, _WorkloadTotals] = defaultdict(_WorkloadTotals)
         self.subscriptions = SubscriptionBacklogs()
         self._snapshot = EMPTY_SNAPSHOT
         self._report_times: dict[tuple[str, str], tuple[int, float]] = {}
-        """(Registry timestamp of the last report, local time when it was first seen) by (service, instance ID)."""
+        """Maps (service, instance ID) to its last report's registry timestamp and the local time it was first seen."""
 
     def build_samples(
         self, workloads: Sequence[Workload], observation: Observation, startup_times: Mapping[str, float | None]
@@ -203,10 +206,10 @@ class SampleBuilder:
     def _count_dequeued(
         self, totals: _WorkloadTotals, counts: SharedCounts, at: float, handled: float | None
     ) -> float | None:
-        """Return the cumulative acknowledged messages, minus requeued calls, plus expired calls.
+        """Return the cumulative number of dequeued messages: those acknowledged, minus requeued, plus expired calls.
 
-        Expired request-reply calls are never acknowledged. Returns None until their count is known, because they would
-        otherwise appear as a burst.
+        Expired request-reply calls are added because they are never acknowledged. Returns None until their count is
+        known, because adding them later would look like a burst of traffic.
         """
         dequeued = totals.dequeued.update(at, counts.dequeued, handled)
         return (

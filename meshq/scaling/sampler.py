@@ -1,4 +1,4 @@
-"""The evaluation loop: samples the broker, the registry and the load reports, and decides for each topic.
+"""The autoscaler's evaluation loop: samples the broker and the registry, and computes each topic's replica count.
 
 If a server does not respond, its statistics are unknown, never 0. An activation (a message to a topic that has no
 replicas) takes effect without waiting for the next sample.
@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 QUERY_TIMEOUT_SECONDS = 4.0
-"""How long an evaluation waits for each server."""
+"""The timeout for each query to the broker or the registry during an evaluation."""
 LONG_POLL_TIMEOUT_SECONDS = 20.0
 RETRY_INTERVAL_SECONDS = 1.0
 """Delay between retries while the registry is unreachable."""
@@ -56,13 +56,13 @@ class Sampler:
     interval: float = SAMPLE_INTERVAL_SECONDS
     """Time between evaluations, in seconds."""
     fallback_policy: Callable[[Workload], ScalingPolicy | None] = lambda topic: None
-    """Returns the policy of a workload whose route policy has no `scale` section; None selects the default."""
+    """Returns the scaling policy for a workload whose route policy has no `scale` section, or None for the default."""
     election: LeaderElection | None = None
     """The leader election; None if there is only one replica."""
     get_stats_error: Callable[[], str] = lambda: ""
     """Returns why the broker's statistics are incomplete, or an empty string if they appear complete."""
     publishes_decisions: bool = True
-    """Whether other replicas may follow this one."""
+    """Whether this autoscaler replica broadcasts its decisions, so that other replicas can adopt them."""
     initially_zero: Collection[str] = ()
     """Topics whose decisions start from zero replicas, however many instances are running."""
 

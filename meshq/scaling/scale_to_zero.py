@@ -3,7 +3,7 @@
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord
 
 ACTIVATION_TIMEOUT_SECONDS = 60.0
-"""Time that an activated major version has to start a replica before another ready version becomes current."""
+"""How long a current major version may take to scale from zero before another ready version becomes current."""
 
 
 class ScaleToZeroTracker:
@@ -15,7 +15,8 @@ class ScaleToZeroTracker:
 
     def __init__(self) -> None:
         self._activated_at: dict[str, float] = {}
-        """By service, the time since which its current major version has been waiting for a replica."""
+        """Maps each service to the monotonic time since which its current major version has been waiting for a replica.
+        """
 
     def get_record_update(self, service: ServiceRecord, desired: int | None, now: float) -> CurrentVersionRecord | None:
         """Return the updated record to write to the registry, or None if the stored one is correct.

@@ -1,6 +1,6 @@
 """Scaling signals (the latest decision per topic), the interface that serves them, and their gauges.
 
-A stale or unknown value has no series at all, because a 0 would be mistaken for a measurement (KEDA issue 7180).
+A gauge whose value is stale or unknown is omitted, because a 0 would be mistaken for a measurement (KEDA issue 7180).
 """
 
 import math
@@ -13,7 +13,7 @@ from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 
 
 class DecisionRecord(NamedTuple):
-    """A past decision, its input and its mesh time."""
+    """A past scaling decision, with the sample that it was based on and the mesh time at which it was made."""
 
     at_ms: int
     sample: Sample
@@ -28,7 +28,7 @@ class ScalingSignal:
     major: int
     topic: str
     version: str
-    """The highest version among the topic's instances, or else the lowest known version of this major version."""
+    """The highest full version (such as 2.3.1) among the topic's instances, or the lowest known one if none runs."""
     policy: ScalingPolicy
     sample: Sample
     decision: Decision
@@ -59,11 +59,11 @@ class SignalSource(Protocol):
 
     @property
     def registry_available_for(self) -> float | None:
-        """Seconds for which the registry has responded to every evaluation; None if it missed the last one."""
+        """How long the registry has been continuously available, in seconds; None if its last query failed."""
 
     @property
     def is_leader(self) -> bool | None:
-        """Whether this replica of the server holds the lease; None if it takes no part in the election."""
+        """Whether this autoscaler replica is the elected leader; None if it takes no part in leader election."""
 
     @property
     def leader(self) -> str:
@@ -125,7 +125,7 @@ def get_gauge_values(signal: ScalingSignal) -> dict[str, float]:
 ARRIVAL_RATE_KEY = "arrivalRate"
 SERVICE_SECONDS_KEY = "serviceSeconds"
 OLDEST_AGE_KEY = "oldestAgeSeconds"
-"""Keys of `Decision.terms`."""
+"""The key of the oldest waiting message's age in `Decision.terms`, like the two keys above."""
 
 
 def get_desired_replicas(signal: ScalingSignal) -> int | None:

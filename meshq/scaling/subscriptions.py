@@ -19,12 +19,12 @@ from meshq.interfaces import QueueStats
 ABANDONED_AFTER_SAMPLES = 2
 """A subscription counts as abandoned after its queue has had no consumer for this many consecutive samples.
 
-Only samples in which its version consumes other queues count. One is not enough, because an app may subscribe shortly
-after it starts.
+A sample counts only if the subscribing version is consuming its other queues at that time. One sample is not enough,
+because an app may subscribe shortly after it starts.
 """
 
 AttributedStats = tuple[str, QueueStats]
-"""A topic, and the part of a queue's statistics that counts as its work."""
+"""A topic, and the share of a subscription queue's statistics that is attributed to that topic."""
 
 
 class SubscriptionBacklogs:
@@ -34,7 +34,10 @@ class SubscriptionBacklogs:
         self._stopped: dict[str, StoppedVersions] = defaultdict(StoppedVersions)
         """The stopped major versions of each service."""
         self._unconsumed_samples: Counter[tuple[str, str]] = Counter()
-        """Samples without a consumer, by (topic, queue). Retained while the topic has no replicas."""
+        """The number of consecutive samples in which a queue had no consumer, by (topic, queue).
+
+        The count is retained while the topic has no replicas.
+        """
         self._counters: dict[str, CounterSet] = defaultdict(CounterSet)
         """The dequeue counter of each queue."""
         self._depths: dict[str, int] = {}
@@ -49,7 +52,10 @@ class SubscriptionBacklogs:
         """
 
     def attribute(self, queues: Sequence[QueueStats], snapshot: Snapshot, now: float) -> list[AttributedStats]:
-        """Divide the durable subscription queues among topics. `now` is monotonic time, in seconds."""
+        """Split the statistics of each durable subscription queue among the topics that consume it.
+
+        `now` is monotonic time, in seconds.
+        """
         by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
         consuming = set()
         for stats in queues:

@@ -24,12 +24,15 @@ class Workload(NamedTuple):
     major: int
     name: str
     version: str
-    """The highest version among its instances, or else the lowest known version of this major version."""
+    """The highest full version (such as 2.3.1) among the instances, or the lowest known one if none is running."""
     instances: tuple[Instance, ...]
     served_topics: tuple[str, ...] = ()
-    """The topics that it consumes: its own, and older ones that no other workload serves (MESHQ_SERVES)."""
+    """The topics that this workload consumes: its own, plus older major versions that it serves (MESHQ_SERVES).
+
+    An older version is included only if no other workload serves it.
+    """
     is_primary: bool = True
-    """Whether the service's unversioned work, such as results, is attributed to this workload."""
+    """Whether work that belongs to the whole service, such as its durable calls' results, counts for this workload."""
 
 
 def list_workloads(snapshot: Snapshot) -> list[Workload]:
@@ -67,7 +70,7 @@ def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) ->
 
 
 def get_workload_major(instance: Instance) -> int:
-    """Return the major version of the workload that the instance belongs to. It must serve at least one."""
+    """Return the major version of the workload that the instance belongs to. `instance.majors` must not be empty."""
     major = instance.version.major
     return major if major in instance.majors else max(instance.majors)
 
@@ -96,7 +99,7 @@ COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed
 
 
 AggregateWorkload = tuple[Workload, Sequence[Workload]]
-"""A workload named after its service, and the per-version workloads that it combines."""
+"""A combined workload for a whole service, paired with the per-version workloads that it consists of."""
 
 
 def list_aggregate_workloads(snapshot: Snapshot, workloads: Sequence[Workload]) -> list[AggregateWorkload]:
@@ -124,7 +127,10 @@ class SampleAggregator:
         self._last_values: dict[str, dict[str, float]] = {}
         """The last known value of each counter, by topic and counter name."""
         self._totals: dict[tuple[str, str], float] = defaultdict(float)
-        """By (service, counter name), the summed increases of the topics while they were part of the aggregate."""
+        """The running total of each counter, by (service, counter name).
+
+        It sums the increases of each topic's counter during the time that the topic was part of the aggregate workload.
+        """
 
     def aggregate(self, aggregates: Iterable[AggregateWorkload], samples: Mapping[str, Sample]) -> dict[str, Sample]:
         """Return the merged sample of each aggregate workload, given the current `samples` of all topics."""
@@ -139,7 +145,10 @@ class SampleAggregator:
         return merged
 
     def _update_total(self, service: str, counter: str, parts: Mapping[str, Sample]) -> float | None:
-        """Add each part's increase to the total and return it, or None if the counter of any part is unknown."""
+        """Add the increase of `counter` in each per-version sample to the service's total, and return that total.
+
+        Returns None if the counter is unknown in any of the samples.
+        """
         values: dict[str, float | None] = {name: getattr(sample, counter) for name, sample in parts.items()}
         for name, value in values.items():
             if value is not None:

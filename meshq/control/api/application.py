@@ -67,7 +67,10 @@ async def _handle_mesh_error(_: Request, error: Exception) -> Response:
 
 
 async def _handle_unmatched_route(request: Request, error: HTTPException) -> Response:
-    """Authorise a request before its 404 or 405, so that a CORS preflight or a probe without a token gets 403."""
+    """Respond to a request that matches no route: with 403 if it is not authorised, otherwise with 404 or 405.
+
+    Authorisation is checked first so that CORS preflights and clients without a token get 403.
+    """
     routes = iter_route_contexts(request.app.routes)
     permissions = {get_auth_dependency(route) for route in routes if route.path_regex.match(request.scope["path"])}
     try:

@@ -1,4 +1,7 @@
-"""Blocking queries: a request with the `Meshq-Index` of an earlier response waits until the registry changes."""
+"""Blocking queries (long polling), as in Consul.
+
+A request that passes the `Meshq-Index` of an earlier response as `?index=` waits until the registry changes.
+"""
 
 import asyncio
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""Endpoints for dead letters. The pseudo-topic `lost` holds unroutable messages."""
+"""Endpoints for dead letters. In place of a topic name, `lost` selects the queue of unroutable messages."""
 
 from typing import Annotated, Any
 
@@ -34,7 +34,10 @@ MAX_LIMIT = 10**8 - 1
 
 
 class _DeadLetterIdConvertor(StringConvertor):
-    """A path convertor that does not match action names, so that a GET of an action returns 405."""
+    """A path convertor for dead-letter ids.
+
+    It does not match `replay`, `return` or `drop`, so that a GET of one of those POST endpoints returns 405.
+    """
 
     regex = "(?!(?:replay|return|drop)$)[^/]+"
 
@@ -70,15 +73,15 @@ class DeadLetterQuery(StrictModel):
     """Filters and options for listing dead letters."""
 
     id: list[str] = Field(default_factory=list)
-    """The id of a dead letter, or a prefix of it. May be repeated."""
+    """Only the dead letter with this id or id prefix. The parameter may be repeated."""
     reason: str = ""
     since: Since | None = None
     limit: Annotated[int, integer_param(1, MAX_LIMIT)] = 100
     """The maximum number of dead letters to return, oldest first."""
     full: Flag = False
-    """Include the headers and the body."""
+    """Include each message's headers and body in the response."""
     all: Flag = False
-    """Do not truncate bodies."""
+    """Return each message body in full instead of truncating it."""
 
 
 class DeadLetterQueryWithTopic(DeadLetterQuery):
@@ -128,11 +131,11 @@ class Replay(Selection):
     to: Annotated[str, Field(json_schema_extra={"pattern": f"^{ADDRESS_PATTERN}$"})] | None = None
     """Replay to this address, such as `orders@2`, instead of the original queue."""
     force: StrictBool | None = None
-    """Also replay messages that have reached the replay limit, or that name a queue of another topic."""
+    """Also replay messages that have reached the replay limit, or whose recorded queue belongs to another topic."""
 
 
 class Return(Selection):
-    """The native AMQP messages to return, and their destination."""
+    """The request to send dead-lettered native AMQP messages back to a queue outside the mesh."""
 
     queue: Annotated[str, Field(min_length=1, max_length=255), AfterValidator(_check_external_queue)] | None = None
     """The destination queue. Default: the external queue that each message came from."""
@@ -140,7 +143,7 @@ class Return(Selection):
 
 @operators.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters(query: Annotated[DeadLetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
-    """List dead letters. The `Meshq-Remaining` header counts the unlisted ones that may also match."""
+    """List dead letters. The `Meshq-Remaining` header is the number of further dead letters that may also match."""
     return await _list_dead_letters(query.topic, query, mesh, response)
 
 
@@ -175,7 +178,10 @@ async def get_dead_letter(
     mesh: Mesh,
     full_body: Annotated[Flag, Query(alias="all", description="Do not truncate the body.")] = False,
 ) -> Any:
-    """Return one dead letter in full. `copies` is the number of dead letters with this id."""
+    """Return one dead letter with its headers and body.
+
+    The response field `copies` is the number of dead letters that have this id.
+    """
     listing = await mesh.dead_letters.list_details(topic, DeadLetterFilter(frozenset([letter])), full_body)
     if not listing.rows:
         unread_note = f"; {listing.remaining} more dead letters were not searched" if listing.remaining else ""
@@ -195,7 +201,7 @@ async def replay_dead_letters(topic: Topic, body: Replay, mesh: Mesh) -> Any:
 
 @changes.post("/v1/dead/{topic}/return", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def return_dead_letters(topic: Topic, body: Return, mesh: Mesh) -> Any:
-    """Return native AMQP messages to an external queue."""
+    """Send dead-lettered native AMQP messages back to a queue outside the mesh."""
     result = await mesh.dead_letters.return_to_queue(
         topic, body.to_filter(mesh), body.queue or "", dry_run=bool(body.dry_run)
     )

@@ -1,4 +1,4 @@
-"""Endpoints for services and their instances.
+"""Endpoints that list services and instances, and that pause, resume or drain an instance.
 
 An instance applies an operator's command at its next heartbeat. It cannot resume itself from an operator's pause.
 """
@@ -23,7 +23,9 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.formats.model import StrictModel
 
 MAX_REPORT_AGE_SECONDS = 1.0
-"""How long cached reports are used. Short, because an instance reports why it is not ready right after a state change.
+"""The maximum age of the cached instance reports from which the not-ready reasons are read.
+
+It is short so that the reason appears soon after an instance stops being ready.
 """
 
 
@@ -122,7 +124,7 @@ async def _get_updated_view(mesh: ControlledMesh, instance: Instance, exists: bo
 
 
 async def _add_not_ready_reasons(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Add the field `error` to the instances that are not ready."""
+    """Add the field `error`, with the reason, to each instance that is not ready."""
     if any(InstanceState(instance["state"]) in views.NOT_READY_STATES for instance in instances):
         with suppress(UnavailableError):
             views.add_not_ready_reasons(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS))

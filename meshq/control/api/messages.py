@@ -62,7 +62,7 @@ async def publish(request: Request, mesh: Mesh) -> Response:
 
 @operators.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
 async def trace_message(message: Annotated[str, string_param(_ID_PATTERN)], mesh: Mesh) -> Any:
-    """Return the history of one message, to the extent that the sidecars' journals still contain it."""
+    """Return the history of one message, built from the recent records that each sidecar keeps in memory."""
     return await mesh.traces.get_trace(message)
 
 
@@ -83,5 +83,8 @@ class TapQuery(BaseModel):
 
 @operators.get("/v1/tap", response_model=models.TappedMessages)
 async def poll_tap(_: Annotated[TapQuery, Query()], request: Request, mesh: Mesh) -> Any:
-    """Return the messages seen since the last request with the same `tap`. A tap expires when polling stops."""
+    """Return the messages that the sidecars have observed since the last request with the same `tap` name.
+
+    A tap expires when the client stops polling it.
+    """
     return await mesh.taps.poll(request.query_params)  # the sidecars parse the same query

@@ -1,4 +1,4 @@
-"""The response models. Null means unknown or absent; an unknown number is never reported as 0."""
+"""The control API's response models. Null means unknown or absent; an unknown number is never reported as 0."""
 
 from typing import Annotated, Any, Literal
 
@@ -127,7 +127,7 @@ class Queue(_Model):
     out_rate: Number | None
     dead: int | None
     failures: list[str] | None = optional_field()
-    """The most recent failures, if the row counts messages that are waiting for a retry."""
+    """The most recent delivery failures. Present only in a row that counts the messages waiting for a retry."""
 
 
 class OrphanedQueue(_Model):
@@ -182,7 +182,7 @@ class SubscriptionRemoval(_Model):
 
 
 class Obstacle(_Model):
-    """A reason why a version cannot be retired. `force` overrides it if it is `forcible`."""
+    """A reason why a version cannot be retired. If `forcible` is true, the `force` option overrides it."""
 
     kind: str
     name: str
@@ -204,7 +204,7 @@ class Retirement(_Model):
 
 
 class DeadLetter(_Model, extra="allow"):
-    """A dead letter. Its full form also has the headers, the body and the details of the failure."""
+    """A dead letter. With `?full=true`, it also has the message's headers and body and the failure details."""
 
     id: str
     topic: str | None
@@ -218,7 +218,7 @@ class DeadLetter(_Model, extra="allow"):
 
 
 class DeadLetterOutcome(DeadLetter):
-    """A dead letter and the result of the action on it."""
+    """A dead letter, and the result of replaying, returning or dropping it."""
 
     outcome: Literal["replayed", "returned", "dropped", "skipped"]
     queue: str | None
@@ -232,7 +232,7 @@ class DeadLetterChange(_Model):
     done: int
     """The number of dead letters for which the action succeeded."""
     skipped: int
-    """The number of dead letters that stay in their queue. The `detail` of each gives the reason."""
+    """The number of dead letters that were left in their queue. The `detail` field of each gives the reason."""
     remaining: int
     """The number of dead letters that were not examined and may also match."""
     missing: list[str]
@@ -242,7 +242,10 @@ class DeadLetterChange(_Model):
 
 
 class TraceStep(_Model, extra="allow"):
-    """One step in a message's history. Depending on its kind, it also has `topic`, `attempt`, `code` and `then`."""
+    """One step in a message's history.
+
+    Some kinds of step also have the fields `topic`, `attempt`, `code` and `then`.
+    """
 
     at: Timestamp | None
     seconds: Number | None
@@ -287,16 +290,19 @@ class TappedMessages(_Model):
 
     messages: list[TappedMessage]
     omitted: int
-    """The number of matching messages that the sidecars dropped from the result."""
+    """The number of messages that matched the filters but that the sidecars omitted from the result."""
     instances: int
     unresponsive: list[str]
     """The instances that did not respond."""
     not_queried: int
-    """The number of instances that were not queried, because a tap queries a limited number."""
+    """The number of instances that were not queried, because one poll queries a limited number of instances."""
 
 
 class PublishResponse(_Model, extra="allow"):
-    """The receipt for published events. A single event has `id` and `status`; a batch has them in `events`."""
+    """The response to a publish request.
+
+    For a single event, it has the fields `id` and `status`. For a batch, each entry of `events` has those fields.
+    """
 
     topic: str
 
@@ -318,7 +324,11 @@ class RegistryStatus(_Model):
 
 
 class Status(_Model, extra="allow"):
-    """The control API's status. Also has `meshq` (version), `mesh` (name) and, under `meshq dev`, the apps."""
+    """The control API's status.
+
+    It also has the fields `meshq` (the meshq version) and `mesh` (the mesh name). Under `meshq dev`, it also lists the
+    apps.
+    """
 
     broker: BrokerStatus
     registry: RegistryStatus

@@ -31,17 +31,23 @@ DURATION_SCHEMA = {"type": "string", "pattern": rf"^\s*{duration_pattern('366d')
 
 
 def parsed_with(parse: Callable[[Any], Any], **schema: Any) -> GetPydanticSchema:
-    """Validate a value with one of meshq's own parsers, and describe its input with JSON Schema keywords."""
+    """Return a pydantic annotation that validates with `parse` and is documented by the JSON Schema in `schema`."""
     return GetPydanticSchema(PlainValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
 def string_param(pattern: str, parse: Callable[[str], Any] = str, **schema: Any) -> GetPydanticSchema:
-    """Like `parsed_with`, for a path or query parameter. `pattern` is only documented, not enforced."""
+    """Return a pydantic annotation for a string path or query parameter that is validated with `parse`.
+
+    `pattern` appears in the OpenAPI document, but is not enforced.
+    """
     return parsed_with(parse, type="string", pattern=f"^(?:{pattern})$", **schema)
 
 
 def integer_param(minimum: int, maximum: int) -> GetPydanticSchema:
-    """Return the annotation for a bounded integer in a query. Plain pydantic would accept `1.0` and `1_000`."""
+    """Return a pydantic annotation for an integer query parameter with inclusive bounds.
+
+    It accepts only decimal digits and a minus sign, whereas pydantic's `int` would also accept `1.0` and `1_000`.
+    """
 
     def parse(value: Any) -> int:
         if re.fullmatch("-?[0-9]{1,19}", str(value)) is None or not minimum <= int(value) <= maximum:
@@ -112,7 +118,7 @@ class Paginator:
     after: str
 
     def paginate(self, rows: Sequence[dict[str, Any]], *key_fields: str) -> Sequence[dict[str, Any]]:
-        """Return one page and set its `Link` header (RFC 8288). Without a limit, return all rows."""
+        """Return one page of `rows` and set the `Link` header (RFC 8288). If `limit` is None, return all rows."""
         if self.limit is None:
             return rows
 

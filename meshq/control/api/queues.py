@@ -41,7 +41,10 @@ async def list_queues(
     service: ServiceFilter = None,
     include_all: Annotated[Flag, Query(alias="all", description="Include delay and reply queues.")] = False,
 ) -> Any:
-    """List the queues with their statistics. If some are missing, the `Meshq-Incomplete` header gives the reason."""
+    """List the queues with their statistics.
+
+    If the list is incomplete, the `Meshq-Incomplete` header gives the reason.
+    """
     rows = await mesh.get_queue_rows(include_all)
     if service is not None:
         rows = [row for row in rows if (row["topic"] or "").rpartition(".v")[0] == service]
@@ -80,7 +83,10 @@ async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> An
 async def create_event_log(
     event: Annotated[str, string_param(EVENT_PATTERN, examples=["payments.settled@1"])], mesh: Mesh, response: Response
 ) -> Any:
-    """Create an event log, which retains this event for replay until its queue is deleted on the broker."""
+    """Create an event log: a stream that retains this event's messages for replay.
+
+    The log exists until its queue is deleted on the broker.
+    """
     with as_problem_error(Code.BAD_ADDRESS):
         address = parse_event(event)
     queue, is_new = await mesh.create_event_log(address)
@@ -114,9 +120,9 @@ class RetireOptions(StrictModel):
     """Options for retiring a major version."""
 
     idle_for: Annotated[int, seconds_or_duration(0, YEAR_MS, "0s and 366d")] | None = None
-    """The minimum time since the last call. Default: 1h."""
+    """How long the version must have received no calls before it can be retired. Default: 1h."""
     force: StrictBool | None = None
-    """Ignore the obstacles that are `forcible`."""
+    """Retire the version despite any obstacles that are marked `forcible`."""
 
 
 def _parse_major_version(text: str) -> ServiceMajor:
@@ -147,7 +153,10 @@ async def preview_retirement(
 
 @changes.post("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404, 409))
 async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptions | None = None) -> Any:
-    """Retire a major version that is no longer used. A 409 response also has the fields of a 200 response."""
+    """Retire a major version that is no longer used.
+
+    If the version is still in use, the response is a 409 error that also has the fields of the 200 response.
+    """
     options = options or RetireOptions()
     idle_ms = DEFAULT_IDLE_MS if options.idle_for is None else options.idle_for
     outcome = await mesh.retirer.retire(_parse_major_version(address), idle_ms, force=bool(options.force))

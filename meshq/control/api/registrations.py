@@ -20,7 +20,7 @@ from meshq.formats.types import integer, number_range_pattern
 
 INSTANCE_PATH = "/v1/services/{service}/instances/{instance}"
 HEARTBEATS_PER_TTL = 3
-"""Heartbeats per TTL. Three allow one heartbeat to be lost."""
+"""The number of heartbeats that an instance sends per lease TTL. With three, the lease survives one lost heartbeat."""
 MAX_ENDPOINTS = 16
 MAX_ENDPOINT_LENGTH = 300
 MAX_LOAD = 1_000_000
@@ -102,7 +102,11 @@ class Registration(StrictModel):
         string_param(SEMVER_PATTERN, lambda value: names.parse_version(str(value)), maxLength=128, examples=["2.3.1"]),
     ]
     endpoints: Endpoints | None = None
-    """`{"http": "10.0.0.7:8080"}`, or URLs, which are named by their schemes. An endpoint needs a scheme or a port."""
+    """The instance's addresses: a map from protocol name to endpoint, or a list of URLs.
+
+    An example map is `{"http": "10.0.0.7:8080"}`. In a list, each URL's scheme is its protocol name. Every endpoint
+    needs a scheme or a port.
+    """
     ttl: Annotated[int, seconds_or_duration(1000, 600_000, "1s and 10m")] | None = None
     """The time without a heartbeat after which the instance becomes `suspect`. Default: 15s."""
     metadata: Annotated[dict[str, str], AfterValidator(_check_metadata)] | None = Field(

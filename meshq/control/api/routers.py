@@ -1,4 +1,4 @@
-"""One router for each permission. An endpoint declares its permission by the router that it is added to."""
+"""The FastAPI routers, one for each permission. An endpoint requires the permission of its router."""
 
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -77,6 +77,6 @@ def _build_router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
 public = _build_router(allow_anonymous)
 readers = _build_router(auth.read, 503)
 operators = _build_router(auth.operate, 503)
-"""Endpoints that send or read messages."""
+"""The router for endpoints that send or read messages, which need the operator's permission."""
 changes = _build_router(auth.change, 503)
 registrations = _build_router(auth.register, 503)

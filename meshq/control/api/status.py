@@ -62,7 +62,11 @@ async def _subscribe_to_overview(request: Request) -> AsyncIterator[AsyncIterato
     responses={200: {"content": {EVENT_STREAM: {}}}, **error_responses(429)},
 )
 async def get_overview(request: Request, events: Annotated[Any, Depends(_subscribe_to_overview)]) -> Any:
-    """Return all data that the dashboard shows. An event stream has one `overview` event, then `change` events."""
+    """Return all data that the dashboard shows.
+
+    With `Accept: text/event-stream`, the response is a stream of server-sent events: one `overview` event, then a
+    `change` event for each update.
+    """
     if events is None:
         return await get_context(request).overview.get()
     headers = {

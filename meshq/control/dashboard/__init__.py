@@ -39,7 +39,7 @@ class StaticFile(NamedTuple):
 
 @cache
 def load_files() -> dict[str, StaticFile]:
-    """Return the files by name."""
+    """Return the dashboard's static files, keyed by file name."""
     return {path.name: _load_file(path) for path in STATIC_DIR.iterdir() if path.suffix in _CONTENT_TYPES}
 
 

@@ -29,14 +29,20 @@ from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Pu
 from meshq.messaging.durable_publisher import OutcomeCallback
 
 READ_TIMEOUT_SECONDS = 30.0
-"""Timeout of a listing, including the wait for earlier requests."""
+"""The timeout for listing dead letters, including the time spent waiting for earlier requests to finish."""
 READ_BUDGET_SECONDS = 15.0
-"""After this time, a listing fetches from no further queues and only counts their messages."""
+"""The time after which a listing stops fetching dead letters and only counts those in the remaining queues."""
 MAX_CONCURRENT_QUEUES = 4
 MAX_FETCHED_MESSAGES = 10_000
-"""The maximum number of messages fetched per queue and request. The broker adapter also limits them to 64 MiB."""
+"""The maximum number of messages that one request fetches from one queue.
+
+The broker adapter also limits their total size to 64 MiB.
+"""
 CHANGE_TIMEOUT_SECONDS = 150.0
-"""Timeout of a replay, return or drop. A replay normally stops earlier, after `REPLAY_BUDGET_SECONDS`."""
+"""The timeout for replaying, returning or dropping dead letters.
+
+A replay normally stops earlier, after `REPLAY_BUDGET_SECONDS`.
+"""
 
 RowBuilder = Callable[[DeadLetterEntry], dict[str, Any]]
 ChangeAction = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
@@ -47,7 +53,7 @@ class DeadLetterListing(NamedTuple):
 
     rows: list[dict[str, Any]]
     remaining: int
-    """The number of unlisted dead letters that match, or that were not fetched and so may match."""
+    """The number of dead letters that are not in `rows` but may match: those over the limit, and those not fetched."""
 
 
 class ChangeResult(NamedTuple):
@@ -65,7 +71,10 @@ class TopicQueues(NamedTuple):
 
     names: list[str]
     unknown_topic: str = ""
-    """The topic, if it has no dead-letter queue, else "". `LOST_QUEUE` may still hold messages of such a topic."""
+    """The requested topic if it has no dead-letter queue, otherwise "".
+
+    The queue of unroutable messages (`LOST_QUEUE`) may still hold messages for such a topic.
+    """
 
 
 class DeadLetterManager:
@@ -177,7 +186,10 @@ class DeadLetterManager:
         dry_run: bool = False,
         force: bool = False,
     ) -> ChangeResult:
-        """Replay the selected dead letters. See `plan_replay` for `to` and `force`."""
+        """Replay the selected dead letters to their original queues, or to the address `to` if it is given.
+
+        See `plan_replay` for the meaning of `force`.
+        """
         target_route = None if to is None else await self._resolve_route(to)
         return await self._republish(
             topic,
@@ -305,7 +317,10 @@ class DeadLetterManager:
 
 
 async def _gather_listings(reads: Iterable[Awaitable[DeadLetterListing]]) -> list[DeadLetterListing]:
-    """Wait for all reads before raising an error, so that every fetched message is requeued."""
+    """Run the queue reads concurrently and return their listings.
+
+    An error is raised only after all reads have finished, so that every fetched message is requeued.
+    """
     results = await asyncio.gather(*reads, return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):

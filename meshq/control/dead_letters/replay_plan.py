@@ -38,9 +38,9 @@ class ReplayMessage(NamedTuple):
     reply_to: str
     queue: str
     note: str
-    """Describes a modification of the message that the operator should know about; "" if there is none."""
+    """A note for the operator on how the replay changes the message, or "" if there is nothing to report."""
     encoded_properties: bytes | None = None
-    """The properties of a native message that is returned to an external queue."""
+    """The encoded AMQP properties if a native AMQP message is being returned to an external queue, otherwise None."""
 
 
 class ReplaySkipped(NamedTuple):
@@ -118,7 +118,7 @@ def _plan_request_replay(
 def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
     """Return whether `dead_letter_queue` and `queue` belong to the same service.
 
-    If so, only the owner of `queue` can have published the dead letter.
+    If they do, only the service that owns `queue` can have published the dead letter.
     """
     source, target = parse_queue_name(dead_letter_queue), parse_queue_name(queue)
     if source is None or target is None or not (target.topic or target.kind == "event") or target.kind == "log":
@@ -164,7 +164,7 @@ def _get_reply_to(dead_letter: DeadLetterEntry, request: Request) -> str:
 
 
 _Destination = tuple[str, str, str]
-"""The exchange, the routing key, and the queue that they lead to."""
+"""The destination of a replay: its exchange, its routing key, and the queue to which they route."""
 
 
 def _work_destination(topic: str) -> _Destination:

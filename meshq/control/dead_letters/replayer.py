@@ -22,9 +22,9 @@ from meshq.messaging.durable_publisher import AcceptOutcome, OutcomeCallback
 from meshq.tasks import resolve_future
 
 MAX_UNCONFIRMED_REPLAYS = 200
-"""The maximum number of replays that await their publisher confirms concurrently."""
+"""The maximum number of replayed messages that may be waiting for a publisher confirm at one time."""
 REPLAY_BUDGET_SECONDS = 60.0
-"""After this time, the remaining dead letters of a queue are skipped."""
+"""The time limit for replaying one queue's dead letters. Any that remain after it are skipped."""
 
 
 class _Plan(NamedTuple):

@@ -19,11 +19,11 @@ from meshq.core.units import parse_duration_ms
 from meshq.interfaces import Delivery
 
 MAX_BODY_PREVIEW_BYTES = 64 * 1024
-"""The size at which a body is truncated for display, unless the full body is requested."""
+"""The size at which a dead letter's body is truncated for display, unless the full body is requested."""
 
 SHORT_ID_LENGTH = 12
 MIN_ID_PREFIX_LENGTH = 4
-"""A shorter id prefix matches nothing, so that a typo cannot drop a dead letter."""
+"""The minimum length of an id prefix. A shorter prefix matches nothing, so that a typo cannot drop a dead letter."""
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
 """Matches ids that meshq generates. The ids of durable calls have a 16-digit suffix (see core/durable_ids.py)."""
 
@@ -75,7 +75,7 @@ class DeadLetterFilter(NamedTuple):
         return sorted(prefix for prefix, message_ids in ids_by_prefix.items() if len(message_ids) > 1)
 
     def matches(self, dead_letter: DeadLetterEntry) -> bool:
-        """Return whether the dead letter is selected. One without a timestamp never matches `since_ms`."""
+        """Return whether the dead letter matches the filter. One without a timestamp never matches `since_ms`."""
         if self.ids and self.ids.isdisjoint(_id_prefixes(dead_letter.id)):
             return False
         if self.reason and dead_letter.reason != self.reason:
@@ -190,7 +190,7 @@ def _get_path(dead_letter: DeadLetterEntry) -> str | None:
 
 
 def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
-    """Return the sender's payload, or the raw message body if it does not hold exactly one record."""
+    """Return the body that the sender sent, or the raw AMQP body if the dead letter is a batch or is undecodable."""
     if len(dead_letter.records) != 1:
         return dead_letter.body
     (record,) = dead_letter.records

@@ -30,19 +30,22 @@ from meshq.tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 RETENTION_SECONDS = 600.0
-"""How long refreshing continues after the last request. Also the length of the history."""
+"""How long the overview keeps being refreshed after the last request, and how much history it keeps."""
 MAX_VIEWERS = 200
 RESERVED_OPERATOR_VIEWERS = 20
-"""The number of `MAX_VIEWERS` slots that are reserved for clients with the operator token."""
+"""How many of the `MAX_VIEWERS` event-stream connections are reserved for clients with the operator token."""
 IDLE_REPORT_INTERVAL_SECONDS = 10.0
 """The interval at which load reports are polled while the overview is not being refreshed."""
 MAX_CALLER_QUERIES_PER_REFRESH = 20
-"""The maximum number of services whose callers are queried per refresh. Services are queried round-robin."""
+"""The maximum number of services whose callers are read from the registry in one refresh of the overview.
+
+Successive refreshes go through the services round-robin.
+"""
 CALLER_TTL_MS = 3_600_000
-"""A service stops counting as a caller this long after its last call."""
+"""How long after its last call a service is still shown as a caller of another service."""
 HISTORY_FIELDS = ("waiting", "inRate", "outRate")
 KEEP_ALIVE_SECONDS = 15.0
-"""The idle time after which a stream sends a comment, so that proxies keep the connection open."""
+"""The idle time after which an event stream sends an SSE comment, so that proxies keep the connection open."""
 
 
 class LiveOverview:
@@ -68,16 +71,16 @@ class LiveOverview:
         self._revision = 0
         self._updated = asyncio.Event()
         self._change_event = b""
-        """The encoded `change` event from the previous revision to the current one."""
+        """The encoded server-sent `change` event, which updates the previous overview to the current one."""
         self._rates = RateTracker()
         self._callers: dict[str, set[str]] = {}
-        """Maps each service to a `caller>topic` entry for each of its callers."""
+        """Maps each service to its callers, as strings of the form `<calling service>><called topic>`."""
         self._problem_started_ms: dict[str, int] = {}
         """Maps each problem's name to the mesh time at which it was first detected."""
         self._updated_at_ms = 0
         self._overview: Overview = {}
         self._overview_event = b""
-        """The encoded `overview` event, built on demand."""
+        """The encoded server-sent `overview` event, which has the whole overview. Empty until a client needs it."""
         self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(
             maxlen=round(RETENTION_SECONDS / refresh_interval)
         )
@@ -86,7 +89,7 @@ class LiveOverview:
         await self._tasks.close()
 
     def start_polling(self) -> None:
-        """Poll the load reports even without clients, so that the first overview already has rates."""
+        """Start polling the instances' load reports, so that the first overview requested already has rates."""
         self._tasks.start(self._poll_reports(), "poll the load reports")
 
     async def _poll_reports(self) -> None:
@@ -220,7 +223,7 @@ class LiveOverview:
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:
-        """Query the callers of the next batch of services, round-robin in the order of `_callers`.
+        """Read the callers of the next batch of services from the registry. Services take turns, in `_callers` order.
 
         Raises:
             UnavailableError: The registry is unavailable.

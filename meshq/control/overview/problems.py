@@ -13,14 +13,14 @@ from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
 from meshq.core.units import pluralize
 
 CRITICAL, WARNING = "bad", "warning"
-"""The severities. Critical means that messages are stuck, failing, or cannot be sent."""
+"""The severity levels of a problem. Critical means that messages are stuck, are failing, or cannot be sent."""
 
 MAX_BACKLOG_AGE_SECONDS = 30.0
-"""A service is falling behind if it has consumers and its oldest message is older than this."""
+"""A service is reported as falling behind if it has consumers and its oldest queued message is older than this."""
 CRITICAL_FAILURE_RATIO, WARNING_FAILURE_RATIO = 0.1, 0.01
-"""The fractions of failed or timed-out messages at which a problem is critical or a warning."""
+"""The fractions of failed or timed-out messages from which a critical problem and a warning are reported."""
 SLOW_VERSION_FACTOR = 5.0
-"""A version is slow if its mean service time is at least this multiple of the fastest version's."""
+"""A version is reported as slow if its mean service time is at least this many times that of the fastest version."""
 SLOW_VERSION_MIN_SECONDS = 0.1
 """A version with a lower mean service time than this is never reported as slow."""
 
@@ -36,7 +36,7 @@ class MeshProblem(NamedTuple):
     remedy: str
     """The suggested action. Commands are enclosed in backticks."""
     service: str | None = None
-    """The service whose dashboard page has the details. If None, the page of `topic` has them."""
+    """The service whose dashboard page has the details, or None if they are on the page of `topic`."""
     topic: str | None = None
     after: float = 0.0
     """The grace period: how long the problem must last before it is reported, in seconds."""
@@ -113,7 +113,10 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
-    """Describe a backlog without a consumer. `queues` is a single queue, or the queues of one subscription."""
+    """Return the problem for queued messages that have no consumer.
+
+    `queues` holds either a single queue or all queues of one subscription.
+    """
     count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
     age = max((item["oldestAgeSeconds"] for item in queues if item["oldestAgeSeconds"] is not None), default=None)
     subscription = parse_subscription_name(queues[0]["queue"])
@@ -171,7 +174,7 @@ _REMEDIES = {
     "starting": "The app has not passed a health check yet, or is waiting for another service: see the app's log.",
     "draining": "The instances are draining: start a new one.",
 }
-"""The remedy for each instance state, in order of priority."""
+"""The suggested action for each state of a not-ready instance. If several states apply, the first is used."""
 
 
 def _dead_letter_problem(name: str, count: int) -> MeshProblem:

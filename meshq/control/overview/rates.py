@@ -15,12 +15,17 @@ from meshq.core.registry.views import NOT_READY_STATES
 
 HALF_WINDOW_MS = 15_000
 MAX_ERRORS_PER_VERSION = 3
-"""The maximum number of not-ready reasons, and of failures, shown per version. Its instances usually report the same.
+"""The maximum number of not-ready reasons, and of failures, that are shown for one version.
+
+A few are enough, because the instances of a version usually report the same errors.
 """
 
 
 class _ReportWindow(NamedTuple):
-    """A sliding window over one instance's reports. `middle` replaces `first` once it is `HALF_WINDOW_MS` old."""
+    """A sliding window over one instance's load reports. Rates are computed between `first` and `last`.
+
+    When `middle` is `HALF_WINDOW_MS` old, the window slides: `middle` becomes the new `first`.
+    """
 
     first: InstanceReport
     middle: InstanceReport
@@ -31,7 +36,10 @@ class _ReportWindow(NamedTuple):
         return (self.last.at_ms - self.first.at_ms) / 1000
 
     def per_second(self, before: object, after: object, *counters: str) -> list[float | None]:
-        """Return each counter's rate. All are None if there is only one report or the process has restarted."""
+        """Return the per-second rate of each named counter, from its values in `before` and `after`.
+
+        All rates are None if the window has only one report, or if a counter decreased because the process restarted.
+        """
         deltas = [getattr(after, counter) - getattr(before, counter) for counter in counters]
         is_valid = self.seconds > 0 and min(deltas) >= 0
         return [delta / self.seconds if is_valid else None for delta in deltas]
@@ -49,14 +57,14 @@ class CallRates(NamedTuple):
 
 
 class Throughput(NamedTuple):
-    """Statistics of the messages of one topic that the instances of one version handled."""
+    """Throughput statistics for one topic, summed over the instances of one service version."""
 
     rate: float | None = None
     """Messages per second."""
     failed_rate: float | None = None
     """Messages per second that were retried or dead-lettered, got no response, or got a status of 500 or above."""
     busy: float | None = None
-    """Seconds of processing per second, summed over all instances."""
+    """The processing time in seconds per elapsed second, summed over all instances (the mean concurrency)."""
     failures: frozenset[str] = frozenset()
     """The latest failure (`InboundStats.last_failure`) of each instance that had failures in the window."""
 

@@ -1,6 +1,7 @@
-"""Builds the overview as named records, so that a subscriber can be sent only the records that changed.
+"""Builds the overview: the state of the mesh that the dashboard and `meshq top` display.
 
-Unknown values are None, never 0.
+It consists of named records, so that a client can be sent only the records that changed. Unknown values are None, never
+0.
 """
 
 from collections import defaultdict
@@ -16,10 +17,10 @@ from meshq.core.units import round_finite
 
 Records = dict[str, dict[str, Any]]
 Overview = dict[str, Records]
-"""Records by kind (such as `services` or `topics`), then by name."""
+"""The overview's JSON records, keyed by kind (such as `services` or `topics`) and then by name."""
 
 WORK_QUEUE_KINDS = ("call", "work", "key", "event")
-"""The kinds of queues whose messages a service must handle."""
+"""The kinds of queues that hold the calls and events which a service must handle."""
 _BACKLOG_QUEUE_KINDS = (*WORK_QUEUE_KINDS, "results", "log")
 
 
@@ -143,7 +144,10 @@ def _sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
 
 
 def build_call_records(call_rates: Mapping[tuple[str, str], CallRates], callers: Iterable[str]) -> Records:
-    """Return the call records, keyed by `caller>topic`. A caller that sends only durable calls has no rate."""
+    """Return a JSON record for each pair of calling service and called topic, keyed by `caller>topic`.
+
+    The rate is None for a caller that sends only durable calls.
+    """
     rates_by_name = {f"{caller}>{topic}": rates for (caller, topic), rates in call_rates.items()}
     return {
         name: _call_record(name, rates_by_name.get(name, CallRates())) for name in sorted({*rates_by_name, *callers})

@@ -19,15 +19,15 @@ STARTUP_TIME_SIGMA = 0.35
 """Standard deviation of the logarithm of the startup time, which is log-normally distributed."""
 MAX_STARTUP_SAMPLES = 50
 REQUIRED_IDLE_REPORTS = 2
-"""Idle reports required before a draining replica is removed, as in `meshq.scaling.direct`.
+"""The number of load reports with nothing in flight after which a draining replica is removed.
 
-Two are needed because the first may predate the drain command.
+As in `meshq.scaling.direct`, two are needed because the first may predate the drain command.
 """
 
 STARTING, READY, DRAINING, TERMINATED = range(4)
 
 Message = tuple[float, ...]
-"""Arrival time and service time, in seconds."""
+"""A simulated message: its arrival time and its service time, in seconds."""
 
 
 @dataclass(slots=True, eq=False)
@@ -38,7 +38,7 @@ class SimulatedPod:
     ready_at: float = math.inf
     in_flight: int = 0
     reported_in_flight: int = 0
-    """`in_flight` at its last report."""
+    """The value of `in_flight` in the replica's last load report."""
     idle_reports: int = 0
     state: int = STARTING
 
@@ -59,7 +59,10 @@ class SimulatedCluster:
         """A heap of (time, sequence number, method, replica, message, time of scheduling)."""
         self._sequence = 0
         self._free_slots: deque[SimulatedPod] = deque()
-        """One entry per free slot. Entries of replicas that are no longer ready are skipped."""
+        """The replicas that can take a message, each listed once per free concurrency slot.
+
+        Entries for replicas that are no longer ready are skipped when messages are dispatched.
+        """
         self._terminating: list[SimulatedPod] = []
         self.queue: deque[Message] = deque()
         self.pods: list[SimulatedPod] = []
@@ -148,7 +151,10 @@ class SimulatedCluster:
             self._schedule(now + startup_seconds, self._on_pod_started, pod, None, now)
 
     def _deletion_rank(self, pod: SimulatedPod) -> tuple[float, ...]:
-        """Return the deletion sort key: replicas that are not ready first, then the least busy, then the newest."""
+        """Return the sort key that determines which replicas are removed first in a scale-down.
+
+        Replicas that are not ready go first, then the least busy, then the newest.
+        """
         return pod.state == READY, pod.reported_in_flight, -pod.ready_at, -pod.created_at
 
     def _on_pod_started(self, pod: SimulatedPod, _: None, created_at: float, now: float) -> None:

@@ -1,4 +1,7 @@
-"""Replays a trace second by second, giving the recommender the delayed, noisy statistics of a real mesh."""
+"""Replays a traffic trace second by second through the scaling algorithm.
+
+The algorithm gets delayed and noisy statistics, as it would in a real mesh.
+"""
 
 import itertools
 import math
@@ -36,9 +39,9 @@ class SimulatedRun:
             phases.randrange(int(SAMPLE_INTERVAL_SECONDS)) for _ in range(3)
         )
         self._counts = NO_COUNTS
-        """The broker's statistics, as fields of a Sample."""
+        """The simulated broker's latest queue statistics, as keyword arguments for `Sample`."""
         self._reports = NO_REPORTS
-        """The sidecars' reports, as fields of a Sample."""
+        """The simulated sidecars' latest load reports, as keyword arguments for `Sample`."""
         self._busy = self._busy_squares = 0.0
         self._history = EMPTY_HISTORY
         self._changes = [ReplicaChange(0.0, trace.replicas)]

@@ -19,7 +19,7 @@ COLUMNS = ("at", "service")
 CSV_HEADER = ",".join(COLUMNS)
 MAX_MESSAGES = 1_000_000
 TAIL_SECONDS = 60.0
-"""Time simulated after the last message if the file has no `lasts` key."""
+"""How long the simulation continues after the last message if the trace file does not set its duration (`lasts`)."""
 
 
 class InvalidTraceError(ValueError):
@@ -41,7 +41,7 @@ class Outage(NamedTuple):
 
     span: TimeRange
     stats_missing: bool = False
-    """True if the broker responds without statistics (keda#7180), False if the request fails."""
+    """True if the broker responds without statistics (KEDA issue 7180), False if the request fails."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,11 +52,14 @@ class Trace:
     arrivals: tuple[tuple[float, float], ...]
     """Each message's arrival time and service time in seconds, sorted by arrival."""
     duration: float
-    """Length of the replay in seconds. Messages still queued at the end count with their wait so far."""
+    """The length of the simulation, in seconds.
+
+    A message that is still queued at the end is counted with the time that it has waited until then.
+    """
     slots: int = 1
     """Number of messages that one instance processes concurrently."""
     replicas: int = 0
-    """Instances that are ready at the start."""
+    """The number of replicas that are ready when the simulation starts."""
     policy: ScalingPolicy = field(default_factory=ScalingPolicy)
     startup: float = 12.0
     """Median time from requesting a replica to its first message, in seconds."""
@@ -224,4 +227,7 @@ _FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
     "grace": parse_seconds,
 }
 KEYS = (*_FIELD_PARSERS, *scaling_policy.POLICY_KEYS, "outage", "note")
-"""The valid keys. `outage` and `note` can be repeated. Policy keys use route policy syntax: `wait: 10s`."""
+"""The valid keys of a trace file's `# key: value` lines.
+
+`outage` and `note` can be repeated. Scaling policy keys use the route policy's syntax, such as `wait: 10s`.
+"""

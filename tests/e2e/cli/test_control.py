@@ -31,7 +31,7 @@ def run_control_api(*arguments: str, **env: str) -> Iterator[str]:
     )
     assert process.stderr is not None
     try:
-        assert any("control API of mesh trial on" in line for line in process.stderr)
+        assert any("control API for mesh trial is listening on" in line for line in process.stderr)
         yield f"http://{LOOPBACK}:{port}"
     finally:
         process.send_signal(signal.SIGTERM)

@@ -474,7 +474,7 @@ def test_documented_install_steps_enable_call_between_two_pods(
         control = set_up_mesh(kube, policy, administrator)
         node = ProcessNode(kube, tmp_path, stack)
         control_process = node.run(control, control["spec"]["containers"][0], "--port", "0")
-        wait_for(lambda: control_process.has_logged("control API of mesh"), TIMEOUT_SECONDS, "the control API")
+        wait_for(lambda: control_process.has_logged("control API for mesh"), TIMEOUT_SECONDS, "the control API")
 
         ports = {service: free_port() for service in (shop, orders)}
         for service, own in ports.items():

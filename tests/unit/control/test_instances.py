@@ -70,7 +70,7 @@ async def test_drain_request_sets_the_drain_command(harness: Harness) -> None:
         ("POST", PAUSE, {"for": 0}, 400, "for: 0 is not between 1ms and 366d"),
         ("POST", PAUSE, {"for": -1}, 400, "for: '-1.000s' is not a duration"),
         ("POST", PAUSE, {"fro": "5m"}, 400, "fro: no such key"),
-        ("POST", PAUSE, [1], 400, "body: give a map"),
+        ("POST", PAUSE, [1], 400, "body: must be a map"),
         ("POST", "/v1/instances/host-a/restart", {}, 404, "no such path; this API has /v1/"),
         ("GET", "/v1/instances/nobody", None, 404, "there is no instance 'nobody'"),
         ("GET", "/v1/services/orders/instances/nobody", None, 404, "there is no instance 'nobody' of orders"),

@@ -128,7 +128,7 @@ def test_every_key_is_parsed() -> None:
         ("- a\n", "the file must hold a map with mesh:, broker: and apps:"),
         ("mesh: shop\n", "apps: is required"),
         ("apps: []\n", "line 1: apps: is empty"),
-        ("apps: {}\n", "line 1: apps: give a list"),
+        ("apps: {}\n", "line 1: apps: must be a list"),
         ("apps:\n  - 5\n", "line 2: apps[0]: is not a map with service, version and command"),
         ("mesh: a\nmesh: b\n", 'line 2: not YAML: found duplicate key "mesh" with value "b" (original value: "a")'),
         (f"mesh: No_\napps:\n{APP}}}\n", "line 1: mesh: 'No_' is not a name of up to 40 lower-case letters, digits and hyphens"),
@@ -151,18 +151,18 @@ def test_every_key_is_parsed() -> None:
         (mesh_with_app("sidecar_port: 1"), "line 2: apps[0] (orders).sidecar_port: no such key; did you mean sidecarPort?"),
         (mesh_with_app("port: 70000"), "line 2: apps[0] (orders).port: must be less than or equal to 65535"),
         (mesh_with_app("port: -1"), "line 2: apps[0] (orders).port: must be greater than or equal to 0"),
-        (mesh_with_app("port: http"), "line 2: apps[0] (orders).port: give a whole number"),
+        (mesh_with_app("port: http"), "line 2: apps[0] (orders).port: must be a whole number"),
         (mesh_with_app("replicas: 0"), "line 2: apps[0] (orders).replicas: must be greater than or equal to 1"),
-        (mesh_with_app("replicas: 1.5"), "line 2: apps[0] (orders).replicas: give a whole number"),
+        (mesh_with_app("replicas: 1.5"), "line 2: apps[0] (orders).replicas: must be a whole number"),
         (mesh_with_app("health: healthz"), "line 2: apps[0] (orders).health: 'healthz' is not a path such as /healthz"),
-        (mesh_with_app("proxy: maybe"), "line 2: apps[0] (orders).proxy: give true or false"),
-        (mesh_with_app("env: [A]"), "line 2: apps[0] (orders).env: give a map"),
+        (mesh_with_app("proxy: maybe"), "line 2: apps[0] (orders).proxy: must be true or false"),
+        (mesh_with_app("env: [A]"), "line 2: apps[0] (orders).env: must be a map"),
         (mesh_with_app("env: {A: }"), 'line 2: apps[0] (orders).env.A: has no value: write "" for an empty string'),
         (mesh_with_app("env: {A: [1]}"), "line 2: apps[0] (orders).env.A: must be text or a number"),
         (mesh_with_app("env: {A-B: x}"), "line 2: apps[0] (orders).env.A-B: 'A-B' is not a valid environment variable name"),
-        (mesh_with_app("intercept: {web: billing}"), "line 2: apps[0] (orders).intercept.web: give a whole number"),
+        (mesh_with_app("intercept: {web: billing}"), "line 2: apps[0] (orders).intercept.web: must be a whole number"),
         (mesh_with_app("intercept: {0: billing}"), "line 2: apps[0] (orders).intercept.0: must be greater than or equal to 1"),
-        (mesh_with_app("scale: 5"), "line 2: apps[0] (orders).scale: give a map"),
+        (mesh_with_app("scale: 5"), "line 2: apps[0] (orders).scale: must be a map"),
         (mesh_with_app("scale: {mim: 0}"), "line 2: apps[0] (orders).scale.mim: no such key; did you mean min?"),
         (mesh_with_app("scale: {min: 21}"), "line 2: apps[0] (orders).scale.min: 21 is above max, which is 20"),
         (mesh_with_app("scale: {max: 0}"), "line 2: apps[0] (orders).scale.max: must be greater than or equal to 1 (given: 0)"),
@@ -221,7 +221,7 @@ def test_impossible_date_is_reported_with_its_line_and_the_other_errors() -> Non
         mesh_with_app("subscribe: [{event: a, path: /a, mode: replay, from: 2026-02-30}],\n     port: true")
     )
     assert date.startswith("line 2: apps[0] (orders).subscribe[0].from: '2026-02-30' is not")
-    assert port.startswith("line 3: apps[0] (orders).port: give a whole number")
+    assert port.startswith("line 3: apps[0] (orders).port: must be a whole number")
 
 
 def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
