@@ -10,9 +10,12 @@ from meshq.interfaces import BroadcastChannel, Clock, Registry, RegistryUnavaila
 from meshq.tasks import BackgroundTasks
 
 REPORT_INTERVAL_SECONDS = 1.0
-"""Minimum time between two activations of the same topic."""
+"""Minimum time between two scale-from-zero signals for the same topic."""
 MAX_TOPICS = 1000
-"""Maximum number of topics activated per interval. Bounded because callers can send to arbitrary names."""
+"""Maximum number of topics that can be activated per `REPORT_INTERVAL_SECONDS`.
+
+The number is bounded because callers can send messages to arbitrary names.
+"""
 
 
 class Activator:
@@ -23,12 +26,15 @@ class Activator:
         self._clock = clock
         self._tasks = tasks
         self._reported_at: dict[str, float] = {}
-        """Time of the last activation by topic, oldest first."""
+        """Maps each topic to the monotonic time of its last scale-from-zero signal, oldest first."""
         self._pending: list[str] = []
         self._is_flushing = False
 
     def activate(self, topic: str) -> None:
-        """Report that a message was sent to `topic`, which may also be the name of a subscription queue."""
+        """Schedule a scale-from-zero signal for `topic`, unless one was sent recently.
+
+        `topic` may also be the name of a subscription queue.
+        """
         now = self._clock.monotonic()
         last = self._reported_at.get(topic)
         if last is not None and now < last + REPORT_INTERVAL_SECONDS:

@@ -15,7 +15,7 @@ DEFAULT_BACKLOG_LIMIT = 100_000
 """Maximum number of ready messages in a queue, unless the service's route policy sets another limit."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_IDLE_POLLS = 5
-"""A queue is no longer tracked after this many polls without a message sent to it."""
+"""Number of consecutive polls without a message sent to a queue, after which its length is no longer polled."""
 MAX_TRACKED_QUEUES = 1000
 STATS_TIMEOUT_SECONDS = 10.0
 
@@ -39,7 +39,7 @@ class BacklogLimiter:
         self._depths: dict[str, _QueueDepth] = {}
 
     def __call__(self, service: str, queue: str) -> Problem | None:
-        """Return a problem if `queue` has reached the backlog limit of `service`, otherwise None."""
+        """Return an `overloaded` error if `queue` has reached the backlog limit of `service`, otherwise None."""
         depth = self._depths.get(queue)
         if depth is None:
             if len(self._depths) < MAX_TRACKED_QUEUES:

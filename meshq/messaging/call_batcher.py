@@ -42,15 +42,15 @@ class CallBatcher:
         """Calls collected in this event-loop iteration, by (topic, remaining milliseconds)."""
         self._batch_size_snapshot = sender.snapshots.snapshot
         self._batch_sizes: dict[str, int] = {}
-        """Maximum calls per message by topic, computed from `_batch_size_snapshot`."""
+        """Maps each topic to its maximum number of calls per broker message, cached for `_batch_size_snapshot`."""
         self._unsent: dict[str, None] = {}
         """IDs of the calls that are buffered until the broker accepts messages again, in order."""
         self._can_send = False
         self._unavailable_since = sender.clock.monotonic()
         self._to_resend: set[str] = set()
-        """IDs of the calls to resend after reconnecting."""
+        """IDs of the calls to resend once the broker connection is restored."""
         self._sent_batches: dict[str, list[str]] = {}
-        """IDs of the remaining calls in each sent batch, by message ID (the ID of the batch's first call)."""
+        """Maps the message ID of each sent batch, which is the ID of its first call, to the IDs of its other calls."""
         self._prune_threshold = 0
         self._broker.on_state_change(lambda _: self.on_broker_state())
         self.on_broker_state()
@@ -59,11 +59,11 @@ class CallBatcher:
         """Send a call immediately, in a batch at the end of this loop iteration, or once the broker is available.
 
         Args:
-            pending: A call that is already in the table.
+            pending: A call that is already in the table of pending calls.
             has_full_timeout: True if no deadline shortens the call's timeout. Only such calls are batched.
 
         Returns:
-            The problem if the call can be neither sent nor buffered, otherwise None.
+            An error if the call can be neither sent nor buffered, otherwise None.
         """
         is_batchable = (
             has_full_timeout
@@ -114,7 +114,7 @@ class CallBatcher:
         self._can_send = can_send
 
     def _send(self, pending: PendingCall, remaining_ms: int) -> Problem | None:
-        """Send or buffer the call, and return the problem if neither is possible."""
+        """Send the call, or buffer it until the broker is available. Return an error if neither is possible."""
         if self._publish(pending, pending.message, remaining_ms):
             return None
         max_message_bytes = self._broker.max_message_bytes
@@ -123,7 +123,7 @@ class CallBatcher:
         return None if self._hold(pending.id) else self._build_send_problem()
 
     def _build_send_problem(self) -> Problem:
-        """Return the problem that describes why calls cannot be sent now."""
+        """Return the error that describes why calls cannot be sent to the broker now."""
         state = self._broker.state
         if state.can_publish and state.can_consume:
             return Problem(

@@ -40,7 +40,7 @@ class CallCounts:
             count.expired += 1
 
     def forget(self, pending: PendingCall) -> None:
-        """Drop the counters of the call's topic, because the topic does not exist."""
+        """Drop the counters of the call's topic, after the broker has reported that the topic has no queue."""
         if not pending.call.key:
             self._topics.pop(pending.route.topic, None)
 

@@ -156,7 +156,7 @@ class Caller:
         return noop
 
     def _record_route_use(self, route: Route, now: float, *, should_activate: bool) -> None:
-        """Record that a call uses this route."""
+        """Record that the route's topic was called, and signal scale from zero if the route requires it."""
         self.sender.usage.record(route.topic, now)
         if route.topic_to_activate and should_activate:
             self._activate(route.topic_to_activate)
@@ -327,7 +327,7 @@ class Caller:
         return durable_call.abandon
 
     def _check_durable_call(self, call: Call, durable: DurableOptions, destination: Destination) -> Problem | None:
-        """Return the problem that prevents sending a durable call, if any.
+        """Return the error that prevents sending a durable call, or None if it can be sent.
 
         Broker permissions are not checked here, because `DurablePublisher` checks them.
         """
@@ -456,7 +456,7 @@ class DurableCall:
     started_at: float
     request: Request | None = None
     publication: Publication | None = None
-    """Like `request`, retained only until the call is accepted."""
+    """The message to publish. It and `request` are reset to None once the call is accepted, to free memory."""
     wait_seconds: int = 0
     """How long the caller waits for the app's response; 0 once it has stopped waiting."""
     accepted: bool = False

@@ -6,13 +6,16 @@ from meshq.interfaces import Clock
 
 DENIAL_TTL_SECONDS = 5.0
 REPLY_DENIAL_TTL_SECONDS = 60.0
-"""How long a denied reply is cached. Longer than for other messages, because callers control when we reply."""
+"""How long to cache the broker's refusal to let this service publish a reply to one caller.
+
+It is longer than `DENIAL_TTL_SECONDS`, because any caller can trigger another attempt by sending a request.
+"""
 MAX_REPLY_DENIALS = 5
 UNVERIFIED_CALLER_KEY = "?"
-"""Cache key for replies to callers that the broker has not authenticated.
+"""Cache key that stands for all replies to callers that the broker has not authenticated.
 
-Once the broker has denied replies to `MAX_REPLY_DENIALS` services, this key is denied too, because such a caller can
-claim a different name in every request.
+Once the broker has denied permission to reply to `MAX_REPLY_DENIALS` services, a denial is cached under this key too.
+Unauthenticated callers then get no replies, because they can claim a different service name in every request.
 """
 
 
@@ -25,10 +28,16 @@ class DenialCache:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._entries: dict[tuple[str, str], tuple[float, Problem]] = {}
-        """(Expiry time, problem) by (exchange, permission scope). An empty scope covers the whole exchange."""
+        """Maps (exchange, permission scope) to the denial's expiry time and error.
+
+        The scope is the result of `_permission_scope`. An empty scope covers the whole exchange.
+        """
 
     def add(self, exchange: str, key: str, reason: str) -> Problem:
-        """Cache a denial and return its problem. An empty routing `key` denies the whole exchange."""
+        """Cache that the broker denied permission to publish, and return the error to report to callers.
+
+        An empty routing `key` denies the whole exchange.
+        """
         now = self._clock.monotonic()
         problem = Problem(Code.DENIED, reason)
         self._entries = {denied_key: denial for denied_key, denial in self._entries.items() if denial[0] > now}

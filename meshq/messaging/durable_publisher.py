@@ -25,23 +25,23 @@ from meshq.messaging.denial_cache import DenialCache
 
 MAX_PENDING_MESSAGES = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
-"""With `MAX_PENDING_MESSAGES`, the limit on pending messages. Further messages are rejected as `overloaded`."""
+"""Maximum total size of the messages that await a publisher confirm. Further messages get `overloaded`."""
 RETRY_WINDOW_SECONDS = {
     PublishOutcome.UNAVAILABLE: 2.0,
     PublishOutcome.FULL: 2.0,
     PublishOutcome.REJECTED: 5.0,
     PublishOutcome.UNKNOWN: 10.0,
 }
-"""How long to keep retrying after each kind of failure.
+"""How long to keep retrying a publication after each kind of failure.
 
 Failover to another node takes under 2 s, a queue leader election a few seconds, and both together under 10 s. The
 window for UNAVAILABLE starts when the broker connection was lost.
 """
 MAX_PENDING_SECONDS = 30.0
-"""Maximum time that a message can be pending.
+"""Maximum time that a message can wait for a publisher confirm or for the spool, before it fails.
 
-An unconfirmed message usually becomes UNKNOWN much earlier. This limit is for messages written just as the broker began
-to block publishers.
+A missing confirm is usually reported much earlier, as `PublishOutcome.UNKNOWN`. This limit is for messages written just
+as the broker began to block publishers.
 """
 TICK_INTERVAL_SECONDS = 0.1
 INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 1.0
@@ -63,7 +63,7 @@ DEADLINE_PASSED_DETAIL = "the deadline passed before the broker accepted the mes
 
 
 def with_expiration(publication: Publication, clock: Clock) -> Publication | None:
-    """Return the message with its remaining time as expiration, or None if its deadline has passed."""
+    """Return the message with its AMQP expiration set to the time until its deadline, or None if that has passed."""
     if publication.deadline_ms is None:
         return publication
     remaining_ms = publication.deadline_ms - clock.mesh_ms()
@@ -97,7 +97,7 @@ class _PendingMessage:
     last_outcome: PublishOutcome | None = None
     """The result of the last failed attempt."""
     maybe_published: bool = False
-    """Whether any attempt ended as UNKNOWN, in which case the broker may have the message."""
+    """Whether any attempt to publish had an unknown outcome, in which case the broker may have the message."""
     spooling: bool = False
     """Whether the message was passed to the spool and the write has not completed yet."""
 
@@ -249,7 +249,7 @@ class DurablePublisher:
             self._unavailable_since = now
 
     def _retry_due(self, due_by: float) -> None:
-        """Retry the due messages in order, until the broker accepts no more."""
+        """Republish the messages whose retry is due by `due_by`, in order, until the broker is unavailable or full."""
         for pending in [message for message in self._retry_queue if message.next_attempt_at <= due_by]:
             if pending not in self._retry_queue:
                 continue
@@ -287,7 +287,7 @@ class DurablePublisher:
         return list(takewhile(lambda pending: pending.started_at + seconds <= now, self._pending))
 
     def _stop_retrying(self, pending: _PendingMessage) -> None:
-        """Stop retrying with the broker: spool the message if possible, otherwise fail it."""
+        """Stop retrying to publish the message. Write it to the spool if there is one, otherwise report an error."""
         self._retry_queue.pop(pending, None)
         if self._spool is not None:
             self._write_to_spool(self._spool, pending)
@@ -335,7 +335,7 @@ class DurablePublisher:
 
 
 def _check_missing_queue(publication: Publication) -> Problem | None:
-    """Return a problem if an unroutable native message was addressed directly to a queue.
+    """Return an error if an unroutable native AMQP message was addressed directly to a queue, otherwise None.
 
     An exchange may have no subscribers, but a named queue must exist.
     """

@@ -63,7 +63,7 @@ _JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
 
 
 class _PublishContext(NamedTuple):
-    """The values that all events of one request share."""
+    """The values that all events of one publish request share, such as the topic and the deadline."""
 
     topic: str
     defaults: AttributeDefaults
@@ -163,7 +163,8 @@ class EventPublisher:
         control, started_at, now_ms = request_headers.control, self._clock.monotonic(), self._clock.mesh_ms()
         if b"meshq-callback" in control:
             raise problem_error(
-                Code.BAD_HEADER, "Meshq-Callback: an event has no result, because subscribers' responses are discarded"
+                Code.BAD_HEADER,
+                "Meshq-Callback: an event has no result, because subscribers' responses are discarded: omit the header",
             )
         deadline_ms = parse_deadline_header(control)
         if deadline_ms is not None and deadline_ms <= now_ms:
@@ -179,7 +180,7 @@ class EventPublisher:
         )
 
     def _build_common_headers(self, request_headers: SplitHeaders) -> Headers:
-        """Return the headers to send to subscribers. Host named this sidecar, so it is replaced with `localhost`."""
+        """Return the headers to send to subscribers. `Host` addressed this sidecar, so it is set to `localhost`."""
         return [(b"Host", b"localhost"), *(pair for pair in request_headers.headers if pair[0].lower() != b"host")]
 
     def _build_publication(self, event: EncodedEvent, event_id: str, key: str, context: _PublishContext) -> Publication:

@@ -24,7 +24,10 @@ class TrafficMirror:
         self._queue_lookup = queue_lookup
 
     def mirror_request_reply(self, topic: str, service: str, request: Request, priority: int | None) -> None:
-        """Mirror `request` to `topic`. Call this after the event-loop iteration that sends the original call."""
+        """Send a copy of a request-reply call to `topic`.
+
+        Call this method only after the event-loop iteration in which the original call is sent.
+        """
         destination = call_destination(topic, request.key)
         if self._sender.check_destination(service, destination) is not None:
             self._count(sent=False)
@@ -72,7 +75,7 @@ class TrafficMirror:
 
 
 DURABLE_MIRROR_TTL_MS = 60_000
-"""Time to live of a mirrored durable call that has no deadline. An older copy is no longer useful."""
+"""Time to live of the mirrored copy of a durable call that has no deadline."""
 
 
 def build_mirror_request(request: Request, message_id: str, delay: int = 0) -> Request:

@@ -74,7 +74,7 @@ class PendingCalls(Generic[T]):
     def __init__(self, max_calls: int, max_bytes: int) -> None:
         self.set_limits(max_calls, max_bytes)
         self._calls: dict[str, tuple[float, int, T]] = {}
-        """(Monotonic deadline in seconds, size in bytes, entry) by call ID."""
+        """Maps each call ID to its monotonic deadline in seconds, its size in bytes, and the stored entry."""
         self._heap: list[tuple[float, str]] = []
         self.bytes = 0
 

@@ -27,7 +27,7 @@ class DurableQueueLookup:
         self._clock = clock
         self._tasks = tasks
         self._cache: dict[str, tuple[float, bool]] = {}
-        """(Monotonic time of the lookup, whether the queue exists) by queue name."""
+        """Maps each queue name to the monotonic time of its last lookup and whether the queue existed."""
         self._waiters: dict[str, list[LookupCallback]] = {}
 
     def check_exists(self, topic: str, key: str, callback: LookupCallback) -> None:
@@ -36,7 +36,8 @@ class DurableQueueLookup:
         Args:
             topic: The target topic.
             key: The call's ordering key, or empty for none.
-            callback: Called with the result, possibly before this method returns. The result is True if unknown.
+            callback: Called with whether the queue exists, possibly before this method returns. If the lookup fails,
+                the queue is assumed to exist.
         """
         queue = topology.key_queue(topic, 0) if key else topology.work_queue(topic)
         cached_at, exists = self._cache.get(queue, (0.0, False))

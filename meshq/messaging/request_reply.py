@@ -36,16 +36,19 @@ logger = logging.getLogger(__name__)
 
 MAX_PENDING_CALLS = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
-"""With `MAX_PENDING_CALLS`, the limit on pending calls. Further calls are rejected as `overloaded`."""
+"""Maximum total size of the calls that await a reply. Further calls are rejected as `overloaded`."""
 MAX_SHARE_PER_SERVICE = 0.5
-"""Fraction of the pending-call limit that one service can use, so that a slow service cannot starve others."""
+"""Fraction of the pending-call limit that calls to one service can use.
+
+This prevents one slow service from blocking calls to all other services.
+"""
 MAX_REPLY_BYTES = 4 * 2**20
-"""Maximum size of a reply from an external AMQP client. Other replies are limited by the sending sidecar."""
+"""Maximum size of a reply from an external AMQP client. Within the mesh, the replying sidecar limits the size."""
 MAX_EXPECTED_REPLIES = 10_000
 """Maximum number of durable calls whose callers are waiting for the reply (`wait=N`)."""
 
 ReplyCallback = Callable[[Response | ErrorReply | None], None]
-"""Called with the reply, or with None on timeout."""
+"""Callback that receives the reply to a durable call, or None if the wait for the reply times out."""
 
 
 class ExpectedReply(NamedTuple):
@@ -185,7 +188,7 @@ class RequestReplyClient:
     def _on_native_reply(self, call_id: str, delivery: Delivery) -> None:
         """Handle a reply from an external AMQP client.
 
-        The sender is not verified: only a recipient of the call can have its ID.
+        The reply's sender is not authenticated, because only a client that received the call can know its random ID.
         """
         pending = self._calls.get(call_id)
         if pending is None or pending.native_properties is None:
@@ -197,7 +200,10 @@ class RequestReplyClient:
             self._respond(pending, response)
 
     def _decode_native_reply(self, pending: PendingCall, delivery: Delivery) -> HttpResponse | None:
-        """Convert a native reply to an HTTP response, or return None if it is not the final reply."""
+        """Convert an external AMQP client's reply to an HTTP response.
+
+        Returns None for an intermediate Celery task state, after which the final result is still to come.
+        """
         worker, size = pending.route.worker, len(delivery.body)
         if size <= self._max_reply_bytes:
             try:
@@ -264,9 +270,9 @@ class RequestReplyClient:
                 self._reject(call_id, problem)
 
     def on_sends_lost(self) -> None:
-        """Resend the calls that are safe to retry, because recent calls may not have reached the broker.
+        """Schedule a resend of the sent calls that are safe to retry, because they may not have reached the broker.
 
-        The other calls remain pending, because replies can still arrive.
+        Calls that are not safe to retry remain pending, because their replies can still arrive.
         """
         for call_id, pending in self._batcher.get_sent_calls():
             if pending.can_resend:
@@ -299,7 +305,7 @@ class RequestReplyClient:
         self._respond(pending, as_response(message, pending.call.method))
 
     def _pop(self, call_id: str) -> PendingCall | None:
-        """Remove a call from the table, if it is there."""
+        """Remove and return a pending call, or return None if no call with this ID is pending."""
         pending = self._calls.pop(call_id)
         if pending is not None:
             self._release(pending)

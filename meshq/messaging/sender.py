@@ -29,11 +29,14 @@ class SnapshotSource(Protocol):
 
 
 BacklogCheck = Callable[[str, str], Problem | None]
-"""Takes a service and a queue name. Returns a problem if the queue's backlog is at its limit, otherwise None."""
+"""Function that takes a service and a queue name, and returns an error if the queue is at its backlog limit."""
 
 
 MIN_RESEND_DELAY_SECONDS, RESEND_WINDOW_SECONDS = 0.1, 10.0
-"""Minimum delay and total window for resending unroutable calls while a version's first instance is starting."""
+"""Minimum delay before an unroutable call is resent, and the total time for which it is resent.
+
+Unroutable calls are resent only while the first instance of the called version is starting and declaring its queues.
+"""
 
 
 @dataclass(slots=True)
@@ -58,7 +61,7 @@ class Sender:
         self.random_bytes = BufferedRandom()
 
     def check_destination(self, service: str, destination: Destination) -> Problem | None:
-        """Return a problem if the broker denies `destination` or its backlog is at the limit, otherwise None."""
+        """Return an error if publishing to `destination` is not permitted or its queue is at the backlog limit."""
         denied = self.denials.find(destination.exchange, destination.key)
         return self.check_backlog(service, destination.queue) if denied is None and destination.queue else denied
 

@@ -1,7 +1,10 @@
 """Tracks which topics an instance calls, for its usage reports to the registry."""
 
 MAX_TRACKED_TOPICS = 10_000
-"""Maximum number of tracked topics. An app calls only a few; a nonexistent one is dropped once unroutable."""
+"""Maximum number of called topics that are tracked for usage reports.
+
+An app normally calls only a few topics. A nonexistent topic is removed when a message to it turns out to be unroutable.
+"""
 REPORT_INTERVAL_SECONDS = 60.0
 """Minimum time between two usage reports for the same topic."""
 
@@ -11,9 +14,9 @@ class TopicUsage:
 
     def __init__(self) -> None:
         self._sent_at: dict[str, float] = {}
-        """Time of the last message by topic."""
+        """Maps each topic to the monotonic time at which the last message was sent to it."""
         self._reported_at: dict[str, float] = {}
-        """Time of the last report by topic."""
+        """Maps each topic to the monotonic time at which its usage was last reported to the registry."""
 
     def record(self, topic: str, now: float) -> None:
         if topic in self._sent_at or len(self._sent_at) < MAX_TRACKED_TOPICS:
@@ -23,7 +26,11 @@ class TopicUsage:
         self._sent_at.pop(topic, None)
 
     def get_due_topics(self, now: float) -> list[str]:
-        """Return the topics used since their last report, if that is at least `REPORT_INTERVAL_SECONDS` old."""
+        """Return the topics whose usage should be reported to the registry now.
+
+        A topic is due if it was never reported, or if it was used since a report that is at least
+        `REPORT_INTERVAL_SECONDS` old.
+        """
         return [
             topic
             for topic, sent_at in self._sent_at.items()

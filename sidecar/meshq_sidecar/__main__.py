@@ -13,7 +13,7 @@ from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, load_set
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command. It exits with 0 after a graceful shutdown, and with 64 if a setting is invalid."""
+    """Run `meshq-sidecar`. The process exits with 0 after a graceful shutdown, and with 64 if a setting is invalid."""
     args = list(sys.argv[1:] if arguments is None else arguments)
     with require_extra("sidecar", "meshq-sidecar"):
         import uvloop  # noqa: F401 - reports a missing extra before any invalid setting

@@ -75,12 +75,12 @@ PROBE_TIMEOUT_SECONDS = 2.0
 MIN_SHUTDOWN_GRACE_SECONDS = 1.0
 """Minimum time that a stopping sidecar waits for the app's outbound calls to complete."""
 DEREGISTER_TIMEOUT_SECONDS = 0.5
-"""Time allowed for deregistering. After a timeout, the instance is removed when its lease expires."""
+"""Time allowed for deregistering at shutdown. If it is exceeded, the registry removes the instance by lease expiry."""
 TOO_MANY_REQUESTS = 429
 
 
 class Sidecar:
-    """One sidecar. Call `start`, and later `drain` and then `stop`.
+    """A sidecar with all its components. Call `start`, and at shutdown `drain` followed by `stop`.
 
     Args:
         settings: The configuration. `settings.instance` must be set.
@@ -122,7 +122,10 @@ class Sidecar:
         self._majors = settings.served_majors
         self._topics = tuple(names.topic_name(settings.service, major) for major in self._majors)
         self._serving = asyncio.Event()
-        """Set once the app can receive messages: at startup if it has a port, otherwise by its first serving link."""
+        """Event that is set once the app can receive messages.
+
+        That is at startup if the app has an HTTP port, and otherwise when it first opens a link that has handlers.
+        """
         if settings.app_port is not None:
             self._serving.set()
         self._verifies_callers = broker.user == settings.service
@@ -439,9 +442,9 @@ class Sidecar:
             await self._membership.wait_for_first_snapshot()
             self._tasks.start(self.health.run(), "probe the app")
         logger.info(
-            "started %s %s as instance %s: port %d, admin on %d, %s",
+            "started %s %s as instance %s: listening on port %d, admin port %d, %s",
             settings.service, settings.service_version, settings.instance, settings.port, settings.admin_port,
-            "no mesh DNS" if self._listeners.dns_error else f"DNS on {settings.dns_port}",
+            "no mesh DNS" if self._listeners.dns_error else f"DNS port {settings.dns_port}",
         )  # fmt: skip
 
     async def _adopt_existing_queues(self) -> None:
@@ -450,7 +453,8 @@ class Sidecar:
             return
         self._queues.ordered = any(map(is_partition_queue, existing_queues))
         logger.warning(
-            "MESHQ_%s=0 has no effect yet: stop the service, delete %s if they are empty, and start it again",
+            "MESHQ_%s=0 has no effect yet, because queues from an earlier run exist: "
+            "stop the service, delete %s if they are empty, and start it again",
             "ORDERED" if self._queues.durable else "DURABLE",
             ", ".join(f"{queue[:-1]}*" if is_partition_queue(queue) else queue for queue in existing_queues),
         )
@@ -521,21 +525,24 @@ class Sidecar:
 
     @property
     def _app_connection_limit(self) -> int | None:
-        """The observed number of connections that the app serves concurrently; None if unknown or it uses links."""
+        """The observed number of HTTP connections that the app serves concurrently.
+
+        None if the number is unknown, or if the app receives its messages over links instead of HTTP.
+        """
         return None if self._http_client is None or self._links.is_serving else self._http_client.app_connection_limit
 
     def _get_learned_capacity(self) -> int | None:
-        """Return the learned concurrency limit, or None unless it is below the configured one."""
+        """Return the concurrency limit measured from the app's behaviour, or None if it is not below the setting."""
         return min(
             (limit for limit in (self._app_connection_limit, self.durable_pipeline.learned_limit) if limit is not None),
             default=None,
         )
 
     def _on_link_serving_changed(self, serving: bool) -> None:
-        """Handle the opening of the app's first serving link (`serving` is True) or the closing of its last."""
+        """Handle the app opening its first link with handlers (`serving` is True), or closing its last one."""
         self._update_connection_limit()
         if not serving:
-            logger.info("the app closed its last serving link")
+            logger.info("the app closed the last link over which it received messages")
             if not self._drain.is_draining:  # during a drain the sidecar closes the links itself
                 self.health.on_connection_refused()
             return
@@ -545,7 +552,10 @@ class Sidecar:
         self.health.request_probe()
 
     async def _serve_links(self) -> None:
-        """Start serving once an app without a port opens a serving link. Until then it is only a client."""
+        """Start consuming messages once an app without an HTTP port opens a link with handlers.
+
+        Until then, the app only makes outbound calls.
+        """
         await self._serving.wait()
         self.registration.set_majors(self._majors)
         self._membership.state_machine.update(serves=True)
@@ -597,7 +607,10 @@ class Sidecar:
         return InstanceLoad(self._drain.in_flight, self._effective_capacity)
 
     def _activate_dependencies(self, snapshot: Snapshot) -> None:
-        """Signal scale-from-zero for missing dependencies, which works even without the broker's queue statistics."""
+        """Signal scale from zero for the services in MESHQ_WAIT_FOR that this instance is still waiting for.
+
+        The signal works even if the autoscaler has no queue statistics from the broker.
+        """
         for topic in get_awaited_topics(self._membership.missing_dependencies, snapshot):
             self._activate(topic)
 
@@ -607,7 +620,7 @@ class Sidecar:
 
     @property
     def failed_checks(self) -> dict[str, str]:
-        """The checks of /readyz that fail."""
+        """The failing `/readyz` checks, as a mapping from check name to error."""
         return {name: error for name, error in self._status.checks().items() if error}
 
     def _count_reconnects(self, state: BrokerState) -> None:

@@ -23,7 +23,10 @@ logger = logging.getLogger(__name__)
 MAX_WAIT_SECONDS = 3600.0
 DEFAULT_WAIT_SECONDS = 30.0
 MAX_WAITING_HOOKS = 16
-"""Maximum concurrent `/drained` requests. Any pod can reach the admin port, and probes need its connections."""
+"""Maximum number of concurrent `/drained` requests.
+
+Any pod can reach the admin port, and these requests must not use up the connections that health probes need.
+"""
 
 
 class DrainController:
@@ -84,7 +87,11 @@ class DrainController:
             oldest = next(iter(self._hook_tasks))
             self._hook_tasks.pop(oldest).cancel()
             oldest.respond(
-                Problem(Code.UNAVAILABLE, f"displaced by {MAX_WAITING_HOOKS} newer waiting requests").as_response()
+                Problem(
+                    Code.UNAVAILABLE,
+                    f"too many requests are waiting for the drain: "
+                    f"this one was displaced by {MAX_WAITING_HOOKS} newer ones",
+                ).as_response()
             )
 
     def _respond_when_drained(self, exchange: HttpExchange) -> asyncio.Task[Any] | None:

@@ -28,9 +28,9 @@ from meshq_sidecar.app import Sidecar, create_tracer
 logger = logging.getLogger(__name__)
 
 M_MMAP_THRESHOLD = -3
-"""From malloc.h, for mallopt(3)."""
+"""The mallopt(3) parameter number for the mmap threshold, from malloc.h."""
 MMAP_THRESHOLD_BYTES = 128 * 1024
-"""Size from which glibc returns freed blocks to the system immediately.
+"""Allocation size at or above which glibc uses mmap, and so returns freed memory to the system immediately.
 
 This is glibc's initial threshold, and also the size of the largest AMQP frame.
 """

@@ -49,7 +49,10 @@ class DebugRequestLimiter:
     def submit(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
         if self._in_flight == MAX_CONCURRENT_REQUESTS:
             exchange.respond(
-                Problem(Code.UNAVAILABLE, f"{MAX_CONCURRENT_REQUESTS} requests are already in progress").as_response()
+                Problem(
+                    Code.UNAVAILABLE,
+                    f"{MAX_CONCURRENT_REQUESTS} requests to this debug endpoint are already in progress",
+                ).as_response()
             )
         else:
             self._in_flight += 1
@@ -64,7 +67,7 @@ class DebugRequestLimiter:
 
 TRACE_PATH = b"/trace/"
 DURABLE_CALL_ID_LENGTH = 48
-"""Length of a durable call's id. The store has no records of other messages."""
+"""Length of a durable call's id. Shorter ids belong to other messages, of which the store has no records."""
 
 
 @dataclass
@@ -98,7 +101,7 @@ class TraceApi:
         return json_response(steps)
 
     def _get_current_steps(self, message_id: str, to_mesh_time: MeshTimeConverter) -> Iterator[dict[str, Any]]:
-        """Yield the message's current step, if this sidecar is processing it or waiting for its reply."""
+        """Yield a trace step for the message if this sidecar is now processing it or waiting for its reply."""
         for pending_call in self.request_reply.find(message_id):
             yield {
                 "id": pending_call.id,
@@ -144,7 +147,10 @@ def _summarize_outcome(response: HttpResponse, status: str) -> dict[str, Any]:
 TAP_PATH = b"/tap"
 MAX_TAPS = 5
 PERMIT_REFRESH_INTERVAL_SECONDS = 0.5
-"""Minimum interval between reads of the tap permits, so that unauthorized requests cannot overload the registry."""
+"""Minimum interval between reads of the tap authorizations that the control API writes to the registry.
+
+It prevents unauthorized `/tap` requests from overloading the registry.
+"""
 
 
 class TapApi:
@@ -176,7 +182,9 @@ class TapApi:
                 )
         if self._is_permitted(token):
             return await self._poll_tap(request.target)
-        return Problem(Code.DENIED, "tapping requires a permit from the control API").as_response()
+        return Problem(
+            Code.DENIED, "tapping requires a token that the control API has authorized: run `meshq tap`"
+        ).as_response()
 
     def _is_permitted(self, token: str) -> bool:
         return is_permitted(self._permits, self._identity.service, token, self._clock.mesh_ms())
@@ -197,7 +205,7 @@ class TapApi:
                 self._journal.listeners.append(self._on_journal_entry)
             logger.info(
                 "an operator is tapping the messages of this instance%s",
-                ", with bodies" if tap_options.include_payload else "",
+                ", including their bodies" if tap_options.include_payload else "",
             )
         captured, dropped_count = tap.poll(now)
         to_mesh_time, messages = make_mesh_time_converter(now, self._clock.mesh_ms()), []

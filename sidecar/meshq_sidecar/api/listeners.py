@@ -28,7 +28,7 @@ class SidecarPorts(Protocol):
     """The set of ports that a sidecar listens on. The gateway implements it with different ports."""
 
     dns_error: str
-    """Why mesh DNS is not running; "" if it is."""
+    """The error that kept the sidecar's DNS server from starting; "" if it is running."""
 
     async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
         """Open all ports.

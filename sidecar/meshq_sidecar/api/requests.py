@@ -32,29 +32,41 @@ logger = logging.getLogger(__name__)
 
 PATH = b"/v1/requests/"
 MAX_UNRECORDED_CALLS = 100_000
-"""Maximum number of calls waiting to be written to the store. Above it, the oldest are dropped."""
+"""Maximum number of accepted durable calls waiting to be written to the store. Above it, the oldest are dropped."""
 MAX_RECORDED_CALLS = 10_000
-"""Number of recorded calls that are also kept in memory, in case the store loses data."""
+"""Number of durable calls that stay in memory after they are written to the store, in case it loses data."""
 PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
-"""How long the store keeps a call that has no result. It exceeds the longest delay plus all retries."""
+"""How long the store keeps the record of a durable call that has no result yet.
+
+It exceeds the longest possible delivery delay plus the time for all retries.
+"""
 FLUSH_INTERVAL_SECONDS = 0.05
 FLUSH_RETRY_SECONDS = 1.0
-"""Delay before the next batch after the store was unavailable."""
+"""Delay before the next attempt to write accepted calls to the store, after the store was unavailable."""
 LOOKUP_RETRY_SECONDS = 0.1
-"""Delay before looking up an unknown call once more. Another instance may have just accepted it."""
+"""Delay before a call that is not in the store is looked up a second time.
+
+Another instance may have just accepted the call and not written its record yet.
+"""
 FLUSH_BATCH_SIZE = 1000
 MAX_CONCURRENT_READS = 16
-"""Maximum concurrent reads of outcomes. Each can be megabytes, and on a gateway external clients trigger them."""
+"""Maximum number of stored call results that are read concurrently.
+
+A result can be megabytes in size, and on a gateway any external client can trigger a read.
+"""
 
 
 class RequestsApi:
-    """Handles `/v1/requests/<id>`. `ApiRouter` authorizes DELETE requests before they get here."""
+    """Handles `/v1/requests/<id>`: status queries and cancellations of durable calls.
+
+    `ApiRouter` authorizes DELETE requests before they reach this class.
+    """
 
     def __init__(self, store: Store, service: str) -> None:
         self._store = store
         self._service = service
         self._unrecorded: OrderedDict[str, str] = OrderedDict()
-        """Call id to the called service, for calls not yet written to the store."""
+        """Maps call ids to the called service, for accepted calls that are not yet written to the store."""
         self._recorded: OrderedDict[str, str] = OrderedDict()
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._flushing = False
@@ -139,7 +151,12 @@ class RequestsApi:
             return _pending_response(call_id, failed_attempt)
         self._recorded.pop(call_id, None)
         if record.expired:
-            return problem_response(410, "Gone", "the result expired after one hour", Code.RESPONSE_NOT_STORED)
+            return problem_response(
+                410,
+                "Gone",
+                "the call's result is no longer stored: it expired after one hour",
+                Code.RESPONSE_NOT_STORED,
+            )
         if record.status is not None:
             return _not_stored_response(record.status)
         assert record.result is not None
@@ -158,7 +175,7 @@ class RequestsApi:
             return conflict_response(f"{callee} has started the request, which can no longer be cancelled")
         # A cancellation is stored as a result, so that later requests see it.
         error_reply = ErrorReply(
-            call_id, Code.UNAVAILABLE, "it was cancelled before it started", False, failure_reason=CANCELLED
+            call_id, Code.UNAVAILABLE, "the call was cancelled before it started", False, failure_reason=CANCELLED
         )
         await self._store.put_result(self._service, call_id, callee, encode_error_reply(error_reply), 410)
         return HttpResponse(204, [])
@@ -211,7 +228,7 @@ def _decode_result(result: bytes) -> Response | ErrorReply:
 def _result_response(result: bytes) -> HttpResponse:
     message = _decode_result(result)
     if message.failure_reason == CANCELLED:
-        response = problem_response(410, "Gone", "it was cancelled before it started")
+        response = problem_response(410, "Gone", "the call was cancelled before it started")
         response.headers.append((b"Meshq-Request-Status", b"failed"))
         response.headers.append((b"Meshq-Request-Reason", CANCELLED.encode()))
         return response
@@ -245,5 +262,5 @@ def _not_found_response(call_id: str) -> HttpResponse:
     return problem_response(
         404,
         "No such request",
-        f"there is no durable request {call_id[:64]!r} of this service, or its record has expired",
+        f"this service has made no durable call with the id {call_id[:64]!r}, or its record has expired",
     )

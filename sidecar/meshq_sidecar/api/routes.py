@@ -30,7 +30,10 @@ RouteHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
 """Handler of one route. It receives the exchange, the parsed headers, and the target including the query."""
 
 _STATEFUL_PATHS = (SELF_PATH, SUBSCRIPTIONS, REQUESTS)
-"""Paths that can change the sidecar's state, and therefore need CSRF protection. Calls and events do not."""
+"""Paths whose requests can change the sidecar's state, and therefore need CSRF protection.
+
+The paths for calling services and publishing events do not need it.
+"""
 
 
 @dataclass(kw_only=True)
@@ -42,7 +45,7 @@ class ApiRouter:
     """
 
     has_token: bool
-    """Whether MESHQ_API_TOKEN is set. If so, every request that gets here has already presented it."""
+    """Whether MESHQ_API_TOKEN is set. If so, the token is checked before a request reaches this router."""
     requests: RouteHandler
     publish: RouteHandler
     subscriptions: RouteHandler
@@ -141,7 +144,7 @@ class AdminApi:
                 text_response(b"available paths: /livez, /readyz, /drained, /metrics, /tap and /trace/<id>\n", 404)
             )
         elif request.method not in READ_METHODS:
-            response = text_response(b"read-only\n", 405)
+            response = text_response(b"the admin port is read-only: use GET or HEAD\n", 405)
             response.headers.append((b"Allow", b"GET, HEAD"))
             exchange.respond(response)
         elif path == b"/livez":

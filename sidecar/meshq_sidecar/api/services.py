@@ -17,7 +17,10 @@ PATH = b"/v1/services"
 DEFAULT_WAIT_SECONDS = 300.0
 """Default timeout of a blocking query, the same as Consul's."""
 MAX_BLOCKING_QUERIES = 200
-"""Limited because each blocking query holds a connection, and the app needs connections for its calls."""
+"""Maximum number of `/v1/services` requests that can wait for a registry change at the same time.
+
+Each of them holds a connection to the sidecar, and the app needs connections for its calls.
+"""
 
 
 class ServicesApi:
@@ -47,7 +50,7 @@ class ServicesApi:
         self._respond_to_all()
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """Respond now, or register a blocking query.
+        """Respond to `GET /v1/services` immediately or, for a blocking query, once the registry snapshot changes.
 
         Raises:
             ProblemError: The query string is invalid, or there are too many blocking queries.
@@ -92,7 +95,7 @@ class ServicesApi:
             exchange.respond(self._get_response(name))
 
     def _remove_query(self, exchange: HttpExchange) -> str | None:
-        """Remove a blocking query and return its service name, or None if it had completed or disconnected."""
+        """Remove a blocking query and return the service name that it requested, or None if it was already removed."""
         query = self._blocking_queries.pop(exchange, None)
         if query is None:
             return None

@@ -43,7 +43,7 @@ class SidecarStatus:
     settings: Settings
     topics: tuple[str, ...]
     is_serving: Callable[[], bool]
-    """Returns whether an app is receiving messages for `topics`."""
+    """Function that returns whether the app is receiving messages for `topics`."""
     link_count: Callable[[], int]
     broker: Broker
     request_reply: RequestReplyClient
@@ -118,20 +118,24 @@ class SidecarStatus:
             lambda: len(self.durable_publisher),
         )
         gauge("inbound_in_flight", "Messages that the app is processing", lambda: self.drain.in_flight)
-        gauge("app_ready", "Whether the app is ready", lambda: self.health.is_healthy or not self.is_serving())
+        gauge(
+            "app_ready",
+            "Whether the local app passes its health checks",
+            lambda: self.health.is_healthy or not self.is_serving(),
+        )
         gauge(
             "buffered_bytes",
             "Bytes of fetched messages buffered in memory",
             lambda: self.intake.buffered_bytes,
         )
-        gauge("links", "Open SDK links from the app", self.link_count)
+        gauge("links", "Open links (multiplexed SDK connections) from the app", self.link_count)
         gauge(
             "circuit_open",
             "Whether the circuit breaker for durable messages is open or half-open",
             lambda: queues.breaker.state is not CircuitState.CLOSED,
         )
-        gauge("broker_publishing", "Whether messages can be published", lambda: broker.state.can_publish)
-        gauge("broker_consuming", "Whether messages can be consumed", lambda: broker.state.can_consume)
+        gauge("broker_publishing", "Whether messages can be published to the broker", lambda: broker.state.can_publish)
+        gauge("broker_consuming", "Whether messages can be consumed from the broker", lambda: broker.state.can_consume)
         gauge(
             "consumers",
             "Queues that this sidecar is consuming",
@@ -180,7 +184,7 @@ class SelfApi:
     set_capacity: Callable[[int | None], None]
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """Handle GET and PATCH.
+        """Handle `GET /v1/self`, and `PATCH /v1/self`, which changes the instance's metadata or capacity.
 
         Raises:
             ProblemError: The patch is invalid.
@@ -197,7 +201,7 @@ class SelfApi:
         exchange.respond(json_response(self.get_status()))
 
     def handle_resume(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """End the app's own pause.
+        """Handle `POST /v1/self/resume`, which ends a pause that the app itself requested.
 
         Raises:
             ProblemError: An operator's pause is still in effect.
@@ -214,7 +218,7 @@ class SelfApi:
         exchange.respond(json_response(self.get_status()))
 
     def _patch(self, body: bytes | None) -> None:
-        """Apply the patch atomically, or raise ValueError."""
+        """Apply the metadata and capacity changes in a PATCH body atomically. Raise ValueError if one is invalid."""
         patch = parse_patch(body)
         metadata = merge_metadata(self.registration.instance.metadata, patch.metadata)
         if patch.sets_capacity:

@@ -49,7 +49,7 @@ class SubscriptionsApi:
 
     @property
     def seconds_since_change(self) -> float:
-        """Seconds since the app's last PUT or DELETE completed; 0 while one is in progress."""
+        """Seconds since the app's last request to change a subscription completed; 0 while one is in progress."""
         return 0.0 if self._pending else asyncio.get_running_loop().time() - self._changed_at
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -122,7 +122,8 @@ class SubscriptionsApi:
             remaining_events = None
         if remaining_events:
             return conflict_response(
-                f"no instance declares {name} any more, but its queue still holds events ({remaining_events} so far): "
+                f"no instance declares subscription {name} any more, "
+                f"but its queue still holds events ({remaining_events} so far): "
                 "run `meshq subscriptions remove` to drop them"
             )
         return _not_found_response(name) if remaining_events is None else HttpResponse(204, [])

@@ -18,7 +18,7 @@ from meshq_sidecar.inbound.recent_messages import RecentMessages
 AppOutcomeCallback = Callable[[HttpResponse | RequestFailure], None]
 
 CRASH_WINDOW_SECONDS = 0.1
-"""Window in which all connections to a crashed process are seen to reset, even on a busy machine."""
+"""Time window within which all connections to a crashed app process are reset, even on a busy machine."""
 
 
 @dataclass
@@ -27,9 +27,9 @@ class AppCrash:
 
     at: float
     in_flight: int
-    """Number of requests in flight at the first reset."""
+    """Number of requests that were in flight when the first connection was reset."""
     reset_count: int = 0
-    """Number of those requests whose connection was reset."""
+    """Number of in-flight requests whose connection was reset during this burst."""
 
     @property
     def is_process_crash(self) -> bool:
@@ -78,10 +78,10 @@ class AppClient:
         self.on_connection_refused: Callable[[], None] = lambda: None
         """Called when a connection to the app is refused, to trigger a health check."""
         self.on_unversioned: Callable[[str], None] = lambda topic: None
-        """Called with the topic of each request whose caller did not specify a version."""
+        """Callback that receives the topic of each request whose caller did not specify a version."""
         self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, 0)
         self._received_keys = RecentMessages(clock)
-        """Hashes of the idempotency keys recently sent to the app. The keys themselves can be as long as any header."""
+        """Hashes of the idempotency keys recently sent to the app. Only hashes are stored, because keys can be long."""
 
     def has_received_key(self, key: bytes) -> bool:
         """Return whether a recent request to the app carried this idempotency key.

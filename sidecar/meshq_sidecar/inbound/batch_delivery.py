@@ -11,7 +11,7 @@ def share_delivery(delivery: Delivery, message_count: int) -> Delivery:
 
 
 def is_unbatched(delivery: Delivery) -> bool:
-    """Return whether the delivery holds a single message, so that requeueing it affects no other."""
+    """Return whether the delivery holds a single message, so that requeueing it affects no other message."""
     return not isinstance(delivery, _BatchDelivery)
 
 

@@ -17,11 +17,11 @@ from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from meshq_sidecar.inbound.recent_messages import CONSUMER_TIMEOUT_SECONDS
 
 RECOVERY_STEPS = 16
-"""Number of successful health checks over which the app returns to full capacity."""
+"""Number of successful health checks over which a throttled app's concurrency limit is fully restored."""
 
 
 class CapacityThrottle:
-    """Derives the app's capacity from the limit that it requested and the overload signals of its health checks.
+    """Derives the app's concurrency limit from the limit that it requested and from 429 health check responses.
 
     Args:
         max_concurrency: Upper bound of the capacity (MESHQ_APP_CONCURRENCY).
@@ -33,7 +33,7 @@ class CapacityThrottle:
         self._on_change = on_change
         self._requested = max_concurrency
         self.current = max_concurrency
-        """The effective capacity: the requested limit, reduced after overload signals."""
+        """The effective concurrency limit: the one that the app requested, reduced while the app reports overload."""
 
     def set_limit(self, capacity: int | None) -> None:
         """Set the concurrency limit that the app requested.
@@ -75,14 +75,17 @@ A quorum queue delivers more messages only after its members have stored the ack
 a fast app would be idle during that time.
 """
 CALL_PREFETCH_FACTOR = 4
-"""Maximum prefetch of request-reply calls per concurrency slot. More would wait here while other instances idle."""
+"""Maximum prefetch of request-reply calls per concurrency slot.
+
+With a larger prefetch, calls would wait in this sidecar while other instances are idle.
+"""
 MAX_PREFETCH_SECONDS = 1.0
 """Maximum amount of work to prefetch, in seconds of the app's processing time."""
 SLOW_MESSAGE_SECONDS = 10.0
-"""Service time from which the prefetch is reduced to the app's capacity."""
+"""Processing time per message at or above which the prefetch is reduced to about the app's concurrency limit."""
 SAMPLE_INTERVAL_SECONDS = 1.0
 WARMUP_CHECKS = 16
-"""Number of times during the first sample interval that the sidecar checks whether the app is fast."""
+"""Number of checks, during the first sample interval, of whether the app has handled enough messages to sample."""
 SERVICE_TIME_DECAY = 0.8
 """Fraction of the service time estimate retained per sample, so that one fast message has little effect."""
 
@@ -117,10 +120,10 @@ def compute_prefetch(
 
 
 def max_unstarted_seconds(app_timeout: float) -> float:
-    """Return how long a message may wait before it starts and still be settled within the consumer timeout.
+    """Return how long a fetched message may wait to start and still be settled within the broker's consumer timeout.
 
-    The time is halved because an ordered queue is released only when none of its messages is in flight, which can take
-    as long again.
+    The result is half of the available time, because the consumer of an ordered queue can be cancelled only when none
+    of its messages is in flight, and waiting for that can take equally long.
     """
     return (CONSUMER_TIMEOUT_SECONDS - app_timeout) / 2
 
@@ -192,7 +195,7 @@ class CapacityController:
             self.sample()
 
     async def _wait_for_first_sample(self) -> None:
-        """Wait for the first sample interval, or less if the app is fast.
+        """Wait for one sample interval, or only until the app has handled twice its maximum concurrency in messages.
 
         No extra messages are prefetched before the first sample, which leaves a fast app mostly idle.
         """
@@ -244,11 +247,11 @@ class CapacityController:
 
 
 class _PrefetchState:
-    """The prefetch of one consumer.
+    """The current prefetch of one consumer, and the rule that computes its desired prefetch.
 
     Changing the prefetch requires resubscribing, which can fail request-reply calls (see
-    `RequestReplyPipeline.apply_backpressure`). Their prefetch therefore changes only with the capacity, or when the app
-    is slow.
+    `RequestReplyPipeline.apply_backpressure`). The prefetch of request-reply calls therefore changes only with the
+    capacity, or when the app is slow.
     """
 
     def __init__(self, consumer: PrefetchingConsumer, max_concurrency: int, *, is_request_reply: bool) -> None:
@@ -268,7 +271,7 @@ class _PrefetchState:
 
 
 def should_resubscribe(prefetch: int, desired: int, max_prefetch: int, service_seconds: float) -> bool:
-    """Return whether the prefetch should change enough to justify resubscribing.
+    """Return whether the desired prefetch differs enough from the current one to justify resubscribing.
 
     Resubscribing costs two broker requests per queue, and lowering the prefetch causes fetched messages to be
     redelivered. Changes by less than a factor of two are therefore ignored, unless they start or stop consuming, reach

@@ -44,21 +44,28 @@ from meshq.tasks import BackgroundTasks, call_logging_errors
 logger = logging.getLogger(__name__)
 
 LEASE_MARGIN_SECONDS = 30.0
-"""Amount by which a lease exceeds the app's timeout, to cover the sidecar's own work and a short store outage."""
+"""Time by which the lease on an idempotency key exceeds the app's timeout.
+
+It covers the sidecar's own processing and a short store outage.
+"""
 RENEW_INTERVAL_SECONDS = 5.0
 STALE_CLAIM_SECONDS = 15.0
-"""Time without a renewal after which the owner of a claim is presumed lost.
+"""Time without a renewal after which the instance that claimed an idempotency key is presumed dead.
 
-The waiting instance measures this itself, because after a store outage the claims of live owners appear old too.
+The waiting instance measures this time itself, because after a store outage the claims of live instances appear old
+too.
 """
 MAX_STORE_OUTAGE_SECONDS = 3.0
-"""How long a request-reply call waits for a store that is failing over or overloaded."""
+"""How long a request-reply call with an idempotency key waits for an unavailable store before it fails."""
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.05, 1.0
 """Bounds of the exponential backoff between store requests."""
 MAX_UNCERTAIN_CLAIMS = 1000
-"""Maximum number of claims with an unknown state that are tracked for release. Others expire with their lease."""
+"""Maximum number of idempotency claims that a store outage left in an unknown state, tracked for later release.
+
+Claims beyond this number are not released, and expire with their lease.
+"""
 CLOSE_TIMEOUT_SECONDS = 1.0
-"""Time allowed at shutdown to store pending responses."""
+"""Time allowed at shutdown to write the remaining responses for idempotency keys to the store."""
 
 
 class ClaimToken(NamedTuple):
@@ -73,7 +80,7 @@ class ClaimToken(NamedTuple):
 
 
 class ClaimAcquired(NamedTuple):
-    """A successful claim. The caller must process the message and then call `complete` or `release`."""
+    """A successful claim on an idempotency key. It must be ended with `complete` or `release`."""
 
     token: ClaimToken
     retry_state: str = ""
@@ -88,9 +95,9 @@ class StoredResponse(NamedTuple):
 
 
 ClaimResult = ClaimAcquired | StoredResponse | Problem
-"""Result of a claim. A `Problem` explains why the message can be neither processed nor given a stored response."""
+"""Result of trying to claim an idempotency key: the claim, the key's stored response, or an error."""
 IsNeeded = Callable[[], bool]
-"""Predicate that returns False once a message no longer needs its claim, for example after being requeued."""
+"""Function that returns whether a message still needs to claim its idempotency key. A requeued message does not."""
 KEY_REUSED_PROBLEM = Problem(Code.KEY_REUSED, "this Idempotency-Key was used before with another body")
 
 
@@ -223,7 +230,8 @@ class IdempotencyGuard:
                 if repeat_reason:
                     self._metrics.count("key_reprocessed")
                     logger.warning(
-                        "processing call %s again because the SDK generated its idempotency key: %s",
+                        "processing call %s again because its SDK-generated idempotency key "
+                        "has no usable stored response: %s",
                         token.message_id,
                         repeat_reason,
                     )
@@ -284,12 +292,12 @@ class IdempotencyGuard:
                 return KEY_REUSED_PROBLEM
             case ClaimState.RUNNING:
                 return unavailable_problem(
-                    f"another message with this key has been in progress for more than {self._lease:g} s"
+                    f"another message with this idempotency key has been in progress for more than {self._lease:g} s"
                 )
         if claim.state is ClaimState.NOT_STORED:
             return not_stored_problem(
-                f"this key was processed with status {claim.status}, but the response was not stored: it exceeded "
-                "MESHQ_MAX_BODY or the store's quota, or the store rejected it"
+                f"this idempotency key was processed with status {claim.status}, but the response was not stored: "
+                "it exceeded MESHQ_MAX_BODY or the store's quota, or the store rejected it"
             )
         try:
             original = decode_stored_response(claim.response, token.credentials)
@@ -297,10 +305,11 @@ class IdempotencyGuard:
             logger.warning(
                 "cannot decode the stored response for the idempotency key of message %s: %s", token.message_id, error
             )
-            return not_stored_problem("this key was processed, but the stored response cannot be decoded")
+            return not_stored_problem("this idempotency key was processed, but the stored response cannot be decoded")
         if original is None:
             return not_stored_problem(
-                "this key was processed, but the stored response belongs to other credentials (Authorization, Cookie)"
+                "this idempotency key was processed, "
+                "but the stored response belongs to other credentials (Authorization, Cookie)"
             )
         return StoredResponse(HttpResponse(original.status, original.headers, original.body), original.served_by)
 

@@ -26,14 +26,17 @@ class SenderIdentity(NamedTuple):
     name: str
     verified: bool
     accepts_replies: bool = True
-    """False while the broker is denying too many replies to unauthenticated callers."""
+    """Whether replies may be sent to this sender.
+
+    False for an unauthenticated sender after the broker has repeatedly denied permission to reply to such senders.
+    """
 
     @property
     def idempotency_scope(self) -> str:
-        """The scope of the sender's idempotency keys.
+        """The namespace of the sender's idempotency keys.
 
-        Unauthenticated names have a separate scope, so that a caller cannot read another's stored responses by claiming
-        its name.
+        Unauthenticated senders have a separate namespace, so that a caller cannot read another service's stored
+        responses by claiming that service's name.
         """
         return self.name if self.verified else f"?{self.name}"
 

@@ -15,13 +15,16 @@ from meshq.interfaces import Delivery
 from meshq.tasks import call_soon_if_open
 
 BODY_COPIES = 2
-"""Copies of a body held in memory: as received, and as sent to the app. A response also has two."""
+"""Number of copies of a message or response body that are held in memory: one as received, and one as sent."""
 RESULT_BODY_COPIES = 6
-"""Copies of a result held in memory. Storing it adds a record, a Redis command and a write buffer."""
+"""Number of copies of a call result that are held in memory.
+
+It exceeds `BODY_COPIES`, because storing a result adds an encoded record, a Redis command and a write buffer.
+"""
 MESSAGE_SIZE_DECAY = 0.8
-"""Fraction of the message size estimate that is retained at each tick."""
+"""Fraction of the estimated message size that is retained at each update, which happens once per second."""
 SHARE_RECOVERY_FACTOR = 1.05
-"""Factor by which a queue's share of the budget recovers at each tick, after the budget was exhausted."""
+"""Factor by which one queue's share of the memory budget grows each second, after exhaustion has halved it."""
 
 
 class IntakeBudget:
@@ -39,22 +42,22 @@ class IntakeBudget:
         self.max_bytes = max_bytes
         self.max_body = max_body
         self.is_full = False
-        """Whether fetching must stop."""
+        """Whether the memory budget is exhausted, so that no more messages may be fetched."""
         self.is_over_budget = False
-        """Whether responses have exceeded the budget. Concurrency is then limited to 1 until memory is freed."""
+        """Whether the app's responses have exceeded the memory budget. Concurrency is then 1 until memory is freed."""
         self.max_prefetch = max_bytes // SMALL_BODY_BYTES
         """Maximum prefetch per queue, based on recent message sizes."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when `is_full` or `is_over_budget` changes."""
         self._memory = MemoryBudget(max_bytes)
         self._message_count = self._byte_count = 0
-        """Messages and bytes received since the last tick."""
+        """Number of messages and of bytes received since the prefetch limit was last updated."""
         self._estimated_size = 0.0
         self._deferred_settlements: list[Callable[[], None]] = []
         self._queue_share = 1.0
-        """Fraction of the budget available to one queue.
+        """Fraction of the memory budget that one queue may fill with prefetched messages.
 
-        It adapts, because any number of queues may hold large messages.
+        It is halved whenever the budget is exhausted, because any number of queues may hold large messages.
         """
 
     @property
@@ -103,12 +106,12 @@ class IntakeBudget:
                 self._mark_full()
 
     def tick(self) -> None:
-        """Update the maximum prefetch. Must be called once per second."""
+        """Recompute the maximum prefetch from recent message sizes. Must be called once per second."""
         self._queue_share = min(1.0, self._queue_share * SHARE_RECOVERY_FACTOR)
         self._update_max_prefetch()
 
     def check_body_size(self, request: Request) -> Problem | None:
-        """Return a `too-large` problem if the request body exceeds `max_body`, otherwise None."""
+        """Return a `too-large` error if the request body exceeds `max_body`, otherwise None."""
         if request.body is None or len(request.body) <= self.max_body:
             return None
         return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body} bytes (MESHQ_MAX_BODY)")

@@ -26,12 +26,15 @@ class Job:
     received_at: float
     """Monotonic time at which the job was received, in seconds."""
     attempt_key: AttemptKey = field(init=False)
-    """Identifies the message as it is in the queue. `request` may have advanced to a later attempt."""
+    """Identifies the message and its attempt number as delivered by the broker.
+
+    Unlike `request.attempt_key`, it does not change when the sidecar retries the job without republishing it.
+    """
     reply_to: str = field(init=False)
     started_at: float = 0.0
     """Monotonic time at which the job was sent to the app, in seconds."""
     lost_deliveries: int = 0
-    """For a request-reply call: the number of earlier deliveries to lost consumers that may have started it."""
+    """For a request-reply call: how often it was delivered to a consumer that disconnected and may have started it."""
     claim_token: ClaimToken | None = None
     on_settled: Callable[[], None] | None = None
     """Called when the job is settled, to unblock the next job with the same ordering key."""

@@ -23,7 +23,7 @@ _UNHANDLED_HEADER = frames.UNHANDLED_HEADER[0].lower()
 UPGRADE_REQUIRED = 426
 NOT_FOUND = 404
 PORT_STARTUP_GRACE_SECONDS = 3.0
-"""Time that the app's HTTP port has to start listening, counted from the first serving link.
+"""Time that the app has to start listening on its HTTP port, after it opens its first link with handlers.
 
 The app opens its link during startup, before its port. If the port stays closed, the app is assumed to have only link
 handlers.
@@ -56,9 +56,9 @@ class LinkPool:
         self._serving: list[Link] = []
         self._serving_since = 0.0
         self._port_seen_open = False
-        """Whether the app's HTTP port has been seen open since the first serving link opened."""
+        """Whether the app's HTTP port has been seen open since the app opened its first link with handlers."""
         self._unhealthy: set[Link] = set()
-        """Links that failed the last health check. They receive messages only if all links failed it."""
+        """Links that failed the last health check. They receive messages only if no link is healthy."""
 
     @property
     def is_serving(self) -> bool:
@@ -95,7 +95,8 @@ class LinkPool:
         )
         if not exchange.upgrade(frames.PROTOCOL, link):
             raise problem_error(
-                Code.UNAVAILABLE, "cannot upgrade this connection to a link: it has other requests, or is closing"
+                Code.UNAVAILABLE,
+                "cannot upgrade this connection to a link: it is closing, or has other requests pending",
             )
         self._links.append(link)
 
@@ -151,7 +152,10 @@ class LinkPool:
         return port_result._replace(overloaded=port_result.overloaded or link_result.overloaded)
 
     async def ping_links(self, timeout: float) -> HealthCheckResult:
-        """Ping all serving links. The app is healthy if any link is healthy, and overloaded if any is overloaded."""
+        """Ping all links that have handlers, and combine the results into one health check result.
+
+        The app is healthy if any link is healthy, and overloaded if any link is overloaded.
+        """
         links = list(self._serving)
         if not links:
             return HealthCheckResult("the app has no open link")
@@ -167,7 +171,7 @@ class LinkPool:
         return HealthCheckResult(error, any(link.overloaded for link in pongs))
 
     def evaluate_port_probe(self, port_result: HealthCheckResult, *, port_expected: bool) -> HealthCheckResult:
-        """Return the health of an app that has healthy links and an HTTP fallback.
+        """Return the health of an app whose links are healthy, given the result of the health check on its HTTP port.
 
         After the startup grace period, a failure of a port that has never been open is ignored.
 
@@ -221,7 +225,7 @@ class _FallbackRequest:
         self._cancel = self._http_client.request(self._request, remaining, partial(self._on_http_outcome, outcome))
 
     def _on_http_outcome(self, link_response: HttpResponse, outcome: HttpResponse | RequestFailure) -> None:
-        """Return the port's outcome, unless the link's response is more useful.
+        """Complete the request with the outcome from the app's HTTP port, or else with the link's earlier response.
 
         The link's response is used if the port has never been open, or if the SDK served a built-in document for which
         the port returns 404.

@@ -30,7 +30,7 @@ class InboundCounters:
     def __init__(self) -> None:
         self._topics: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
         self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
-        """Topic to a histogram of scheduled retries, keyed by the second in which they are due."""
+        """Maps each topic to the number of its scheduled retries per second in which they are due."""
 
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._topics[topic]
@@ -54,7 +54,7 @@ class InboundCounters:
         self._topics[topic].requeued += 1
 
     def record_retry(self, topic: str, due_at: float) -> None:
-        """Count a retry that the broker delays until `due_at`, on the clock used for `count_pending_retries`."""
+        """Count a retry that waits in the broker's delay queues until `due_at` (monotonic seconds)."""
         self._pending_retries[topic][int(due_at)] += 1
 
     def count_pending_retries(self, now: float) -> dict[str, int]:

@@ -1,7 +1,7 @@
 """Parses AMQP deliveries into requests.
 
-A delivery holds either mesh records or a native AMQP message from an external client. A native message is converted to
-an HTTP request with `meshq.core.interop.amqp_mapping`.
+A delivery holds either messages in meshq's wire format (records) or a native AMQP message from an external client. A
+native message is converted to an HTTP request with `meshq.core.interop.amqp_mapping`.
 """
 
 from contextlib import suppress
@@ -23,12 +23,12 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 
 
 def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Message]:
-    """Decode a delivery into its records.
+    """Decode a delivery into the one or more messages that it contains.
 
     A native AMQP message becomes a single request, whose Celery envelope, if any, is left for `open_envelope`.
 
     Raises:
-        DecodeError: The records or the AMQP properties are malformed.
+        DecodeError: The messages or the AMQP properties are malformed.
     """
     if delivery.content_type == CONTENT_TYPE:
         return decode(delivery.body)
@@ -39,7 +39,7 @@ def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Message]:
 
 
 def open_envelope(request: Request, source: QueueSource) -> tuple[Request, str]:
-    """Convert a Celery task to the request for the app, unless that was done for an earlier attempt.
+    """Convert a Celery task message to the HTTP request for the app, unless an earlier attempt already did.
 
     Returns:
         The request, and a decode error that is "" on success. The app must not receive a request with an error.
@@ -61,10 +61,10 @@ def open_envelope(request: Request, source: QueueSource) -> tuple[Request, str]:
 
 
 def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selector | None]:
-    """Validate a record as a request for this queue, and parse its version selector.
+    """Check that a decoded message is a request that this queue may hold, and parse its version selector.
 
     Raises:
-        DecodeError: The record is not a request, is not allowed in this queue, or has an invalid selector.
+        DecodeError: The message is not a request, is not allowed in this queue, or has an invalid selector.
     """
     if not isinstance(message, Request):
         raise DecodeError(f"unexpected {type(message).__name__} in a request queue")
@@ -76,7 +76,7 @@ def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selec
     try:
         return message, (parse_selector(message.selector) if message.selector else None)
     except InvalidNameError as error:
-        raise DecodeError(f"field s: {error}") from error
+        raise DecodeError(f"invalid version selector in field s: {error}") from error
 
 
 def as_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:
@@ -85,7 +85,7 @@ def as_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
     The request keeps the message id if it is valid. A subscription's path template is applied later.
 
     Args:
-        delivery: The message. Its body is never decoded as a mesh record.
+        delivery: The message. Its body is never decoded as meshq's wire format.
         external_queue: The queue to which an operator can return the message, if any.
         error: Why the properties cannot be decoded, if that is already known.
     """

@@ -40,7 +40,7 @@ class InboundContext(NamedTuple):
     metrics: Metrics
     identity: InstanceIdentity
     policy: InboundPolicy
-    """The allowed callers and the retry policy."""
+    """This service's route policy, which defines the allowed callers and the retry policy."""
     intake: IntakeBudget
     app: AppClient
     idempotency: IdempotencyGuard
@@ -149,7 +149,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     @abstractmethod
     def _decide_start(self, job: JobT, selector: Selector | None) -> StartAttempt | DecisionT:
-        """Return `StartAttempt` if the job may start, or the decision that settles it instead."""
+        """Return `StartAttempt` if the job may start now, otherwise the decision on how to settle it unprocessed."""
 
     def _remaining_ms(self, job: JobT) -> int | None:
         if job.request.remaining_ms is None and job.request.deadline_ms is None:
@@ -159,10 +159,10 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     @abstractmethod
     def _abandon(self, job: JobT) -> None:
-        """Drop an unstarted job whose connection was lost. The broker has already requeued its message."""
+        """Drop an unstarted job whose broker connection was lost. The broker has already requeued its message."""
 
     def _on_claim_result(self, job: JobT, result: ClaimResult) -> None:
-        """Continue a job after its idempotency key was looked up in the store."""
+        """Continue processing a job once the attempt to claim its idempotency key has a result."""
         self._awaiting_claim.discard(job)
         match result:
             case ClaimAcquired(token, retry_state):
@@ -225,7 +225,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
     def _settle(self, job: JobT, decision: DecisionT) -> None: ...
     @abstractmethod
     def _respond(self, job: JobT, response: HttpResponse, served_by: str) -> None:
-        """Respond with the stored response that `served_by` produced for the same idempotency key."""
+        """Respond with the response that instance `served_by` stored earlier for the same idempotency key."""
 
     @abstractmethod
     def _reject(self, job: JobT, problem: Problem) -> None:

@@ -18,21 +18,21 @@ class QueueSource(NamedTuple):
     topic: str
     """This service's topic, whose dead-letter queue receives failed messages."""
     path: bytes | None = None
-    """Request path at the app; None if each message carries its own."""
+    """The HTTP path to which the queue's messages are sent at the app; None if each message carries its own path."""
     accepts: Callable[[Request], bool] | None = None
     """The subscription's filter. Messages that do not match are acknowledged and dropped."""
     ordered: bool = False
     """Whether messages with the same key are handled in order."""
     subscriber: str = ""
-    """For a subscription: the subscriber name that scopes its idempotency keys."""
+    """For a subscription queue: the subscriber name, which is the namespace of its idempotency keys."""
     holds_results: bool = False
     """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
     template: PathTemplate | None = None
     """Template of the request path for messages from external AMQP clients."""
     retry_queue: str = ""
-    """For an external queue: this service's own queue for retries."""
+    """If `queue` is not managed by meshq: this service's own queue that holds the retries of its messages."""
     method: str = "POST"
-    """The HTTP method to use with `template`."""
+    """The HTTP method of the requests whose path is built from `template`."""
     sends_replies: bool = True
     """Whether the app's responses are sent to external AMQP clients as replies."""
     celery: bool = False
@@ -42,9 +42,15 @@ class QueueSource(NamedTuple):
     split: EventSplitter | None = None
     """For a subscription whose events are split between major versions: selects the version for each event."""
     forwarded_from: str = ""
-    """For a per-version queue: the subscription queue, which outlives it and receives retries and replays."""
+    """If `queue` holds one major version's share of a subscription's events: the subscription's main queue.
+
+    Retries and replayed dead letters go to the main queue, because it outlives the per-version queue.
+    """
     exclusive: bool = False
-    """Whether the subscription is `exclusive`. Resubscribing would hand the queue to another instance."""
+    """Whether only one instance at a time consumes this queue (subscription mode `exclusive`).
+
+    Resubscribing to such a queue would hand it to another instance.
+    """
 
     @property
     def enforces_delivery_limit(self) -> bool:

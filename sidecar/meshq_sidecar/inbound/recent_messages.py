@@ -8,7 +8,11 @@ from meshq.interfaces import Clock
 CONSUMER_TIMEOUT_SECONDS = 30 * 60.0
 """The broker's consumer timeout, as set in broker-config/rabbitmq.conf."""
 MAX_RECENT_MESSAGES = 10_000
-"""Exceeds the number of messages that one connection loss can redeliver (the total prefetch of all queues)."""
+"""Maximum size of the cache of recent messages.
+
+It exceeds the number of messages that the broker can redeliver after one connection loss (the total prefetch of all
+queues).
+"""
 
 
 class RecentMessages:

@@ -18,7 +18,7 @@ from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit, split_in
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics, Publication
 
 MAX_UNSENT_BATCHES = 1_000
-"""Maximum number of batches buffered while the broker is unavailable. Further batches are dropped and counted."""
+"""Maximum number of reply batches buffered while the broker is unavailable. Further ones are dropped and counted."""
 RESEND_WINDOW_SECONDS = 1.0
 MAX_RESEND_BYTES = 8 * 2**20
 """Maximum total size of the recent replies that are kept for resending after a connection loss."""
@@ -55,7 +55,8 @@ class ReplyBatcher:
         self._on_idle = on_idle
         self._find_denial = find_denial
         self._pending: dict[str, list[tuple[str, bytes, Delivery]]] = {}
-        """Reply address to the replies from this event-loop iteration, each as (id, record, delivery)."""
+        """Maps each reply address to its replies from this event-loop iteration, as (call id, encoded reply, delivery).
+        """
         self._unsent: deque[_ReplyBatch] = deque()
         self._recently_sent: deque[tuple[float, Publication]] = deque()
         """Recently sent batches, each with the monotonic time at which it was sent."""
@@ -73,7 +74,7 @@ class ReplyBatcher:
         self._pending.setdefault(reply_to, []).append((message_id, record, delivery))
 
     def on_broker_state(self, state: BrokerState) -> None:
-        """After a reconnect, resend the most recent replies and then send the buffered ones."""
+        """Track broker outages. After a reconnect, resend the most recent replies, then send the buffered replies."""
         if not state.can_publish:
             if self._disconnected_at is None:
                 self._disconnected_at = self._clock.monotonic()

@@ -46,7 +46,7 @@ from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
 logger = logging.getLogger(__name__)
 
 SUSPECT_DELAY_SECONDS = 0.25
-"""Interval between two suspected poison requests, during which other calls take priority."""
+"""Delay between starting two requests that are suspected of crashing the app. Other calls run in between."""
 
 Decision = HttpResponse | Problem | Republish | DropRequest
 
@@ -75,7 +75,9 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         )
         self._recently_replied = RecentMessages(self._clock)
         self._lost_before_start = RecentMessages(self._clock)
-        """Per call, the deliveries lost before they started, which the broker's delivery count nevertheless includes.
+        """Maps each call to the number of its deliveries that a connection loss cut off before the call had started.
+
+        The broker's delivery count includes these deliveries, although they were not attempts.
         """
         self._broker.on_state_change(self._reply_batcher.on_broker_state)
         self._app.limiter.add_source(self._dispatch_next, self._waiting)
@@ -108,7 +110,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._start_consumers()
 
     def apply_backpressure(self) -> None:
-        """Start the consumers if the intake budget has capacity, but never cancel them.
+        """Start the consumers if the memory budget has capacity. Never cancel them, even if the budget is exhausted.
 
         RabbitMQ marks calls in transit to a cancelled consumer as redelivered, and a redelivered call may be rejected.
         While the budget is exhausted, new calls are therefore republished, and their deliveries are left unacknowledged
@@ -143,7 +145,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._requeue_or_reject(job)
 
     def _requeue_excess(self, max_calls: int) -> None:
-        """Requeue the newest calls until at most `max_calls` remain.
+        """Requeue the newest waiting calls until this instance holds at most `max_calls` calls.
 
         Ordered calls (those with `on_settled`) are kept, because their durable queue has its own prefetch.
         """
@@ -184,7 +186,10 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     def _reject_unsupported_version(
         self, source: QueueSource, delivery: Delivery, version_error: UnsupportedWireVersionError
     ) -> None:
-        """Reply with an error to a call with a newer wire version. It cannot be deferred: its caller is waiting."""
+        """Reply with an error to a call whose wire format version is newer than this sidecar supports.
+
+        Unlike a durable message, the call cannot wait for an upgraded instance, because its caller needs a reply now.
+        """
         reply_to, message_id = delivery.reply_to, delivery.message_id
         if self._verifies_callers:
             reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
@@ -200,7 +205,10 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._reply_batcher.add(message_id, encode_error_reply(error_reply), reply_to, delivery)
 
     def admit(self, job: Job) -> None:
-        """Admit a call. This is also the entry point for ordered calls, which arrive on durable queues."""
+        """Check a call's sender and size, and queue it for the app if it passes.
+
+        `DurablePipeline` also calls this method, for request-reply calls with an ordering key.
+        """
         self._count_lost_deliveries(job)
         if not job.delivery.can_settle:
             self._abandon(job)
@@ -223,11 +231,11 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._requeue_or_reject(job)
 
     def _count_lost_deliveries(self, job: Job) -> None:
-        """Count the earlier deliveries to lost consumers that may have started the call.
+        """Count the call's earlier deliveries to consumers that then disconnected, and may have started the call.
 
-        One lost delivery is weak evidence, because RabbitMQ also counts calls in transit to a cancelled consumer. With
-        more than one, each counts as an attempt and as a crash that the call may have caused. The counts are stored in
-        the request, because republishing resets the broker's count.
+        One such delivery is weak evidence, because RabbitMQ also counts calls in transit to a cancelled consumer. If
+        there are several, each counts as an attempt and as a crash that the call may have caused. The counts are stored
+        in the request, because republishing resets the broker's count.
         """
         delivery = job.delivery
         if not delivery.redelivered:
@@ -239,7 +247,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             job.request = request._replace(attempt=request.attempt + lost, crash_count=request.crash_count + lost)
 
     def _absorb_duplicate(self, job: Job) -> bool:
-        """Merge a redelivered call into its in-flight or completed original, and return whether there was one."""
+        """Return whether a redelivered call is already in flight or completed here. If so, drop the duplicate job."""
         for running in self._running:
             if running.attempt_key == job.attempt_key:
                 if running.delivery.can_settle:  # the sender published the call twice; one reply serves both
@@ -410,7 +418,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     def _requeue_or_reject(self, job: Job) -> None:
         """Republish an unstarted call, or reject it if an earlier consumer may have started it.
 
-        A republished copy has no `redelivered` flag, so it would hide the earlier attempt.
+        A republished copy has no `redelivered` flag, so the next consumer could not detect the earlier attempt.
         """
         decision = self._decide_start(job, None)
         if isinstance(decision, Problem) and job.delivery.can_settle:

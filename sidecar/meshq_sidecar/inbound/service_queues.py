@@ -47,7 +47,7 @@ class ServiceQueues:
     ordered: bool
 
     async def open(self) -> None:
-        """Declare and consume the queues that every app needs, even one that only calls others."""
+        """Declare and consume the queues that every app needs, even one that only makes outbound calls."""
         required = shared_topology()
         if self.durable:
             required += dead_letter_topology(self.topic) + results_topology(self.service)
@@ -56,7 +56,7 @@ class ServiceQueues:
             self._consume(QueueSource(topology.results_queue(self.service), self.topic, holds_results=True))
 
     async def serve(self) -> None:
-        """Declare and consume the queues of an app that receives messages."""
+        """Declare and consume the queues that an app needs in order to receive calls."""
         if not self.durable:
             await self.broker.declare(sum(map(call_topology, self.topics), Topology()))
             return
@@ -71,9 +71,9 @@ class ServiceQueues:
             self.consumers.add(source)
 
     async def find_existing_queues(self) -> list[str]:
-        """Return the queues that exist although the settings disable them, waiting for the broker if necessary.
+        """Return the queues that exist although MESHQ_DURABLE=0 or MESHQ_ORDERED=0 disables them.
 
-        For ordered queues, only the first partition is checked.
+        Waits until the broker is available. For ordered queues, only the first partition is checked.
         """
         queues = [] if self.ordered else [topology.key_queue(topic, 0) for topic in self.topics]
         if not self.durable:

@@ -42,9 +42,12 @@ logger = logging.getLogger(__name__)
 MIN_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS = 1.0, 15.0
 """Bounds of the exponential backoff for retrying a failed publication."""
 WINDOW_FULL_RETRY_SECONDS = 0.05
-"""Retry delay if a publication failed only because too many messages were unconfirmed."""
+"""Retry delay if a publication failed only because too many messages were awaiting a publisher confirm."""
 MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS = 5
-"""Attempts to publish a dead letter to an external exchange, whose queue may be electing a leader."""
+"""Maximum attempts to publish a dead letter to an exchange or queue that meshq does not manage.
+
+Several are needed because the destination queue may be electing a leader.
+"""
 REPLY_EXCHANGES = (topology.REPLIES_EXCHANGE, "")
 """Exchanges that carry replies: the mesh's own, and the default exchange for external AMQP clients."""
 DIRECT_REPLY_TO_PREFIX = "amq.rabbitmq.reply-to."
@@ -60,7 +63,7 @@ class PendingSettlement:
     topic: str = ""
     """This service's topic, which determines the dead-letter queue."""
     on_settled: Callable[[], None] | None = None
-    """Called once the message is acknowledged, or would have been if its connection had not been lost."""
+    """Called once the message is acknowledged. If its connection was lost, called at the same point without the ack."""
     unconfirmed: int = 0
     dead_lettered: bool = False
     on_undelivered: Callable[[], None] | None = None
@@ -68,7 +71,10 @@ class PendingSettlement:
     build_too_large_reply: Callable[[], Publication] | None = None
     """Builds the error reply that replaces a native AMQP reply that is too large for the broker."""
     native_dead_letter: Publication | None = None
-    """Dead letter for an external exchange or queue. The mesh's dead-letter queue is used only if this one fails."""
+    """The dead letter to publish to a destination outside the mesh, if the subscription has one.
+
+    The mesh's own dead-letter queue is used only if that publication fails.
+    """
 
     @property
     def message_id(self) -> str:
@@ -84,7 +90,7 @@ def _get_message_id(delivery: Delivery) -> str:
 
 
 def attempt_key_from_id(message_id: str) -> AttemptKey:
-    """Return the attempt key for a message that has no attempts or replays: a result or an undecodable message."""
+    """Return the `AttemptKey` of a message that has no attempt counters: a call result or an undecodable message."""
     return message_id, 0, 0, 0
 
 
@@ -126,7 +132,7 @@ class Settler:
         self._settled_without_ack = RecentMessages(clock)
         """Messages that were settled but could not be acknowledged, because their connection was lost."""
         self._pending_results: dict[str, list[tuple[bytes, PendingSettlement]]] = {}
-        """Reply address to the results from this event-loop iteration."""
+        """Maps each reply address to the encoded results that became ready for it in this event-loop iteration."""
 
     @property
     def is_idle(self) -> bool:
@@ -219,7 +225,7 @@ class Settler:
         )
 
     def defer_unsupported_version(self, delivery: Delivery, topic: str, reason: str, since_ms: int) -> None:
-        """Return a message with a newer wire version to its queue after a delay, for an upgraded instance."""
+        """Requeue a message with a delay, so that an upgraded sidecar can decode its newer wire format version."""
         self._metrics.count("unsupported_wire_version")
         message_id = _get_message_id(delivery)
         publication = build_deferral(delivery, message_id, reason, since_ms, self._clock.mesh_ms(), self._identity)
@@ -260,7 +266,10 @@ class Settler:
         attempts: int,
         sender: SenderIdentity,
     ) -> Publication:
-        """Log, count and build a dead letter. `queue` is the source queue, or the routing key that was denied."""
+        """Build a dead letter, and record it in the log and the metrics.
+
+        `queue` is the message's source queue or, for a result that may not be published, its routing key.
+        """
         logger.error(
             "dead-lettering a message from queue %s (%s): %s",
             settlement.delivery.queue,
@@ -407,7 +416,7 @@ class Settler:
     def _publish_smaller(
         self, settlements: list[PendingSettlement], publication: Publication, retry_count: int
     ) -> None:
-        """Publish a smaller version of a message that is too large for the broker."""
+        """Publish a truncated version of a message that is too large for the broker, or an error in its place."""
         size = len(publication.body)
         if settlements[0].build_too_large_reply is not None:
             build_substitute, settlements[0].build_too_large_reply = settlements[0].build_too_large_reply, None
@@ -445,9 +454,10 @@ class Settler:
     def _retry(
         self, settlements: list[PendingSettlement], publication: Publication, retry_count: int, outcome: PublishOutcome
     ) -> None:
-        """Schedule another attempt to publish, even if the delivery's connection is lost.
+        """Schedule another attempt to publish a result, retry or dead letter that the broker did not confirm.
 
-        The message has been processed, and its redelivery may go to another instance.
+        The attempt is made even if the original delivery's connection is lost, because the app has processed the
+        message and its redelivery may go to another instance.
         """
         if retry_count == 0 and outcome in (PublishOutcome.UNROUTABLE, PublishOutcome.REJECTED):
             logger.error(
@@ -463,7 +473,7 @@ class Settler:
         self._timers.call_later(delay, self._publish, settlements, publication, min(retry_count + 1, 8))
 
     def _on_undelivered(self, settlement: PendingSettlement) -> None:
-        """Handle a reply or result that reached no recipient."""
+        """Continue a settlement whose reply or result could not be routed to any recipient."""
         if settlement.on_undelivered is None:
             self._on_confirmed(settlement)
         else:

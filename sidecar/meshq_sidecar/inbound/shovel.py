@@ -1,8 +1,9 @@
 """Moves unversioned messages from the queues of a stopped major version to the current major version.
 
-A major version is stopped if it receives no default traffic and has no available instances. Callers may keep sending to
-its queues for up to 30 seconds, and retries return from the delay queues much later. One instance of the current major
-version therefore sweeps the old queues after each change, and periodically.
+A message is unversioned if its caller did not specify a version. A major version is stopped if it receives no default
+traffic and has no available instances. Callers may keep sending to its queues for up to 30 seconds, and retries return
+from the delay queues much later. One instance of the current major version therefore sweeps the old queues after each
+change, and periodically.
 """
 
 import asyncio
@@ -30,17 +31,20 @@ from meshq_sidecar.inbound.settlement import republish_call
 logger = logging.getLogger(__name__)
 
 SWEEP_DELAY_AFTER_CHANGE_SECONDS, SWEEP_INTERVAL_SECONDS = 2.0, 60.0
-"""Delay before the next sweep: the first applies after the set of stopped versions changed, the second otherwise."""
+"""Time until the queues of stopped major versions are next checked for messages to move.
+
+The short delay applies after the set of stopped versions has changed, and the interval applies otherwise.
+"""
 MAX_MESSAGES_PER_SWEEP = 1000
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
-"""Delivery count from which a remaining message is replaced by a copy.
+"""Delivery count at or above which a message that stays in a stopped version's queue is republished to it.
 
-Each sweep counts as a delivery, so the message would otherwise reach the broker's delivery limit.
+Each sweep of the queue counts as a delivery, so the message would otherwise reach the broker's delivery limit.
 """
 
 
 class StoppedVersionShovel:
-    """Sweeps the queues of stopped major versions.
+    """Moves calls that specify no version from the queues of stopped major versions to the current major version.
 
     Pass every new registry snapshot to `on_snapshot`. `run` moves messages until it is cancelled.
     """
@@ -50,12 +54,14 @@ class StoppedVersionShovel:
         self._clock = clock
         self._identity = identity
         self._stopped_topics: tuple[str, ...] = ()
-        """The stopped topics whose queues this instance sweeps."""
+        """The topics of the stopped major versions from whose queues this instance moves messages."""
         self._current_topic = ""
-        """The topic to which messages are moved."""
+        """The topic of the current major version, to which messages are moved."""
         self._changed = asyncio.Event()
         self._pinned_counts: dict[str, int] = {}
-        """Queue name to the number of messages pinned to the stopped version. A queue is swept only if it holds more.
+        """Maps each queue to the number of its messages that explicitly address the stopped version, and so stay there.
+
+        A queue is read again only if it holds more messages than that.
         """
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -113,7 +119,7 @@ class StoppedVersionShovel:
             self._pinned_counts[queue] = ready
 
     async def _move_all(self, queue: str, stopped_topic: str) -> int:
-        """Move the unversioned messages of one queue, and return their number.
+        """Move the messages that specify no version from one queue to the current version, and return their number.
 
         Raises:
             BrokerUnavailableError: The queue could not be read.
@@ -124,11 +130,13 @@ class StoppedVersionShovel:
         finally:
             await browsed.release()
         if any(moved):
-            logger.info("moved %d unversioned messages from %s to %s", sum(moved), queue, self._current_topic)
+            logger.info(
+                "moved %d messages that specify no version from queue %s to %s", sum(moved), queue, self._current_topic
+            )
         return sum(moved)
 
     async def _move(self, delivery: Delivery, stopped_topic: str) -> int:
-        """Move the unversioned requests of one delivery, and return their number.
+        """Move the delivery's requests that specify no version to the current version, and return their number.
 
         A request that specifies a version stays in its queue, or is republished to the end of it.
         """
@@ -164,7 +172,10 @@ class StoppedVersionShovel:
         return republish_call(self._broker, target_topic, delivery, request._replace(remaining_ms=remaining_ms))
 
     async def _republish_durable(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
-        """Publish a copy, and acknowledge the original once the broker confirms it. Return whether it did."""
+        """Publish a copy of a durable request, and acknowledge the original once the broker confirms the copy.
+
+        Returns whether the broker confirmed it.
+        """
         destination = work_destination(target_topic, request.key)
         outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
         publication = Publication(

@@ -1,4 +1,4 @@
-"""Defers durable messages with a newer wire version until an upgraded instance can decode them.
+"""Defers durable messages in a newer wire format version until an upgraded instance can decode them.
 
 A deferred message cycles through the delay queues and back to its own queue (see docs/upgrading.md). Republishing makes
 this service the message's broker user, so the message is wrapped in an envelope that records the original sender. The
@@ -12,14 +12,19 @@ from meshq.interfaces import Delivery, Publication
 
 ENVELOPE_REASON = "later-version"
 MIN_DELAY_SECONDS, MAX_DELAY_SECONDS = 2**6, 2**13
-"""Bounds of the delay between deliveries. It grows with the message's age, because all services share the delay queues.
+"""Bounds of the delay between two deliveries of a message that this sidecar is too old to decode.
+
+The delay grows with the message's age, to limit the load on the delay queues, which all services share.
 """
 MAX_DEFERRAL_MS = 7 * 24 * 3600 * 1000
 """Age at which a message that no instance can decode is considered corrupt and is dead-lettered."""
 
 
 def compute_delay(elapsed_ms: int) -> int:
-    """Return the delay before the next delivery, in seconds: a power of two, which needs only one delay queue."""
+    """Return the delay before the next delivery of a deferred message, in seconds.
+
+    The delay is a power of two, so that the message passes through only one of the broker's delay queues.
+    """
     return min(max(MIN_DELAY_SECONDS, (1 << (elapsed_ms // 1000).bit_length()) // 2), MAX_DELAY_SECONDS)
 
 

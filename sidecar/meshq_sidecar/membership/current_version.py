@@ -27,7 +27,9 @@ class CurrentVersionWriter:
         self._request_sync = request_sync
         self._snapshot = EMPTY_SNAPSHOT
         self._first_called_major: int | None = None
-        """The major version that received the first unversioned call; None if there was none or it is already recorded.
+        """The major version that received the first call that specified no version.
+
+        None if there has been no such call, or if the registry already records a current major version.
         """
         self._is_decided = False
 
@@ -44,13 +46,13 @@ class CurrentVersionWriter:
             self._request_sync()
 
     def on_unversioned_call(self, topic: str) -> None:
-        """Record that an unversioned call arrived for `topic`."""
+        """Record that a call that specified no version arrived for `topic`, which may make that version current."""
         if not self._is_decided and self._first_called_major is None:
             self._first_called_major = parse_topic(topic)[1]
             self._request_sync()
 
     async def flush(self) -> None:
-        """Write the record to the registry if it is out of date.
+        """Write this service's current major version to the registry, if the registry's record is out of date.
 
         Raises:
             RegistryUnavailableError: The write failed.

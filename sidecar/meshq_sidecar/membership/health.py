@@ -24,7 +24,7 @@ Probe = Callable[[], Awaitable[HealthCheckResult]]
 UNHEALTHY_PROBE_INTERVAL_SECONDS = 0.25
 """Probe interval while the app is unhealthy or failing probes. It is short, to detect a recovery quickly."""
 THROTTLED_PROBE_INTERVAL_SECONDS = 1.0
-"""Probe interval while the app's capacity is reduced. Each successful probe restores part of it."""
+"""Health probe interval while the app's concurrency limit is reduced. Each successful probe raises the limit."""
 HEALTHY_PROBE_INTERVAL_SECONDS = 5.0
 FAILURE_THRESHOLD = 3
 """Consecutive failed probes that mark the app unhealthy. One successful probe marks it healthy again."""

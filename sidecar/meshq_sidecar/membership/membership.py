@@ -37,7 +37,10 @@ from meshq_sidecar.membership.watcher import RegistryWatcher, SnapshotStorage
 
 logger = logging.getLogger(__name__)
 FIRST_SNAPSHOT_TIMEOUT_SECONDS = 3.0
-"""Maximum wait for the first snapshot. An unresponsive registry times out after 2 s, and the disk cache is used."""
+"""Maximum time to wait at startup for the first registry snapshot.
+
+It exceeds the 2 s after which an unresponsive registry times out and the snapshot cached on disk is used.
+"""
 
 
 class Membership:
@@ -119,7 +122,7 @@ class Membership:
         tasks.start(self.watcher.run_save_loop(), "save the registry snapshot")
 
     async def wait_for_first_snapshot(self) -> None:
-        """Wait briefly for the first snapshot, which contains the policy on allowed callers."""
+        """Wait briefly for the first registry snapshot, whose route policy lists the allowed callers."""
         await wait_for_event(self.watcher.first_attempt_done, FIRST_SNAPSHOT_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
@@ -143,7 +146,7 @@ class Membership:
         if self.missing_dependencies:
             self.missing_dependencies = find_unready_addresses(self._settings.wait_for, snapshot)
             if not self.missing_dependencies:
-                logger.info("every service of MESHQ_WAIT_FOR is ready")
+                logger.info("every service in MESHQ_WAIT_FOR is ready")
                 self.state_machine.update(waiting=False)
 
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
@@ -204,7 +207,7 @@ class Membership:
         }
 
     def _pause_as_json(self) -> dict[str, Any] | None:
-        """An operator's pause takes precedence, because the app cannot lift it."""
+        """Return the active pause as JSON, or None. An operator's pause takes precedence over the app's own."""
         for paused_by, pause in (("operator", self.operator_pause), ("self", self.own_pause)):
             if (pause_json := pause.as_json()) is not None:
                 return {**pause_json, "by": paused_by}
@@ -223,10 +226,10 @@ class Membership:
 
 
 class InstanceStateMachine:
-    """Derives the instance's state from its readiness inputs, and calls back on changes.
+    """Derives the instance's state from its readiness inputs, and invokes callbacks when the state changes.
 
-    `start_consuming` and `stop_consuming` are called alternately, beginning with the former. `report_state` receives
-    each new state to report to the registry.
+    `start_consuming` and `stop_consuming` are called alternately, beginning with `start_consuming`. `report_state`
+    receives each new state to report to the registry.
     """
 
     def __init__(

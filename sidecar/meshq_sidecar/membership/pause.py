@@ -1,4 +1,4 @@
-"""Pause state with expiry.
+"""The state of a paused instance, which consumes no messages until the pause ends or expires.
 
 An instance has two independent pauses: its own, and an operator's, which the app cannot end. Each expires by the
 monotonic clock, even if the registry is unavailable.
@@ -22,7 +22,10 @@ class ActivePause(NamedTuple):
 
 
 class PauseState:
-    """One of the two pauses. `on_change` is called when the pause begins, ends or changes."""
+    """Tracks a pause in message consumption, requested either by the app or by an operator, and expires it.
+
+    `on_change` is called when the pause begins, ends or changes.
+    """
 
     def __init__(self, clock: Clock, on_change: Callable[[], None]) -> None:
         self.active: ActivePause | None = None

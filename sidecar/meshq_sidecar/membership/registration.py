@@ -36,7 +36,7 @@ MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 4.0
 The maximum is below the heartbeat interval, so that every instance re-registers within two heartbeats.
 """
 REGISTRATIONS_PER_SECOND, REGISTRATION_BURST = 1.0, 2
-"""Rate limit on registering, in case the registry keeps losing this instance."""
+"""Rate limit on registration requests, in case the registry repeatedly loses this instance's record."""
 
 
 @dataclass(eq=False)
@@ -54,7 +54,10 @@ class Registration:
     registry: Registry
     clock: Clock
     instance: Instance
-    """The desired registry record. It excludes the pause, which is sent separately as a remaining duration."""
+    """This instance's record as it should be in the registry.
+
+    It excludes any pause, which is sent separately as a remaining duration.
+    """
     load: Callable[[], InstanceLoad]
     report: Callable[[], LoadReport]
     usage: TopicUsage
@@ -66,7 +69,7 @@ class Registration:
         """Why the last registration or heartbeat failed; "" if it succeeded."""
         self.fenced = False
         self.generation: int | None = None
-        """Generation number of the current registration; None while unregistered."""
+        """The number that the registry assigned to this registration, for fencing; None while unregistered."""
         self.was_registered = False
         self.state_changed_at = self.clock.monotonic()
         """Monotonic time at which `instance.state` last changed, in seconds."""
@@ -105,7 +108,7 @@ class Registration:
             self._changed.set()
 
     def set_commands(self, commands: OperatorCommands) -> None:
-        """Remember an operator's latest commands, to restore them if the registry loses them."""
+        """Remember an operator's latest pause and drain commands, to restore them if the registry loses its data."""
         self.instance = replace(self.instance, commands=commands)
 
     def _set_desired(self, desired: Instance) -> None:
@@ -126,8 +129,9 @@ class Registration:
                 backoff = MIN_BACKOFF_SECONDS
             except FencedError:
                 self.error = (
-                    f"another process has since registered as {self.instance.id}, so this one has stopped consuming: "
-                    "give each process its own MESHQ_INSTANCE, or none"
+                    f"another process has since registered as {self.instance.id}, "
+                    "so this process has stopped consuming: "
+                    "give each process its own MESHQ_INSTANCE, or leave it unset"
                 )
                 logger.error("%s", self.error)
                 self.fenced = True
@@ -162,7 +166,7 @@ class Registration:
         try:
             await self.registry.deregister(self.instance.service, self.instance.id, self.generation)
         except Exception as error:  # noqa: BLE001 - the process is exiting, and its lease will expire
-            logger.info("failed to deregister: %s", error)
+            logger.info("failed to deregister this instance from the registry: %s", error)
 
     async def _sync(self) -> None:
         generation = self.generation

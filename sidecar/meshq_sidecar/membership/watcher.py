@@ -28,13 +28,13 @@ LONG_POLL_TIMEOUT_SECONDS = 5.0
 RESYNC_INTERVAL_SECONDS = 60.0
 """Interval at which the full snapshot is read again, even without a change notification."""
 SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST = 4.0, 2
-"""Rate limit on reading snapshots. The first two changes after a quiet period are read immediately."""
+"""Rate limit on reading registry snapshots. The burst lets two changes in quick succession be read immediately."""
 SAVE_INTERVAL_SECONDS = 5.0
 """Minimum interval between writes of the snapshot to disk."""
 
 
 class SnapshotStorage(Protocol):
-    """Persists the snapshot for the next start. Both methods block, are run in a thread, and never raise."""
+    """Saves the registry snapshot for the next start. Both methods block, run in a thread, and never raise."""
 
     def load(self) -> CachedSnapshot | None: ...
     def save(self, snapshot: Snapshot, saved_ms: int) -> None: ...
@@ -55,10 +55,10 @@ class RegistryWatcher:
     def __init__(self, registry: Registry, clock: Clock, cache: SnapshotStorage | None, own_service: str) -> None:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
-        """Why the snapshot may be out of date; "" if it is current."""
+        """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
         self.from_disk = False
         self.first_attempt_done = asyncio.Event()
-        """Set once the first snapshot has arrived, or the first attempt has failed and the disk cache was read."""
+        """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
         self._registry = registry
         self._clock = clock
         self._cache = cache

@@ -27,9 +27,9 @@ from meshq.tasks import BackgroundTasks
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64
 CONNECT_PROBE_TIMEOUT_SECONDS = 0.5
-"""Time allowed for checking whether a cluster host accepts connections."""
+"""Time allowed for the TCP connection that tests whether a host in the Kubernetes cluster is reachable."""
 PROBE_CACHE_TTL_SECONDS = 5.0
-"""How long the result of that check is cached."""
+"""How long to cache whether a host in the Kubernetes cluster accepts connections."""
 
 
 class PassthroughProxy:
@@ -47,7 +47,7 @@ class PassthroughProxy:
         self._lookup = lookup
         self._clients: dict[tuple[str, int], HttpClient] = {}
         self._probe_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
-        """(host, port) to the reachable IP address, or None, and the expiry time of the entry."""
+        """Maps (host, port) to the host's IP address (None if it is unreachable) and the entry's expiry time."""
         self._tasks = BackgroundTasks()
 
     def forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:

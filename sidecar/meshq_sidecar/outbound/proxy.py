@@ -32,14 +32,16 @@ from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.resolver import HostResolver
 
 ApiHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
-"""Handler of the other `/v1/` requests. It takes the exchange, parsed headers and target, and may raise ProblemError.
+"""Handler of requests to the sidecar's own API, which is every `/v1/` path except `/v1/call/`.
+
+It takes the exchange, the parsed headers and the request target, and may raise `ProblemError`.
 """
 
 _HOST_INDEPENDENT_PREFIXES = (PATH_PREFIX, PUBLISH_PREFIX)
-"""Paths for which the `Host` header does not select the destination.
+"""Path prefixes for which the `Host` header does not select the destination.
 
-The app may have forwarded the `Host` of its own caller. An app that was called by its mesh host name would then call
-itself in a loop.
+The app may have copied the `Host` header from an inbound request. If that request used the app's mesh host name,
+routing by `Host` would make the app call itself in a loop.
 """
 
 
@@ -47,7 +49,7 @@ class AddressingMode(NamedTuple):
     """The method by which an outbound request identifies its destination."""
 
     route: str
-    """The mode's label in metrics."""
+    """The value of the `route` label in the metrics for calls that use this addressing mode."""
     transparent: bool
     """Whether the mode is meant for apps that are unaware of the mesh."""
 
@@ -124,7 +126,10 @@ class OutboundProxy:
         def handle(exchange: HttpExchange) -> None:
             request = exchange.request
             if request.method == b"CONNECT":
-                raise problem_error(Code.MISDIRECTED, "this port is a service of the mesh, not a proxy")
+                raise problem_error(
+                    Code.MISDIRECTED,
+                    "CONNECT is not supported: this port forwards to one mesh service, and is not a proxy",
+                )
             parsed_headers = split_headers(request.headers)
             self._check_origin(exchange, parsed_headers, check_host=True)
             self._call(exchange, parsed_headers, address, to_origin_form(request.target), BY_PORT)
@@ -284,7 +289,7 @@ class OutboundProxy:
         )
 
     def _resolve_host(self, host: str) -> Address | HostKind:
-        """Return the destination for a `Host` header, or raise ProblemError."""
+        """Return the service address or the kind of host that a `Host` header names, or raise `ProblemError`."""
         destination = self._parse_host(host, self._domain)
         service = self._get_captured_service(host) if destination is HostKind.EXTERNAL else None
         return destination if service is None else Address(service, None)
@@ -302,7 +307,7 @@ def _parse_absolute_url(target: bytes) -> SplitResult:
     except ValueError as error:
         raise problem_error(Code.BAD_REQUEST, f"the target is not a URL: {error}") from error
     if url.scheme != "http":
-        raise problem_error(Code.MISDIRECTED, f"only http:// is supported, not {url.scheme[:20]}://")
+        raise problem_error(Code.MISDIRECTED, f"the sidecar proxies only http:// URLs, not {url.scheme[:20]}://")
     return url
 
 

@@ -16,7 +16,9 @@ HTTP_PORT = 80
 
 
 class HostResolver:
-    """Resolves captured cluster DNS names (MESHQ_DNS_CAPTURE) to mesh services.
+    """Resolves Kubernetes service host names to mesh services, if MESHQ_DNS_CAPTURE is enabled.
+
+    Such a name is called captured: the sidecar serves it instead of the Kubernetes Service.
 
     Args:
         zone: The names that the mesh is responsible for.
@@ -30,7 +32,7 @@ class HostResolver:
         self._get_snapshot = get_snapshot
 
     def get_captured_service(self, host: str) -> str | None:
-        """Return the mesh service that the lower-case cluster name `host` refers to, or None.
+        """Return the mesh service that the lower-case Kubernetes host name `host` refers to, or None.
 
         Raises:
             ProblemError: `host` could be a service, but no registry snapshot has been received yet.
@@ -48,7 +50,7 @@ class HostResolver:
         return self.zone.match_captured_service(host, snapshot)
 
     def get_fallback_host(self, service: str) -> str | None:
-        """Return the cluster DNS name of a captured service that has no instances in the mesh.
+        """Return the Kubernetes DNS name at which to try a service that has no instances in the mesh.
 
         Such a service may be scaled to zero, or may still be running in the cluster without a sidecar.
 
@@ -67,7 +69,7 @@ class HostResolver:
         return cluster_fqdn(service, cluster)
 
     def as_json(self, port: int, resolvers: Sequence[str]) -> dict[str, Any]:
-        """Return the DNS status for `/v1/self`, given mesh DNS's port and the upstream resolvers."""
+        """Return the DNS section of `/v1/self`, given the sidecar's DNS `port` and the upstream `resolvers`."""
         cluster = self.zone.cluster
         return {
             "port": port,
@@ -87,12 +89,12 @@ class HostResolver:
         if self.zone.cluster.namespace is None:
             logger.warning(
                 "MESHQ_DNS_CAPTURE: /etc/resolv.conf has no Kubernetes search list, so the namespace is unknown: "
-                "<service> and <service>.<any namespace>.svc.%s are captured",
+                "<service> and <service>.<any namespace>.svc.%s resolve to mesh services",
                 self.zone.cluster.domain,
             )
         if not settings.host_ports:
             logger.warning(
-                "MESHQ_DNS_CAPTURE without MESHQ_HOST_PORTS: captured names resolve to the loopback address, "
+                "MESHQ_DNS_CAPTURE without MESHQ_HOST_PORTS: Kubernetes service names resolve to the loopback address, "
                 "where the sidecar serves them only on port %d",
                 settings.port,
             )

@@ -10,9 +10,9 @@ from meshq.interfaces import (
 )
 
 MAX_STARTUP_SCAN_RECORDS = 10_000
-"""Maximum number of records from an earlier process that are counted at startup, which takes about 0.1 s.
+"""Maximum number of spooled messages from an earlier process that are counted at startup (about 0.1 s of work).
 
-If there are more, the counts are too low until those records have been forwarded.
+If there are more, the counts are too low until those messages have been forwarded.
 """
 
 

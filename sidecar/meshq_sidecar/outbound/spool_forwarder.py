@@ -52,7 +52,10 @@ from meshq_sidecar.outbound.spool_counts import SpoolCounts
 logger = logging.getLogger(__name__)
 
 MAX_IN_FLIGHT = 500
-"""Maximum unconfirmed messages: half of the broker adapter's window, which leaves capacity for other publishers."""
+"""Maximum number of spooled messages that await a publisher confirm.
+
+It is half of the broker adapter's limit, which leaves capacity for the sidecar's other publishers.
+"""
 MAX_IN_FLIGHT_BYTES = 32 * 2**20
 MAX_SENDS_PER_ITERATION = 256
 """Maximum messages published in one event-loop iteration."""
@@ -67,7 +70,7 @@ class _InFlightRecord(NamedTuple):
     record: SpoolRecord
     ordering_scopes: frozenset[OrderingScope]
     sent_alone: bool
-    """Whether this was the only message in flight until it completed."""
+    """Whether this message was the only one in flight, so that a failure can be attributed to it."""
 
 
 class _PendingRecord(NamedTuple):
@@ -99,20 +102,20 @@ class SpoolForwarder:
         self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
         self._error = ""
-        """Why the oldest message cannot be forwarded."""
+        """Why the oldest spooled message cannot be forwarded to the broker; "" if there is no error."""
         self.counts = SpoolCounts(spool)
         self._pending_appends = 0
         # Destinations and messages that can be neither forwarded nor dead-lettered:
         self._suspended_destinations: set[ExchangeAndKey] = set()
         self._skipped_records: set[int] = set()
-        """Sequence numbers of the records that are skipped during the suspension."""
+        """Sequence numbers of the spooled messages that are skipped while their destination is suspended."""
         self._failed_records: set[int] = set()
-        """Sequence numbers of the records that caused their destination to be suspended."""
+        """Sequence numbers of the spooled messages that could be neither forwarded nor dead-lettered."""
         self._suspension_reason = ""
         self._suspension_timer: asyncio.TimerHandle | None = None
         # Messages in flight:
         self._in_flight: dict[int, _InFlightRecord] = {}
-        """Keyed by sequence number."""
+        """The messages that await a publisher confirm, by spool sequence number."""
         self._in_flight_bytes = 0
         self._busy_scopes: set[OrderingScope] = set()
         self._next_record: _PendingRecord | None = None
@@ -120,12 +123,12 @@ class SpoolForwarder:
         self._window = MAX_IN_FLIGHT
         # After a failure:
         self._stalled = False
-        """Whether sending is stopped until all in-flight messages have completed."""
+        """Whether a failure has stopped sending until all in-flight messages have an outcome."""
         self._consecutive_failures = 0
         self._consecutive_polls = 0
-        """Consecutive attempts that found the broker unavailable or its confirm window full."""
+        """Number of consecutive attempts that found the broker unavailable or at its limit of unconfirmed messages."""
         self._rejection_scores: dict[ExchangeAndKey, int] = {}
-        """Per destination, the sum of `REJECTION_WEIGHTS` since it last accepted a message."""
+        """Maps each destination to the weighted count of its rejections since it last accepted a message."""
         self._timer: asyncio.TimerHandle | None = None
         self._polling_broker = False
         """Whether `_timer` is polling for the broker's availability, as opposed to backing off after a failure."""
@@ -152,16 +155,19 @@ class SpoolForwarder:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the spool is empty, apart from suspended messages."""
+        """Whether the spool is empty, apart from messages that are skipped because their destination keeps failing."""
         return not self._pending_appends and self._spool.message_count == len(self._skipped_records)
 
     def should_spool(self, publication: Publication) -> bool:
-        """Return whether the message must go through the spool to stay behind earlier ones."""
+        """Return whether the message must go through the spool, so that it does not overtake spooled messages."""
         return not self.is_idle or get_destination(publication) in self._suspended_destinations
 
     @property
     def error(self) -> str:
-        """Why messages cannot be forwarded and how to fix it; "" if they can, or if the broker is just unavailable."""
+        """Why spooled messages cannot be forwarded, and how to fix it.
+
+        It is "" if there is no error, and also during an ordinary broker outage.
+        """
         return self._error or (self._suspension_reason if self._failed_records else "")
 
     def start(self) -> None:
@@ -184,7 +190,10 @@ class SpoolForwarder:
         if self._suspension_timer is not None:
             self._suspension_timer.cancel()
         if self._spool.message_count:
-            logger.warning("%d messages stay in the spool", self._spool.message_count)
+            logger.warning(
+                "shutting down before the spool is empty: %d messages stay in the spool for the next start",
+                self._spool.message_count,
+            )
 
     def _pump(self) -> None:
         if self._pumping:
@@ -273,7 +282,7 @@ class SpoolForwarder:
         self._remove_record(record)
 
     def _remove_record(self, record: SpoolRecord) -> None:
-        """Remove the message from the disk."""
+        """Remove a forwarded or dead-lettered message from the spool, and reset the failure counters."""
         self._spool.remove(record)
         self._failed_records.discard(record.sequence)
         self.counts.decrement(record.publication)
@@ -285,7 +294,7 @@ class SpoolForwarder:
             self._error = ""
 
     def _wait_for_broker(self, pending: _PendingRecord) -> None:
-        """Hold a record that was not sent because the broker is unavailable or its confirm window is full."""
+        """Keep a record for a later attempt, because the broker is unavailable or has too many unconfirmed messages."""
         self._next_record = pending
         if not self._in_flight and self._timer is None:
             self._polling_broker = True
@@ -315,7 +324,7 @@ class SpoolForwarder:
             )
 
     def _record_rejection(self, exchange_and_key: ExchangeAndKey, outcome: PublishOutcome, sent_alone: bool) -> int:
-        """Add a rejection to the destination's score, and return the new score.
+        """Add a rejection to the destination's weighted rejection count, and return the new count.
 
         An unknown outcome counts only if the message was `sent_alone`, because otherwise another message may have
         caused it.
@@ -412,7 +421,10 @@ class SpoolForwarder:
         self._resume()
 
     def _suspend_destination(self, record: SpoolRecord) -> None:
-        """Skip the record for `SUSPENSION_SECONDS`. On its first failure, suspend its whole destination too."""
+        """Skip an undeliverable record for `SUSPENSION_SECONDS`.
+
+        On the record's first failure, all other messages for its destination are skipped too.
+        """
         self._error = ""
         self._skipped_records.add(record.sequence)
         if record.sequence not in self._failed_records:
@@ -425,7 +437,7 @@ class SpoolForwarder:
             )
 
     def _on_suspension_elapsed(self) -> None:
-        """End the suspension and restart from the oldest message."""
+        """Resume forwarding to all suspended destinations, starting with the oldest spooled message."""
         self._suspension_timer = None
         self._suspended_destinations.clear()
         self._skipped_records.clear()
@@ -463,7 +475,7 @@ def _may_be_unroutable(publication: Publication) -> bool:
 
 
 def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
-    """Return the ordering scopes that the message belongs to. Most messages have none."""
+    """Return the (exchange, routing key, ordering key) tuples of a publication; none if it has no ordering key."""
     exchange, key = publication.exchange, publication.routing_key
     if publication.native_properties is not None:
         ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
@@ -480,17 +492,20 @@ def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
 
 
 MAX_REJECTION_SCORE = 30
-"""Score at which a destination's messages are dead-lettered: ten rejections of weight 3, in about 30 seconds."""
+"""Weighted rejection count at which the spooled messages for a destination are dead-lettered.
+
+With `REJECTION_WEIGHTS`, this is ten rejections by the broker, which take about 30 seconds.
+"""
 REJECTION_WEIGHTS = {
     PublishOutcome.REJECTED: 3,
     PublishOutcome.UNROUTABLE: 6,  # five attempts, about 10 s: the called service may be reconnecting too
     PublishOutcome.UNKNOWN: 1,  # the connection may be the cause
 }
 FAILURE_DETAILS = {
-    PublishOutcome.REJECTED: "the broker rejected it: a queue has reached a limit or has no leader",
-    PublishOutcome.UNROUTABLE: "it is unroutable: no queue exists for its address",
-    PublishOutcome.UNKNOWN: "the broker closed the channel (a permission may be missing) or did not confirm it",
-    PublishOutcome.TOO_LARGE: "it is larger than the broker accepts (its max_message_size)",
+    PublishOutcome.REJECTED: "the broker rejected the message: a queue has reached a limit or has no leader",
+    PublishOutcome.UNROUTABLE: "the message is unroutable: no queue exists for its address",
+    PublishOutcome.UNKNOWN: "the broker closed the channel (a permission may be missing) or sent no confirm",
+    PublishOutcome.TOO_LARGE: "the message is larger than the broker accepts (its max_message_size)",
 }
 MAX_DESTINATIONS = 1_000
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 5.0

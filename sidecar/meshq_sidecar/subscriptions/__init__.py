@@ -1,1 +1,1 @@
-"""Event subscriptions: their queues, replays and cleanup."""
+"""Event subscriptions: their queues, the replay of event streams, and the cleanup of orphaned subscriptions."""

@@ -1,4 +1,4 @@
-"""Reads an event log and publishes each message to a replay subscription's queue."""
+"""Reads an event log (a RabbitMQ stream) and copies each message to the queue of a `replay` subscription."""
 
 import asyncio
 import logging
@@ -18,14 +18,17 @@ from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 logger = logging.getLogger(__name__)
 
 MAX_UNCONFIRMED = 200
-"""Maximum number of messages read from the log and not yet confirmed in the queue."""
+"""Maximum number of messages read from the event log whose copies the broker has not confirmed yet."""
 RETRY_DELAY_SECONDS, WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
-"""Delay after a failed publication. The second applies if it failed only because the confirm window was full."""
+"""Delay before a failed publication is retried.
+
+The shorter delay applies if it failed only because too many messages were awaiting a publisher confirm.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class _PendingCopy:
-    """A log message that is being copied to the queue."""
+    """A message from the event log that is being copied to the subscription's queue."""
 
     delivery: Delivery
     offset: int
@@ -34,7 +37,7 @@ class _PendingCopy:
 
 
 class LogReader:
-    """Reads an event log over one broker connection, and publishes each message to the replay's queue.
+    """Copies messages from an event log (a stream) to a subscription's queue, until the broker connection is lost.
 
     Args:
         broker: The broker to read from and publish to.
@@ -61,7 +64,7 @@ class LogReader:
         self._changed = changed
         self._routing_key = topology.delay_routing_key(0, replay.queue)
         self._unacked: deque[_PendingCopy] = deque()
-        """Messages not yet acknowledged to the log, in log order."""
+        """Messages that were read from the event log and are not yet acknowledged, in log order."""
         self._unsent: deque[_PendingCopy] = deque()
         self._last_offset = start - 1 if isinstance(start, int) else -1
         """The offset of the last message received."""
@@ -79,7 +82,7 @@ class LogReader:
 
     @property
     def is_idle(self) -> bool:
-        """Whether every message that was read is in the queue and acknowledged."""
+        """Whether every message that was read from the event log has been copied and acknowledged."""
         return not self._unacked
 
     async def flush(self) -> None:
@@ -90,7 +93,10 @@ class LogReader:
 
     @property
     def confirmed_offset(self) -> int | None:
-        """The offset up to which all copies are confirmed; None if the oldest unacknowledged one is not."""
+        """The log offset up to which the broker has confirmed all copies.
+
+        None if the copy of the oldest unacknowledged message is not confirmed yet.
+        """
         last_offset = None
         for pending in self._unacked:
             if not pending.confirmed:
@@ -99,7 +105,7 @@ class LogReader:
         return last_offset
 
     def acknowledge(self, last_offset: int) -> None:
-        """Acknowledge messages up to and including `last_offset`, so that the log delivers more."""
+        """Acknowledge messages up to and including `last_offset`, so that the broker delivers more from the log."""
         while self._unacked and self._unacked[0].offset <= last_offset:
             self._unacked.popleft().delivery.ack()
 
@@ -125,7 +131,10 @@ class LogReader:
         self._send()
 
     def _send(self) -> None:
-        """Publish messages until the window is full. `publish` may call back synchronously, hence the guard."""
+        """Publish waiting copies until the limit of unconfirmed publications is reached.
+
+        `Broker.publish` may invoke its callback synchronously, so a nested call to this method does nothing.
+        """
         if self._sending:
             return
         self._sending = True
@@ -143,7 +152,8 @@ class LogReader:
             self._changed.set()
         if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be this close to the limit
             logger.error(
-                "skipping event %s in a replay: it is larger than the broker accepts", pending.publication.message_id
+                "skipping event %s in a stream replay: it is larger than the broker accepts",
+                pending.publication.message_id,
             )
         if outcome in (PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE):
             pending.confirmed = True
@@ -174,11 +184,11 @@ def _get_offset(delivery: Delivery, default: int) -> int:
 
 
 def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_ms: int, started_ms: int) -> bytes:
-    """Return the body of the copy, which records the original authenticated sender.
+    """Encode a message from the event log for the subscription's queue, recording its authenticated sender.
 
     The broker will report this service as the copy's publisher, so receivers trust the sender named in the body.
     Anything other than a single request is therefore wrapped in an envelope: copied unchanged, it could name any
-    sender. Messages from an external stream are never decoded as mesh records.
+    sender. Messages from an external stream are never decoded as meshq's wire format.
     """
     if not event_topic or delivery.content_type != CONTENT_TYPE:
         request = as_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)

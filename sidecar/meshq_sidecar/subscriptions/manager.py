@@ -50,9 +50,12 @@ MAX_SUBSCRIPTIONS = 200
 BROKER_TIMEOUT_SECONDS = 10.0
 """Time to wait for the broker to declare or remove a subscription. After that, the work continues in the background."""
 POLL_INTERVAL_SECONDS = 5.0
-"""Interval between checks of queues that are assigned to a major version without instances."""
+"""Interval between checks for waiting events in queues that are assigned to a major version without instances."""
 SNAPSHOT_TIMEOUT_SECONDS = 2.0
-"""Maximum time that a change waits for the snapshot to include other major versions' latest declarations."""
+"""Maximum time that a subscription change waits for an up-to-date registry snapshot.
+
+The snapshot is needed to detect conflicts with the subscriptions of other major versions.
+"""
 
 
 class SubscriptionConflictError(Exception):
@@ -104,19 +107,25 @@ class SubscriptionManager:
         self._outdated = asyncio.Event()
         self._snapshot_changed = asyncio.Event()
         self._change_lock = asyncio.Lock()
-        """Serializes changes, because each takes several broker requests."""
+        """Serializes subscription changes, because each change takes several broker requests."""
         self.broker.on_state_change(self._on_broker_state)
 
     def __len__(self) -> int:
         return len(self._active)
 
     async def open(self, subscribe: Iterable[Subscription], log_events: Iterable[EventAddress]) -> None:
-        """Create the configured subscriptions and event logs. Failures appear in the broker's state or in `error`."""
+        """Create the configured subscriptions and event logs.
+
+        Failures are not raised. They are reported in `broker.state` or in the `error` property.
+        """
         async with self._change_lock:
             await self._start(subscribe, [log_topology(event.topic) for event in log_events])
 
     async def close(self) -> None:
-        """Hand this instance's replays over to other instances. The drain, not this method, stops the consumers."""
+        """Stop copying event logs for `replay` subscriptions, and release their leases to other instances.
+
+        The subscriptions' consumers are not stopped here, because draining stops them.
+        """
         await asyncio.gather(*map(_stop_copier, self._active.values()))
 
     def on_snapshot(self, _: Snapshot) -> None:
@@ -218,7 +227,7 @@ class SubscriptionManager:
             return self._to_record(active)
 
     def is_declared_by_other_version(self, declaration: SubscriptionDeclaration) -> bool:
-        """Return whether another major version uses the queues of this declaration."""
+        """Return whether another major version of this service declares a subscription with the same queues."""
         queues = declaration.queues(self.service)
         return any(other.queues(self.service) == queues for other in self._get_other_version_declarations(declaration))
 
@@ -266,7 +275,7 @@ class SubscriptionManager:
         await self._reconcile_queues()
 
     async def _sync_with_registry(self, *report: SubscriptionRecord) -> None:
-        """Report subscriptions to the registry, and wait until the snapshot has other versions' declarations.
+        """Report subscriptions to the registry, then wait until the snapshot includes other versions' subscriptions.
 
         Snapshots lag behind the registry. Without this, a DELETE could unbind the queue of another version's new
         subscription, and a PUT could miss a conflict with it.
@@ -294,11 +303,14 @@ class SubscriptionManager:
 
     def _validate_put(self, subscription: Subscription, previous: _ActiveSubscription | None) -> None:
         if previous is None and len(self._active) >= MAX_SUBSCRIPTIONS:
-            raise problem_error(Code.OVERLOADED, f"there are {MAX_SUBSCRIPTIONS} subscriptions already: delete some")
+            raise problem_error(
+                Code.OVERLOADED,
+                f"this instance already has the maximum of {MAX_SUBSCRIPTIONS} subscriptions: delete some",
+            )
         if previous is not None and previous.subscription.mode is not subscription.mode:
             raise SubscriptionConflictError(
-                f"{subscription.name} is {previous.subscription.mode.value}, and its queues cannot be changed to "
-                f"{subscription.mode.value}: delete the subscription first, or choose another name"
+                f"subscription {subscription.name} is {previous.subscription.mode.value}, and its mode cannot be "
+                f"changed to {subscription.mode.value}: delete the subscription first, or choose another name"
             )
         if error := self._find_blocking_conflict(subscription):
             raise SubscriptionConflictError(error)
@@ -312,7 +324,7 @@ class SubscriptionManager:
         )
 
     def _find_mode_conflict(self, own_declaration: SubscriptionDeclaration, below_major: float = inf) -> str:
-        """Describe a mode conflict with another major version, or return "".
+        """Return an error message if another major version declares this subscription in another mode, otherwise "".
 
         Each mode has its own queues, so a subscription with two modes would receive every event twice.
         """
@@ -348,9 +360,9 @@ class SubscriptionManager:
         return _ActiveSubscription(subscription, declaration, declared, queues, created_by_app, split)
 
     async def _declare(self, active: _ActiveSubscription, previous: _ActiveSubscription | None) -> bool:
-        """Declare the subscription's topology, and return whether the broker responded in time.
+        """Declare the subscription's queues and bindings, and return whether the broker responded in time.
 
-        On an error, the topology is withdrawn again.
+        On an error, the queues and bindings are undeclared again.
 
         Raises:
             SubscriptionConflictError: The broker rejected the topology, or the external queue cannot be consumed.
@@ -380,7 +392,7 @@ class SubscriptionManager:
             active.tasks.start(active.copier.run(), f"copy the log for {subscription.name}")
 
     async def _deactivate(self, active: _ActiveSubscription, successor: _ActiveSubscription | None) -> None:
-        """Stop consuming a subscription, and withdraw its topology unless `successor` has the same one."""
+        """Stop consuming a subscription, and undeclare its queues and bindings unless `successor` uses them."""
         await _stop_copier(active)
         for queue in active.consumed_queues:
             self.consumers.remove(queue)
@@ -413,7 +425,11 @@ class SubscriptionManager:
         return EventRoutes(service, self.snapshots.snapshot.get_policy(self.service), self._stopped_versions.majors)
 
     async def _reconcile_queues(self) -> None:
-        """Declare the version queues of new major versions, consume the assigned queues, and remove retired ones."""
+        """Bring the subscriptions' queues and consumers in line with the service's major versions.
+
+        This declares the per-version queues of new major versions, consumes the queues assigned to this instance's
+        version, and removes the queues of retired versions.
+        """
         if not self._active:
             return
         service = self._get_service_record()
@@ -537,7 +553,7 @@ class SubscriptionManager:
         return state.error if state.can_consume and names_queue else ""
 
     def _to_json(self, active: _ActiveSubscription, *, confirmed: bool = True) -> dict[str, Any]:
-        """Return the subscription's API representation. For a pending one, `detail` gives the reason."""
+        """Return the subscription as JSON for the API. If it is pending, the `detail` field gives the reason."""
         pending_reason = (
             self._get_unavailable_reason()
             or self._get_broker_rejection(active)

@@ -27,7 +27,10 @@ from meshq_sidecar.subscriptions.manager import SubscriptionManager
 logger = logging.getLogger(__name__)
 
 RESUBSCRIBE_GRACE_MS = 600_000
-"""Time that an app has to recreate its API subscriptions after a restart without missing events."""
+"""Time that a restarted app has to recreate the subscriptions that it made through the API.
+
+After that, an empty subscription is removed as orphaned, and events published later are missed.
+"""
 LOG_INTERVAL_SECONDS = 600.0
 """Interval between repeated log messages about the same orphaned subscription."""
 
@@ -55,17 +58,19 @@ class OrphanCleaner:
         self._last_change_at = self.clock.monotonic()
         """Monotonic time at which the app last created or changed a subscription."""
         self._draining: dict[str, tuple[SubscriptionRecord, float]] = {}
-        """Orphans whose remaining events are being delivered to the app, each with the monotonic start time."""
+        """Orphaned subscriptions whose remaining events are being delivered to the app, with the monotonic start time.
+        """
 
     def on_subscription_changed(self) -> None:
         self._last_change_at = self.clock.monotonic()
         self._changed.set()
 
     async def on_subscription_removed(self, record: SubscriptionRecord, *, replaced: bool = False) -> None:
-        """Handle a subscription that the app deleted, or `replaced` with one of the same name for other events.
+        """Clean up after a subscription that the app deleted or replaced.
 
-        Any queued events are orphaned, unless another instance declares the subscription. After a replacement they are
-        still delivered to the app.
+        `replaced` means that a subscription with the same name, but for other events, took its place. Any queued events
+        are orphaned, unless another instance declares the subscription. After a replacement they are still delivered to
+        the app.
         """
         own_queues, _ = self._partition_queues(record)
         if not await self.broker.stats(own_queues):
@@ -89,7 +94,7 @@ class OrphanCleaner:
             await wait_for_event(self._changed, REPORT_INTERVAL_SECONDS)
 
     async def sweep(self) -> None:
-        """Report this instance's subscriptions, and drain, log or delete each orphan.
+        """Report this instance's subscriptions to the registry, and drain, log or delete each orphaned subscription.
 
         Raises:
             RegistryUnavailableError: The subscription records cannot be read or written.
@@ -121,7 +126,7 @@ class OrphanCleaner:
         return settled and any(record.is_dispatched_by_event for record in self.subscriptions.list_records())
 
     async def _release_drained(self, records: Mapping[str, SubscriptionRecord]) -> None:
-        """Stop draining orphans that are empty or declared again. `sweep` later deletes the empty ones."""
+        """Stop consuming orphaned subscriptions that are empty or declared again. `sweep` later deletes empty ones."""
         for field, (record, started_at) in list(self._draining.items()):
             own_queues, _ = self._partition_queues(record)
             latest = records.get(field)
@@ -152,12 +157,12 @@ class OrphanCleaner:
         return sum(backlog or 0 for _, backlog in backlogs) if backlogs else None
 
     async def _sync_records(self) -> list[SubscriptionRecord]:
-        """Report this instance's subscriptions, and return all records of its major version."""
+        """Report this instance's subscriptions to the registry, and return all those recorded for its major version."""
         records = await self.registry.sync_subscriptions(self._service, self.subscriptions.list_records())
         return [record for record in records if record.major == self._major]
 
     def _partition_queues(self, record: SubscriptionRecord) -> tuple[list[str], set[str]]:
-        """Return the queues that only this record uses, and those that it shares with an active subscription.
+        """Return the queues that only this subscription uses, and those that it shares with an active subscription.
 
         Queues are shared when a subscription's mode changes between `shared` and `replay`.
         """
@@ -171,7 +176,7 @@ class OrphanCleaner:
         return sorted(record_queues - active_queues), record_queues & active_queues
 
     async def _count_backlog(self, record: SubscriptionRecord) -> int | None:
-        """Return the number of events in the orphan's queues.
+        """Return the number of events in an orphaned subscription's queues.
 
         The result is None if the broker reports no count, or if a queue has a consumer, such as a sidecar that has not
         reported its subscriptions yet.
@@ -183,7 +188,7 @@ class OrphanCleaner:
         return sum(stats.ready or 0 for stats in queue_stats)
 
     async def _delete_orphan(self, record: SubscriptionRecord) -> None:
-        """Delete an orphan's record, queues and bindings.
+        """Delete an orphaned subscription's registry record, queues and bindings.
 
         The broker deletes a queue and its bindings atomically, so an instance that declares the subscription at the
         same time finds no queue and creates a new one.

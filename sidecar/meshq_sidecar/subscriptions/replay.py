@@ -35,34 +35,37 @@ logger = logging.getLogger(__name__)
 
 
 CopyProgressCallback = Callable[[str, Mapping[str, int] | None], Awaitable[None]]
-"""`Registry.put_replay_progress`, bound to this service. It takes the queue and the copied count per log."""
+"""`Registry.put_replay_progress`, bound to this service.
+
+It takes the subscription's queue, and a mapping from each event log to the number of messages copied from it.
+"""
 
 LEASE_SECONDS = 15.0
 RENEW_INTERVAL_SECONDS = 5.0
 """Interval between lease renewals. A leader that cannot renew stops copying when its lease expires."""
 POLL_INTERVAL_SECONDS = 1.0
-"""Interval between checks of an unavailable store, a missing log, or the log's length.
+"""Interval between checks of whether the store is available, the event log exists, and the log has grown.
 
-Messages published before one check are assumed to have been read by the next.
+Messages published before one check are assumed to have been read by the next check.
 """
 RELEASE_TIMEOUT_SECONDS = 0.5
-"""Time allowed for releasing the lease."""
+"""Time allowed for releasing the lease that makes this instance the one that copies the event log."""
 FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed for awaiting outstanding confirms and storing the offset, before the lease is released."""
 
 NO_OFFSET = -1
-"""The stored offset while nothing has been copied.
+"""The value stored as the event log offset while no message has been copied.
 
 A lower value is a negated Unix time in milliseconds: a replay from `next` started then and has copied nothing yet.
 """
 NOT_STARTED = 0
-"""The stored start time of a replay that has not begun."""
+"""The value stored as the start time of a stream replay that has not begun."""
 COPY_INCOMPLETE = -1
-"""The count reported to the registry while the log has uncopied messages."""
+"""The value reported to the registry instead of a message count while the event log has uncopied messages."""
 
 
 class ReplayCopier:
-    """Competes for the lease of one replay, and copies the log while it is the leader.
+    """Copies an event log into the queue of a `replay` subscription, while this instance holds the lease for it.
 
     Call `run` until it is cancelled, then `release_lease` or `clear_position`.
 
@@ -94,7 +97,7 @@ class ReplayCopier:
         self._lease_expires_at = clock.monotonic()
         self._changed = asyncio.Event()
         self._reader: LogReader | None = None
-        """The most recent reader under this lease, which may be closed."""
+        """The latest event log reader started under the current lease, if any. It may already be closed."""
         self.status = "starting"
 
     def on_broker_state(self) -> None:
@@ -117,7 +120,7 @@ class ReplayCopier:
                 await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
     async def release_lease(self) -> None:
-        """Store the exact offset and release the lease, so that another instance can continue immediately."""
+        """Store the event log offset and release the lease, so that another instance can resume copying immediately."""
         if self._is_leader:
             with suppress(StoreUnavailableError):
                 if self._reader is not None:
@@ -149,7 +152,7 @@ class ReplayCopier:
         await self._store.put_offset(self._replay.started_at_key, NOT_STARTED)
 
     async def _reset_if_start_changed(self) -> None:
-        """Restart the replay if this major version changed its start position.
+        """Restart the stream replay if this major version's subscription now has a different start position.
 
         A difference between two versions' start positions does not restart it, because an upgrade or a rollback must
         not repeat events.
@@ -172,7 +175,7 @@ class ReplayCopier:
         return acquired
 
     async def _run_as_leader(self) -> None:
-        """Copy until the lease is lost.
+        """Copy the event log to the subscription's queue until this instance loses the lease.
 
         Raises:
             StoreUnavailableError: The store is still unavailable when the lease expires.
@@ -188,7 +191,7 @@ class ReplayCopier:
             await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
     async def _copy_log(self) -> None:
-        """Copy from the stored offset until the connection or the lease is lost."""
+        """Copy the event log, starting at the stored offset, until the broker connection or the lease is lost."""
         self._reader = None
         log_stats = await self._broker.stats([self._replay.log])
         if not log_stats:
@@ -265,7 +268,7 @@ class ReplayCopier:
                 self._reported_count = copied_count
 
     async def _wait_for_change(self, seconds: float) -> None:
-        """Wait `seconds`, or until something changes."""
+        """Wait up to `seconds` for the broker's state to change or for the log reader to make progress."""
         await wait_for_event(self._changed, seconds)
         self._changed.clear()
 

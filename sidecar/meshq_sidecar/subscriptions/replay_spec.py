@@ -1,4 +1,4 @@
-"""The description of one replay, and its keys in the store."""
+"""Describes the replay of an event log into a subscription's queue, and names its keys in the store."""
 
 from typing import NamedTuple
 
@@ -7,7 +7,7 @@ from meshq.core.subscriptions.model import ExternalSource, ReplayStart, Subscrip
 
 
 class ReplaySpec(NamedTuple):
-    """The source log, destination queue and start position of one replay."""
+    """The source event log (a stream), destination queue and start position of a `replay` subscription."""
 
     log: str
     queue: str
@@ -15,7 +15,7 @@ class ReplaySpec(NamedTuple):
     """The event's topic, or "" for an external stream (not managed by meshq)."""
     start: ReplayStart
     major: int
-    """The major version that declares this `start`."""
+    """The major version of this service whose subscription specifies `start`."""
 
     @property
     def name(self) -> str:
@@ -24,7 +24,7 @@ class ReplaySpec(NamedTuple):
 
     @property
     def start_key(self) -> str:
-        """Store key of the checksum of this major version's last `start`."""
+        """Store key of a checksum of the start position that this major version last used, for detecting changes."""
         return f"{self.name}:start:{self.major}"
 
     @property

@@ -16,9 +16,12 @@ from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.durable.consumers import DurableJob
 
 ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
-"""Lifetime of a stored attempt count. It exceeds any delay between two attempts."""
+"""Lifetime of a message's attempt count in the store. It exceeds any delay between two attempts."""
 FAILED_ATTEMPT_TTL_SECONDS = 3600.0
-"""How long a failed attempt stays in the store after its retry is due. The retry may have to wait for an app."""
+"""How long the record of a failed attempt stays in the store after the retry is due.
+
+The retry can start later than it is due, because it may have to wait for a ready instance.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +73,7 @@ class AttemptRecorder:
             await self.store.record_failed_attempt(self.service, call_id, failed_attempt, ttl_seconds)
 
     async def get_attempt_count(self, job: DurableJob) -> int:
-        """Return the number of attempts started on any instance, or 0 if the store is unavailable."""
+        """Return how many attempts any instance has started for this message, or 0 if the store is unavailable."""
         try:
             return await self.store.get_offset(_attempt_count_key(job)) or 0
         except StoreUnavailableError:

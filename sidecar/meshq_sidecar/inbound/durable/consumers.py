@@ -42,9 +42,10 @@ class QueueConsumer:
         self.active_count = 0
         """Number of jobs that are in flight or being settled."""
         self.stopping = False
-        """Whether this ordered queue will be released once its active jobs finish.
+        """Whether the consumer of this ordered queue will be cancelled once its active jobs finish.
 
-        Until then no new job starts here, and the subscription is kept so that no other instance processes its keys.
+        Until then no new job starts. The consumer stays subscribed, so that no other instance processes messages with
+        the same ordering keys.
         """
 
 
@@ -56,7 +57,7 @@ class DurableJob(Job):
     key_queues: "KeyQueues[DurableJob] | None" = field(kw_only=True)
     """The consumer's per-key queues at the time the job arrived; None for an unordered queue."""
     attempts_loaded_for: Delivery | None = None
-    """The delivery for which the attempt count was loaded from the store."""
+    """The delivery for which the attempt count was loaded from the store, so that it is loaded once per delivery."""
     is_active: bool = False
     """Whether the job is in flight or being settled."""
     requeued: bool = False
@@ -79,8 +80,8 @@ class DurableJob(Job):
     def native_reply_queue(self) -> str:
         """The `reply_to` of a native AMQP message if this service may reply to it, otherwise "".
 
-        Of the mesh's own queues, only reply queues are allowed. The client could otherwise use this service's
-        permissions to publish to the others.
+        If `reply_to` names a queue that meshq manages, it must be a reply queue. An external client could otherwise use
+        this service's permissions to publish to any mesh queue.
         """
         if self.source.template is None or not self.source.sends_replies:
             return ""
@@ -91,7 +92,7 @@ class DurableJob(Job):
         return reply_to if name is not None and name.kind == "reply" else ""
 
     def remove_from_unstarted(self) -> None:
-        """Remove the job from the set of jobs that can be requeued."""
+        """Remove the job from its consumer's unstarted jobs, so that it is not requeued when the consumer stops."""
         self.consumer.unstarted.pop(self, None)
 
     def mark_active(self) -> None:
@@ -143,14 +144,14 @@ class DurableConsumers:
         self._metrics = metrics
         self._prefetch = prefetch
         self._fixed_prefetch = compute_prefetch(prefetch, 0.0)
-        """Prefetch for queues that do not resubscribe when the prefetch changes.
+        """Prefetch for the results queue and for ordered and exclusive queues. It does not adapt to the app's speed.
 
         Results do not depend on the app's speed, and no other instance could take the surplus messages of an ordered or
         exclusive queue.
         """
         self._intake = intake
         self._results_intake = IntakeBudget(intake.max_bytes // 2, intake.max_body)
-        """Separate memory budget for results, so that they cannot block other messages during a store outage."""
+        """Separate memory budget for call results, so that they cannot block other messages during a store outage."""
         self._results_intake.on_change = self.apply_backpressure
         self._on_delivery = on_delivery
         self._requeue = requeue
@@ -174,7 +175,7 @@ class DurableConsumers:
         return not self._trial_in_flight or self.breaker.state is not CircuitState.HALF_OPEN
 
     def add(self, source: QueueSource) -> None:
-        """Consume a queue whenever the app accepts messages, replacing any earlier source for the same queue."""
+        """Register a queue to consume whenever the app accepts messages, replacing any earlier registration of it."""
         self.remove(source.queue)
         self.consumers[source.queue] = QueueConsumer(
             source, self._results_intake if source.holds_results else self._intake
@@ -187,7 +188,7 @@ class DurableConsumers:
             self._stop_consumer(consumer)
 
     def resume(self) -> None:
-        """Start consuming because the app is ready. Idempotent."""
+        """Start consuming the durable queues, because the app is ready. Does nothing if they are already consumed."""
         self._ready = True
         self._start_consumers()
 
@@ -222,9 +223,10 @@ class DurableConsumers:
         self._start_consumers()
 
     def apply_backpressure(self) -> None:
-        """Cancel consumers whose intake budget is exhausted, and restart those that have capacity again.
+        """Cancel the consumers whose memory budget is exhausted, and restart those whose budget has capacity again.
 
-        An ordered queue is released entirely, so that later messages cannot overtake the requeued ones.
+        For an ordered queue, all unstarted messages are requeued too, so that later messages cannot overtake a requeued
+        one.
         """
         for consumer in self.consumers.values():
             if consumer.subscription is not None and consumer.intake.is_full:
@@ -238,7 +240,7 @@ class DurableConsumers:
     def requeue_older_than(self, cutoff: float) -> None:
         """Requeue unstarted messages that were received before `cutoff` (monotonic seconds).
 
-        An ordered queue with such a message is released entirely.
+        If an ordered queue has such a message, all its unstarted messages are requeued, to preserve their order.
         """
         for consumer in self.consumers.values():
             overdue = list(takewhile(lambda job: job.received_at < cutoff, consumer.unstarted))
@@ -280,7 +282,7 @@ class DurableConsumers:
         self._start_consumers()
 
     def finish_stopping(self, consumer: QueueConsumer) -> None:
-        """Stop and restart a `stopping` consumer if its last active job has finished."""
+        """Cancel and restart the consumer of an ordered queue that was waiting to stop, once it has no active jobs."""
         if not consumer.active_count:
             self._stop_consumer(consumer)
             self._start_consumers()

@@ -65,9 +65,10 @@ class DeliveryDecoder:
             self._on_undecodable(consumer, delivery, error)
 
     def _is_trusted_publisher(self, source: QueueSource, user: str) -> bool:
-        """Return whether `user` may publish mesh records to a subscription for external AMQP clients.
+        """Return whether `user` may publish messages in meshq's wire format to a subscription for external clients.
 
-        External clients can send arbitrary bytes, and a forged record could invoke any method and path of the app.
+        External AMQP clients can send arbitrary bytes, and a forged message in that format could invoke any method and
+        path of the app.
         """
         if source.retry_queue or not user:
             return False

@@ -16,7 +16,10 @@ from meshq_sidecar.inbound.durable.consumers import DurableJob
 
 
 def build_native_reply(job: DurableJob, response: HttpResponse | Problem, task_id: str = "") -> Publication:
-    """Build the reply to an external AMQP client. `task_id` addresses another task of the same Celery chain."""
+    """Build the reply to an external AMQP client.
+
+    If `task_id` is given, the reply is for that task of the same Celery chain instead of the job's own task.
+    """
     if isinstance(response, Problem):
         response = response.as_response()
     if job.source.celery:
@@ -42,7 +45,7 @@ def build_native_reply(job: DurableJob, response: HttpResponse | Problem, task_i
 
 
 def build_native_failure_replies(job: DurableJob, problem: Problem) -> list[Publication]:
-    """Return the replies that report a dead letter to the external client that waits for it, if any."""
+    """Return the replies that notify a waiting external AMQP client that its message was dead-lettered."""
     replies = [build_native_reply(job, problem)] if job.native_reply_to else []
     if job.source.celery and job.native_reply_queue:
         replies += [build_native_reply(job, problem, task_id) for task_id in celery.chained_task_ids(job.request.body)]

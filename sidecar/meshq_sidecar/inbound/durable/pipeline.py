@@ -53,22 +53,22 @@ from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.settlement import PendingSettlement, attempt_key_from_id
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
-"""Time allowed at shutdown to store pending results. Results that are not stored by then are requeued."""
+"""Time allowed at shutdown to write received call results to the store. The unwritten ones are then requeued."""
 DEFER_SECONDS = 5
-"""Delay for a message that cannot start now, such as a callback to an app that is not ready."""
+"""Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
-"""Delivery count from which a message is republished instead of requeued.
+"""Delivery count at or above which a message is republished instead of requeued.
 
 Before RabbitMQ 4.3, a requeue counts toward the broker's delivery limit. The limit of an external queue is unknown, so
-the threshold there is one delivery.
+the threshold for such a queue is one delivery.
 """
 
 Decision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue
 StoreResult = Callable[[Response | ErrorReply, str, Callable[[Request | None], None]], None]
-"""Function that stores a result.
+"""Function that writes the result of a durable call to the store.
 
-Its arguments are the result, the broker user that published it, and a completion callback. That callback receives the
-callback request to send to the app, or None.
+Its arguments are the result, the broker user that published it, and a function to call on completion. That function
+receives the HTTP callback request to send to the app, or None if the call has no callback.
 """
 
 
@@ -111,7 +111,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._suspects: deque[DurableJob] = deque()
         """Jobs that were in flight when the app crashed. They are retried one at a time to isolate a poison message."""
         self._running_suspect: DurableJob | None = None
-        """The job from `_suspects` that is currently in flight."""
+        """The one job from `_suspects` (suspected poison messages) that is in flight, if any."""
         self._unstored_results: set[_PendingResult] = set()
         self._timers = TimerGroup()
         self._tasks = BackgroundTasks()
@@ -151,7 +151,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         job = self._create_job(consumer, delivery, request, selector)
         job.decode_error = decode_error
         if delivery.redelivered and source.enforces_delivery_limit and (delivery.delivery_count or 0) >= DELIVERY_LIMIT:
-            detail = f"it was delivered {DELIVERY_LIMIT} times without an outcome"
+            detail = f"the message was delivered {DELIVERY_LIMIT} times without an outcome"
             self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
         elif source.split is not None and (version_queue := source.split.pick(request.headers)):
             self._metrics.count("event_forwarded")
@@ -239,7 +239,10 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     # --- admitted -----------------------------------------------------------------------------------------------------
 
     def _admit(self, job: DurableJob) -> None:
-        """Admit a job. In an ordered queue, all earlier jobs with the same key must have finished."""
+        """Check a job's sender, size and cancellation, and queue it for the app if it passes.
+
+        In an ordered queue, call this only after all earlier jobs with the same ordering key have finished.
+        """
         if job.requeued or job.consumer.stopping:  # a stopping consumer requeues the job itself
             return
         request = job.request
@@ -261,7 +264,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._awaiting_cancel_check.append(job)
 
     def _apply_path_template(self, job: DurableJob) -> Problem | None:
-        """Render the subscription's path template, if any. Return a problem if the message lacks a required field."""
+        """Set the request path from the subscription's path template, if any. Return an error if a field is missing."""
         source, request = job.source, job.request
         if source.template is not None:
             try:
@@ -341,7 +344,9 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         if attempt_count < max(DELIVERY_LIMIT, self._policy.retry.attempts):
             self._enqueue(job)
         elif not job.consumer.stopping:
-            detail = f"{attempt_count} attempts ended without an outcome: the instance was lost each time"
+            detail = (
+                f"{attempt_count} attempts ended without an outcome: the instance crashed or disconnected each time"
+            )
             self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
 
     def _decide_start(
@@ -448,7 +453,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._on_job_done(job)
 
     def _on_error_undelivered(self, job: DurableJob, settlement: PendingSettlement, error: HttpResponse) -> None:
-        """Apply the retry policy to an error response that reached no client.
+        """Apply the retry policy to a job whose error response could not be delivered to its external AMQP client.
 
         Some publishers always set `reply_to`, even if they do not consume replies.
         """
@@ -472,7 +477,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._retry_in_place(job, decision)
 
     def _defer(self, job: DurableJob) -> None:
-        """Retry a job that cannot start now after `DEFER_SECONDS`, without counting an attempt."""
+        """Schedule a retry in `DEFER_SECONDS` for a job that cannot start now. This does not count as an attempt."""
         self._retry(job, RetryAfterDelay(job.request, DEFER_SECONDS))
 
     def _retry_in_place(self, job: DurableJob, decision: RetryAfterDelay) -> None:
@@ -563,7 +568,10 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             delivery.requeue()
 
     def _republish(self, job: DurableJob, request: Request, delay: int, queue: str = "") -> None:
-        """Replace the job's message with `request` in `queue` (by default its own), after `delay` seconds."""
+        """Publish `request` to `queue` with a delay of `delay` seconds, and acknowledge the job's original message.
+
+        `queue` defaults to the queue that the job came from.
+        """
         request = request._replace(verified_caller=job.sender.verified_name)
         self._settler.publish_retry(self._begin_settlement(job), request, delay, queue or job.delivery.queue)
 
@@ -632,7 +640,7 @@ class _PendingResult:
 
 
 def _explain_subscription_404(job: DurableJob, decision: SendToDeadLetters) -> SendToDeadLetters:
-    """Reword a 404 from a subscription's handler: it indicates an incorrect subscription path, not a bad event."""
+    """Reword the dead-letter detail if an event got a 404, which indicates a wrong subscription path."""
     path, subscription = job.source.path, parse_subscription_name(job.delivery.queue)
     if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
         return decision

@@ -18,15 +18,18 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 MAX_CONCURRENT_WRITES = 64
-"""Number of results written concurrently. The Redis adapter batches concurrent commands."""
+"""Maximum number of call results written to the store concurrently. The Redis adapter batches the commands."""
 RETRY_INTERVAL_SECONDS = 1.0
 
 StoredCallback = Callable[[Request | None], None]
-"""Called once a result may be acknowledged, with the callback request to send to the app first, or None."""
+"""Function that is called once a result is stored or discarded.
+
+It receives the HTTP callback request to send to the app before the result is acknowledged, or None if there is none.
+"""
 
 
 class ResultWriter:
-    """Verifies results and writes them to the store.
+    """Verifies that the results of this service's durable calls are authentic, and writes them to the store.
 
     Args:
         store: The store to write to.

@@ -55,7 +55,7 @@ async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
     repeats = 0 if cause is None else 2
     assert (sizes, (await orders.result(call_id)).status) == ([70_000] * 3, 204)
     assert (len(orders.app.requests), await orders.metric(REPROCESSED)) == (1 + repeats, repeats)
-    assert sum("generated its idempotency key" in record.getMessage() for record in harness.logs) == repeats
+    assert sum("SDK-generated idempotency key" in record.getMessage() for record in harness.logs) == repeats
     assert not any("Meshq-Idempotency-Generated" in request.headers for request in orders.app.requests)
 
 
