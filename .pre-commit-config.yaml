@@ -1,0 +1,25 @@
+# Install with `pre-commit install`. The hooks call make, so they use the locked tool versions, as CI does.
+default_install_hook_types: [pre-commit, commit-msg, pre-push]
+default_stages: [pre-commit]
+
+repos:
+  - repo: local
+    hooks:
+      - id: lint
+        name: make lint format
+        entry: make lint format
+        language: system
+        types: [python]
+        pass_filenames: false
+      - id: check
+        name: make check
+        entry: make check
+        language: system
+        pass_filenames: false
+        stages: [pre-push]
+      - id: commit-subject
+        name: "commit subject is `area: imperative summary`, at most 72 characters"
+        entry: '\A(?!Merge |Revert |(fixup|squash|amend)! |(?=[^\n]{1,72}$)[a-z0-9/-]+: \S)'
+        language: pygrep
+        args: [--multiline]
+        stages: [commit-msg]
