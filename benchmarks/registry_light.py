@@ -72,7 +72,8 @@ def parse_reply(data: bytes, offset: int) -> tuple[Any, int]:
             items.append(item)
         return items, next_offset
     if kind == ord("-"):
-        return ResponseError(payload.decode()), next_offset
+        message = payload.decode()
+        return ResponseError(message, status_code=message.partition(" ")[0]), next_offset
     return payload, next_offset
 
 

@@ -112,7 +112,7 @@ def test_sidecar_names_the_permission_that_its_user_lacks(
             permission, broker_url=rabbitmq.url(vhost, user, "pw"), app_port=str(app.port)
         )
     for permission, sidecar in sidecars.items():
-        wait_for_broker_error(sidecar, f"the {permission} right")
+        wait_for_broker_error(sidecar, f"the {permission} permission")
 
 
 @pytest.mark.redis

@@ -49,7 +49,7 @@ def _describe_cause(error: BaseException) -> str:
         case exceptions.AuthenticationError():
             return f"rejected the user or password: check them in {URL_ENV_VAR}"
         case exceptions.NoPermissionError() as rejection:
-            return f"denied a command: {rejection}; the user lacks permissions that meshq needs: {ACL_HINT}"
+            return f"denied a command: {rejection}; the user lacks permissions (access rights) that meshq needs: {ACL_HINT}"
         case exceptions.ReadOnlyError():
             return f"is a replica: point {URL_ENV_VAR} at the master, or at the Sentinels with redis+sentinel://"
         case exceptions.OutOfMemoryError():

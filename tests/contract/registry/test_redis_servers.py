@@ -138,12 +138,12 @@ async def test_missing_permission_is_named_in_error(redis_url: str) -> None:
     async with open_registry_and_store(users.url_for(OPERATOR_NAME)) as (registry, store):
         with pytest.raises(
             RegistryUnavailableError,
-            match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions that meshq needs",
+            match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions .* that meshq needs",
         ):
             await registry.snapshot()
         with pytest.raises(
             StoreUnavailableError,
-            match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions that meshq needs",
+            match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions .* that meshq needs",
         ):
             await store.mark_started("orders", ["r"])
 

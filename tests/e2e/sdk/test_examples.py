@@ -127,7 +127,7 @@ def test_sdk_app_completes_sale_by_calling_non_sdk_apps(shop: RunningExample) ->
         shop.sidecar_urls["billing"], "/v1/call/storefront/buy", {"customer": "ada", "item": "samovar", "quantity": 2}
     )
     assert (declined.status, declined.body["code"]) == (402, "app-error")
-    assert "the card is good for 100000 cents" in declined.body["detail"]
+    assert "the card limit is 100000 cents" in declined.body["detail"]
 
 
 @pytest.mark.parametrize(("major", "version"), [("1", "1.4.2"), ("2", "2.0.0")], ids=["SDK", "plain"])
