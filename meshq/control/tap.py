@@ -44,7 +44,7 @@ _MESSAGE_FIELDS: dict[str, tuple[type, ...]] = {
     "code": (int, str, NoneType),
     "seconds": (int, float),
     "attempt": (int, NoneType),
-    "then": _OPTIONAL_STR,
+    "decision": _OPTIONAL_STR,
     "waitedSeconds": (int, float, NoneType),
     "payload": (dict, NoneType),
 }
@@ -89,7 +89,7 @@ class TapCollector:
             response = responses.get(format_instance_name(instance), {})
             if _is_valid_response(response):
                 messages += _extract_messages(instance, response["messages"])
-                omitted += response["leftOut"]
+                omitted += response["omitted"]
             else:
                 unresponsive.append(format_instance_name(instance))
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
@@ -119,7 +119,7 @@ class TapCollector:
 
 def _is_valid_response(response: Any) -> bool:
     return (
-        has_fields(response, {"messages": (list,), "leftOut": (int,)})
+        has_fields(response, {"messages": (list,), "omitted": (int,)})
         and len(response["messages"]) <= MAX_MESSAGES_PER_POLL
     )
 

@@ -109,7 +109,7 @@ class TraceCollector:
         attempts = sorted(
             (step for step in collected.steps if step["step"] in ("tried", "dead")), key=lambda step: step["at"]
         )
-        last_decisions = {step["topic"]: step.get("then") for step in attempts}
+        last_decisions = {step["topic"]: step.get("decision") for step in attempts}
         topics = (
             [topic for topic, decision in last_decisions.items() if decision not in ("done", "responded")]
             if last_decisions
@@ -144,7 +144,7 @@ _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
         "attempt": _NUMBER,
         "replays": _NUMBER,
         "code": _CODE,
-        "then": _TEXT,
+        "decision": _TEXT,
         "retryAt": _OPTIONAL_NUMBER,
         "sentAt": _OPTIONAL_NUMBER,
         "fetchedAt": _NUMBER,

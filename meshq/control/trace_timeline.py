@@ -102,7 +102,7 @@ def _step_sort_key(step: Step) -> tuple[bool, int, int]:
 def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
     seconds = step["seconds"] if has_fields(step, {"seconds": (int, float)}) else None
     common: dict[str, Any] = {"at": format_unix_ms(step["at"]), "seconds": seconds, "step": step["step"]}
-    details: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "then") if name in step}
+    details: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "decision") if name in step}
     return {**common, "by": step["by"] or None, **details, "text": _describe_step(step, message_id)}
 
 
@@ -172,7 +172,7 @@ def _describe_send(step: Step) -> str:
 
 
 def _describe_attempt(step: Step) -> str:
-    code, decision = step["code"], step["then"]
+    code, decision = step["code"], step["decision"]
     if code is None:
         return _NOT_STARTED_TEXTS.get(decision, "not started")
     replay = f" after replay {step['replays']}" if step["replays"] else ""
@@ -220,7 +220,7 @@ def _outcome_from_in_flight_step(step: Step) -> _Outcome:
 
 def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
     """Derive the outcome at one service from the message's last known step there."""
-    decision = step.get("then")
+    decision = step.get("decision")
     if step["step"] == "left":
         return _Outcome("done", f"left the mesh: forwarded to {step['detail']}")
     if step["step"] == "dead" or decision == "dead":

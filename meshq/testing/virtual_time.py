@@ -46,7 +46,7 @@ PERIODIC_TASK_NAMES = frozenset(
     }
 )
 """The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""
-REPLAY_TASK_PREFIX = "copy the log for "
+REPLAY_TASK_PREFIX = "copy the event log for "
 """The name prefix of a sidecar's tasks that replay past events from a stream. They are treated as periodic tasks."""
 TIMER_MARGIN_SECONDS = 0.002
 """`advance` also runs timers that are due this long after its target time.

@@ -50,8 +50,8 @@ class MessageManager:
         on_capacity: Called when capacity is freed after a message was rejected as FULL.
         max_messages: Maximum number of messages across all queues.
         max_bytes: Maximum total size of all queues.
-        max_message: Maximum size of one message body, in bytes.
-        kept_bytes: Maximum total size of the persisted bodies that are also cached in memory.
+        max_message_bytes: Maximum size of one message body, in bytes.
+        max_cached_bytes: Maximum total size of the persisted bodies that are also cached in memory.
     """
 
     def __init__(
@@ -64,8 +64,8 @@ class MessageManager:
         *,
         max_messages: int = MAX_MESSAGES,
         max_bytes: int = MAX_BYTES,
-        max_message: int = MAX_MESSAGE_BYTES,
-        kept_bytes: int = BODY_CACHE_BYTES,
+        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        max_cached_bytes: int = BODY_CACHE_BYTES,
     ) -> None:
         self.now = clock.monotonic
         self.mesh_ms = clock.mesh_ms
@@ -76,10 +76,10 @@ class MessageManager:
         self._on_capacity = on_capacity
         self._was_full = False
         """Whether a message was rejected as FULL and no capacity has been freed since."""
-        self.max_message_bytes = max_message
+        self.max_message_bytes = max_message_bytes
         self._max_messages = max_messages
         self._max_bytes = max_bytes
-        self._max_cached_bytes = kept_bytes
+        self._max_cached_bytes = max_cached_bytes
         self._seq = 0
         self._message_count = 0
         self._bytes = 0

@@ -109,7 +109,7 @@ def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
 
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
-    code, decision = str(message["code"] or message["then"]), message["then"]
+    code, decision = str(message["code"] or message["decision"]), message["decision"]
     label = message["event"] or message["request"] or UNKNOWN
     notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
     notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []

@@ -244,7 +244,7 @@ class DeadLetterChange(_Model):
 class TraceStep(_Model, extra="allow"):
     """One step in a message's history.
 
-    Some kinds of step also have the fields `topic`, `attempt`, `code` and `then`.
+    Some kinds of step also have the fields `topic`, `attempt`, `code` and `decision`.
     """
 
     at: Timestamp | None
@@ -279,7 +279,7 @@ class TappedMessage(_Model):
     code: int | str | None
     seconds: Number
     attempt: int | None
-    then: str | None
+    decision: str | None
     waited_seconds: Number | None
     payload: dict[str, Any] | None
     by: str

@@ -47,7 +47,7 @@ DECISION_NAMES = {
     Problem: "rejected",
     DropRequest: "expired",
 }
-"""Maps a decision type to its name in the `then` field of trace and tap output."""
+"""Maps a decision type to its name in the `decision` field of trace and tap output."""
 
 
 class SendEntry(NamedTuple):
@@ -276,7 +276,7 @@ def _attempt_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> d
         "attempt": attempt.attempt,
         "replays": attempt.replays,
         "code": attempt.code,
-        "then": DECISION_NAMES[attempt.decision],
+        "decision": DECISION_NAMES[attempt.decision],
         "retryAt": to_mesh_ms(attempt.ended_at + attempt.delay) if attempt.decision is RetryAfterDelay else None,
         "sentAt": attempt.sent_ms,
         "fetchedAt": to_mesh_ms(attempt.fetched_at),

@@ -193,7 +193,7 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
         "code": entry.code,
         "seconds": round(entry.ended_at - entry.started_at, 6),
         "attempt": None,
-        "then": None,
+        "decision": None,
         "waitedSeconds": None,
         "payload": None,
     }
@@ -202,7 +202,7 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
         wait_seconds = (at - (entry.sent_ms or 0)) / 1000 if is_first_attempt else entry.started_at - entry.fetched_at
         result |= {
             "attempt": entry.attempt,
-            "then": DECISION_NAMES[entry.decision],
+            "decision": DECISION_NAMES[entry.decision],
             "waitedSeconds": max(0.0, round(wait_seconds, 6)),
         }
     if message.payloads:

@@ -21,8 +21,8 @@ def log_entry(entry: SendEntry | AttemptEntry, *_: object) -> None:
         fields |= {
             "direction": "in",
             "attempt": entry.attempt,
-            "waited": queued_seconds,
-            "then": DECISION_NAMES[entry.decision],
+            "waitedSeconds": queued_seconds,
+            "decision": DECISION_NAMES[entry.decision],
         }
     line = (
         f"{fields['direction']} {entry.topic or '-'} {description} {entry.code or '-'} "

@@ -212,7 +212,7 @@ class TapApi:
         for entry in captured:
             messages.append(tapped_message_as_json(entry, to_mesh_time))
             await asyncio.sleep(0)  # yield to the event loop: encoding a body takes milliseconds
-        return json_response({"messages": messages, "leftOut": dropped_count})
+        return json_response({"messages": messages, "omitted": dropped_count})
 
     def _on_journal_entry(
         self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None

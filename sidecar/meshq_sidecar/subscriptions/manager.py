@@ -389,7 +389,7 @@ class SubscriptionManager:
             active.copier = ReplayCopier(
                 self.broker, self.store, self.clock, replay, self.identity.instance, on_progress
             )
-            active.tasks.start(active.copier.run(), f"copy the log for {subscription.name}")
+            active.tasks.start(active.copier.run(), f"copy the event log for {subscription.name}")
 
     async def _deactivate(self, active: _ActiveSubscription, successor: _ActiveSubscription | None) -> None:
         """Stop consuming a subscription, and undeclare its queues and bindings unless `successor` uses them."""

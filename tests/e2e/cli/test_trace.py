@@ -164,7 +164,12 @@ def check_tap(mesh: TracedDevMesh) -> None:
         return dict(until(poll))
 
     message = wait_for_tapped_message("/a", of="orders@2", payload="true")
-    assert (message["from"], message["to"], message["code"], message["then"]) == ("shop", "orders.v2", 200, "responded")
+    assert (message["from"], message["to"], message["code"], message["decision"]) == (
+        "shop",
+        "orders.v2",
+        200,
+        "responded",
+    )
     assert message["payload"]["request"]["body"] == "x"
     assert ["Authorization", "[redacted]"] in message["payload"]["request"]["headers"]
     assert wait_for_tapped_message("/missing", tap="b", failed="true")["payload"] is None

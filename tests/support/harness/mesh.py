@@ -97,7 +97,7 @@ class Harness:
         self.jitter = 0.0
         """The random number, from 0 to 1, that lengthens every retry delay by up to a fifth."""
         self.broker_limits: dict[str, int] = {}
-        """Limits of the embedded broker, such as `max_messages` or `max_message`. Set them before the first pod."""
+        """Limits of the embedded broker, such as `max_messages` or `max_message_bytes`. Set them before the first pod."""
         self.control_options: dict[str, Any] = {}
         """Keyword arguments of `ControlServer`, such as `access` or `tokens`. Set them before the first control request."""
         self.sdk_cleanup = AsyncExitStack()

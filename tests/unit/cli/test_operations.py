@@ -231,7 +231,12 @@ async def test_tap_includes_redacted_payloads_only_on_request(harness: Harness, 
     await shop.call("orders", "POST /a", body=b"x", headers={"Authorization": "Bearer 0123456789"})
 
     (message,) = (await harness.control(tap)).json()["messages"]
-    assert (message["from"], message["to"], message["code"], message["then"]) == ("shop", "orders.v2", 200, "responded")
+    assert (message["from"], message["to"], message["code"], message["decision"]) == (
+        "shop",
+        "orders.v2",
+        200,
+        "responded",
+    )
     if payload:
         assert message["payload"]["request"]["body"] == "x"
         assert ["Authorization", "[redacted]"] in message["payload"]["request"]["headers"]

@@ -83,7 +83,7 @@ def sent_step(**more: Any) -> dict[str, Any]:
 def attempt_step(**more: Any) -> dict[str, Any]:
     step = {
         "id": ID, "step": "tried", "by": "orders/2.1.0/o-1", "at": 3000, "seconds": 0.5, "topic": "orders.v2",
-        "attempt": 1, "replays": 0, "code": 400, "then": "dead", "retryAt": None, "sentAt": 1001, "fetchedAt": 2999,
+        "attempt": 1, "replays": 0, "code": 400, "decision": "dead", "retryAt": None, "sentAt": 1001, "fetchedAt": 2999,
     }  # fmt: skip
     return step | more
 
@@ -94,7 +94,7 @@ QUEUES = [
 ]
 DEAD_LETTER = {"topic": "orders.v2", "reason": "rejected", "method": "POST", "path": "/a"}
 FORWARDED_STEP = {"id": ID, "step": "left", "by": "", "at": 3500, "topic": "orders.v2", "detail": "the queue images"}
-OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then": "done"}
+OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "decision": "done"}
 
 
 @pytest.mark.parametrize(
@@ -136,8 +136,10 @@ def test_only_generated_ids_match_by_prefix() -> None:
 
 
 def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
-    failed = attempt_step(seconds=0.0004, code=500, then="retry", retryAt=4000)
-    steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
+    failed = attempt_step(seconds=0.0004, code=500, decision="retry", retryAt=4000)
+    steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, decision="done")], (), (), 10_000)[
+        "steps"
+    ]
     assert [step["text"] for step in steps] == [
         "waited in the queue",
         "attempt 1: the app returned 500; scheduled for a retry",
@@ -147,12 +149,14 @@ def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
 
 
 def test_retry_without_time_counts_as_waiting() -> None:
-    assert build_trace(ID, [attempt_step(code=500, then="retry", retryAt=None)], (), (), 10_000)["state"] == "waiting"
+    assert (
+        build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), (), 10_000)["state"] == "waiting"
+    )
 
 
 def test_time_as_dead_letter_is_not_counted_as_queue_wait() -> None:
     replayed = {"id": ID, "step": "replayed", "by": "meshq-control", "at": 9_000_000, "topic": "", "detail": ""}
-    again = attempt_step(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, then="done")
+    again = attempt_step(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, decision="done")
     for entries, waited in (
         ([sent_step(), attempt_step(), replayed, again], 0.5),
         ([sent_step(), attempt_step(), again], 0.1),
@@ -244,6 +248,11 @@ def test_access_log_has_one_line_per_journal_entry(caplog: pytest.LogCaptureFixt
         "200",
         0.5,
     )
-    assert (tried["direction"], tried["attempt"], tried["waited"], tried["then"]) == ("in", 1, 0.25, "responded")
+    assert (tried["direction"], tried["attempt"], tried["waitedSeconds"], tried["decision"]) == (
+        "in",
+        1,
+        0.25,
+        "responded",
+    )
     assert {line["id"] for line in (sent, tried)} == {ID}
     assert {line["logger"] for line in (sent, tried)} == {"meshq.access"}

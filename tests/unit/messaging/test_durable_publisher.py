@@ -429,7 +429,7 @@ async def test_failed_spool_write_gets_507(harness: Harness, tmp_path: Path, mon
 
 
 async def test_message_that_is_too_large_for_the_broker_is_never_spooled(harness: Harness, tmp_path: Path) -> None:
-    harness.broker_limits["max_message"] = 50_000
+    harness.broker_limits["max_message_bytes"] = 50_000
     _, checkout = await start_pods(harness, tmp_path)
 
     with harness.faults.fail_publishes(PublishOutcome.TOO_LARGE, checkout):

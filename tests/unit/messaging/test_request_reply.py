@@ -308,7 +308,7 @@ async def test_call_with_an_overlong_method_gets_400(harness: Harness) -> None:
 
 
 async def test_call_larger_than_the_broker_limit_gets_413(harness: Harness) -> None:
-    harness.broker_limits["max_message"] = 50_000
+    harness.broker_limits["max_message_bytes"] = 50_000
     _, checkout = await start_pods(harness)
 
     response = await checkout.call("orders", "POST /", body=bytes(50_000))

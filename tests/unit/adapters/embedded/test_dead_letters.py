@@ -297,7 +297,7 @@ def test_message_with_unreadable_body_stays_queued(tmp_path: Path, monkeypatch: 
         await harness.publish_confirmed(work(b"third"))
         assert bodies(await inbox.wait_for_count(3)) == [b"first", b"second", b"third"]
 
-    run_with_hub(scenario, tmp_path / "broker.db", ORDERS, kept_bytes=0)
+    run_with_hub(scenario, tmp_path / "broker.db", ORDERS, max_cached_bytes=0)
 
 
 def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
@@ -330,5 +330,5 @@ def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
         ):
             assert bodies(await harness.consume_with_ack(queue, offset="first").wait_for_count(6)) == large
 
-    run_with_hub(scenario, path, *wanted, kept_bytes=120_000)
+    run_with_hub(scenario, path, *wanted, max_cached_bytes=120_000)
     assert count_rows(path, "message", "body", "record") == [0, 0, 6]

@@ -182,7 +182,7 @@ def test_control_api_drops_malformed_tap_messages() -> None:
     async def respond(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse:
         forged: list[Any] = [{**good, "id": "lie", "payload": payload} for payload in wrong]
         slow = {**good, "id": "slow", "seconds": 9.0}
-        return json_response({"messages": [7, *forged, slow, good], "leftOut": 0})
+        return json_response({"messages": [7, *forged, slow, good], "omitted": 0})
 
     async def scenario() -> None:
         clock = SystemClock()

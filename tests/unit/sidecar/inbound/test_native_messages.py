@@ -283,9 +283,11 @@ async def peek_queue(harness: Harness, queue: str) -> list[Any]:
     return list((await (await harness.broker_client()).browse(queue, 10)).deliveries)
 
 
-@pytest.mark.parametrize("max_message", [2**20, 30_000], ids=["both bodies fit", "only one body fits"])
-async def test_celery_task_is_returned_with_its_original_body_after_retries(harness: Harness, max_message: int) -> None:
-    harness.broker_limits["max_message"] = max_message
+@pytest.mark.parametrize("max_message_bytes", [2**20, 30_000], ids=["both bodies fit", "only one body fits"])
+async def test_celery_task_is_returned_with_its_original_body_after_retries(
+    harness: Harness, max_message_bytes: int
+) -> None:
+    harness.broker_limits["max_message_bytes"] = max_message_bytes
     orders = await start(harness, celery=True)
     orders.app.respond_with(503)
     body = json.dumps([["x" * 20_000], {}, {}]).encode()
@@ -524,7 +526,7 @@ async def test_clients_with_identical_messages_get_their_own_replies_after_recon
 async def test_reply_over_size_limit_becomes_502(
     harness: Harness, celery: bool, response: dict[str, Any], expected: bytes
 ) -> None:
-    harness.broker_limits["max_message"] = 20_000
+    harness.broker_limits["max_message_bytes"] = 20_000
     await (await harness.broker_client("legacy")).declare(EXTERNAL)
     subscription = json.dumps([{"from": FROM_QUEUE, "path": "/", "celery": celery}])
     orders = await harness.start("orders", MESHQ_SUBSCRIBE=subscription, MESHQ_MAX_HEADER="100KiB")

@@ -165,7 +165,7 @@ async def test_at_most_8_mib_of_replies_are_resent(harness: Harness) -> None:
 
 
 async def test_reply_over_the_brokers_size_limit_becomes_bad_gateway(harness: Harness) -> None:
-    harness.broker_limits["max_message"] = 100_000
+    harness.broker_limits["max_message_bytes"] = 100_000
     orders, checkout = await start(harness)
     orders.app.respond_with(200, bytes(100_000))
 

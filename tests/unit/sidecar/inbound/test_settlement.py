@@ -182,7 +182,7 @@ async def test_result_batches_are_limited_in_count_and_bytes(
 
 
 async def test_result_over_broker_limit_becomes_error_for_waiting_caller_and_callback(harness: Harness) -> None:
-    harness.broker_limits["max_message"] = 100_000
+    harness.broker_limits["max_message_bytes"] = 100_000
     orders, checkout = await harness.start("orders"), await harness.start("checkout")
     orders.app.respond_with(201, bytes(200_000))
 
@@ -200,7 +200,7 @@ async def test_result_over_broker_limit_becomes_error_for_waiting_caller_and_cal
 async def test_dead_letter_or_retry_over_broker_limit_is_dead_lettered_truncated(
     harness: Harness, status: int, reason: str
 ) -> None:
-    harness.broker_limits["max_message"] = 100_000
+    harness.broker_limits["max_message_bytes"] = 100_000
     orders, _ = await start(harness)
     orders.app.respond_with(status)
 
