@@ -39,7 +39,7 @@ from benchmarks import durable, mesh, peers, report, routes, spool
 from benchmarks.measure import Host, Sample, expect_line, run_client
 from benchmarks.rounds import BenchEnvironment, Case, run_rounds, select_cases
 from benchmarks.vhosts import new_vhost, set_client_local_leaders
-from meshq.adapters.amqp.publisher import STABILIZATION_SECONDS
+from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol.declarations import shared_topology
 from tests.support.servers import rabbitmq, redis
@@ -165,7 +165,7 @@ def _start_pairs(
         bench.cluster.management.import_definitions(vhost, topology_definitions(shared_topology(), vhost))
         pairs.append(stack.enter_context(factory(url, bench.registry.new_database())))
     # A new connection uses publisher confirms for calls during its first seconds. Measure the steady state after that.
-    threading.Event().wait(STABILIZATION_SECONDS)
+    threading.Event().wait(FORCED_CONFIRM_PERIOD_SECONDS)
     return pairs
 
 

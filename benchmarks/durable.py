@@ -21,7 +21,7 @@ from meshq.core.acl.definitions import topology_definitions
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
-    Queue,
+    QueueSpec,
     Topology,
     event_bindings,
     results_topology,
@@ -59,7 +59,7 @@ def declare_queues(cluster: Cluster, vhost: str) -> None:
     """Declare all benchmark queues, and wait until each has three members."""
     declared = shared_topology() + service_topology(TOPIC) + results_topology(mesh.CALLER)
     declared += subscription_topology(SUBSCRIPTION_QUEUE, event_bindings(SUBSCRIPTION_QUEUE, topic_name(EVENT, 1)))
-    declared += Topology(queues=(Queue(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
+    declared += Topology(queues=(QueueSpec(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
     cluster.management.import_definitions(vhost, topology_definitions(declared, vhost))
     wait_until(partial(_are_queues_ready, cluster, vhost), "queues with all members, led by the first node")
 

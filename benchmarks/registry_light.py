@@ -147,7 +147,7 @@ class RespConnection(asyncio.Protocol):
                 future.set_exception(ConnectionError("closed"))
 
 
-class LightLink:
+class LightRedisConnection:
     """Replaces the adapter's Redis connection with a single `RespConnection`."""
 
     def __init__(self, url: str) -> None:
@@ -181,7 +181,7 @@ class LightLink:
 # --- shared decoder ---
 
 
-class CachingServiceReader(ServiceDecoder):
+class CachingServiceDecoder(ServiceDecoder):
     """A decoder that shares its results between all snapshot readers in this process."""
 
     def __init__(self) -> None:
@@ -192,7 +192,7 @@ class CachingServiceReader(ServiceDecoder):
         """Maps (service, id of the previous state, instances read) to (decode time, previous state, result)."""
 
     def decode(
-        self, name: str, packed: bytes, old: ServiceSnapshot | None, instance_ids: Sequence[str] | None
+        self, name: str, packed_reply: bytes, old: ServiceSnapshot | None, instance_ids: Sequence[str] | None
     ) -> ServiceSnapshot:
         now, cache_key = (
             time.monotonic(),
@@ -203,7 +203,7 @@ class CachingServiceReader(ServiceDecoder):
             return cached[2]
         if len(self._decoded) >= MAX_DECODE_CACHE_ENTRIES:
             self._decoded.clear()
-        part = super().decode(name, packed, old, instance_ids)
+        part = super().decode(name, packed_reply, old, instance_ids)
         self._decoded[cache_key] = now, old, part
         return part
 
@@ -222,24 +222,24 @@ def cache_last_snapshot(join: Callable[..., Snapshot]) -> Callable[..., Snapshot
 
 
 class RegistryFactory:
-    """Creates the registry adapters of one process. With `light`, they use `LightLink` connections."""
+    """Creates the registry adapters of one process. With `light`, they use `LightRedisConnection` connections."""
 
     def __init__(self, url: str, mesh: str, light: bool) -> None:
         self._url = url
         self._mesh = mesh
         self._light = light
-        self._reader = CachingServiceReader()
+        self._decoder = CachingServiceDecoder()
         snapshot._build_snapshot = cache_last_snapshot(snapshot._build_snapshot)
         self._template = self.create_registry()
 
     def create_registry(self) -> RedisRegistry:
         registry = RedisRegistry(self._url, self._mesh)
         if self._light:
-            registry._scripts.connection, registry._blocking_scripts.connection = (
-                LightLink(self._url),
-                LightLink(self._url),
+            registry._script_runner.connection, registry._blocking_runner.connection = (
+                LightRedisConnection(self._url),
+                LightRedisConnection(self._url),
             )
-        registry._snapshot_reader._decoder = self._reader
+        registry._snapshot_reader._decoder = self._decoder
         return registry
 
     async def load_snapshot(self) -> None:
@@ -255,7 +255,7 @@ class RegistryFactory:
             source.instance_count,
         )
         full_read_interval = source.instance_count * source.instance_count / snapshot.MAX_INSTANCE_READS_PER_SECOND
-        target._full_read_at = asyncio.get_running_loop().time() - random.uniform(0, full_read_interval)
+        target._last_full_read_at = asyncio.get_running_loop().time() - random.uniform(0, full_read_interval)
         return self._snapshot.revision
 
     async def close(self) -> None:

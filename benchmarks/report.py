@@ -33,7 +33,7 @@ SDK_GOALS = {"calls": 1.2, "batch": 1.2, "drain": 0.6}
 SAMPLED_CASE = "1 %"
 TRACE_SAMPLE_RATIOS = {SAMPLED_CASE: "0.01", "all": "1"}
 """The share of calls that is traced, by case name."""
-TRACED_GOALS = {"tracing": 0.95}
+TRACING_GOALS = {"tracing": 0.95}
 """Goals for `SAMPLED_CASE`."""
 
 HTTP1, HTTP2 = "HTTP/1.1", "HTTP/2"
@@ -81,7 +81,7 @@ def _format_row(case: str, concurrency: int, group: list[Sample], baselines: lis
     p99_ratios = [
         s.p99_ms / baseline.p99_ms for s, baseline in zip(group, baselines, strict=True) if s.p99_ms and baseline.p99_ms
     ]
-    goals = {MESH_CASE: GOALS, SDK_CASE: SDK_GOALS, SAMPLED_CASE: TRACED_GOALS, HTTP1: GATEWAY_GOALS}.get(case, {})
+    goals = {MESH_CASE: GOALS, SDK_CASE: SDK_GOALS, SAMPLED_CASE: TRACING_GOALS, HTTP1: GATEWAY_GOALS}.get(case, {})
     goal = f"{goals[name]:g}" if name in goals and (name, concurrency) != ("calls", 1) else ""
     cpu = ", ".join(f"{name} {median(s.cpu_ms[name] for s in group):.3f}" for name in group[0].cpu_ms)
     rss = ", ".join(f"{name} {max(s.rss_mb[name] for s in group):.0f}" for name in group[0].rss_mb)

@@ -16,7 +16,7 @@ def _build_conditions(number: int) -> MatchConditions:
     """Return the conditions of a route, cycling through exact path, prefix, and prefix with method and header."""
     path = b"/api/service-%d" % number
     if number % 3 == 0:
-        return MatchConditions(path + b"/items/7", exact=True)
+        return MatchConditions(path + b"/items/7", is_exact=True)
     return (
         MatchConditions(path)
         if number % 3 == 1

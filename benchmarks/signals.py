@@ -139,7 +139,7 @@ def build_full_history(until: float) -> tuple[ScalingHistory, float]:
 
 
 def seed_history(sampler: Sampler, history: ScalingHistory) -> None:
-    for row in sampler._table._rows.values():
+    for row in sampler._decision_table._rows.values():
         row.history = replace(history)
 
 
@@ -147,9 +147,9 @@ class TimedSampler(Sampler):
     decide_seconds = 0.0
     """Time that the last evaluation spent computing decisions. No other task runs during that time."""
 
-    def _decide(self, *seen: Any) -> None:
+    def _compute_decisions(self, *seen: Any) -> None:
         started_at = time.perf_counter()
-        super()._decide(*seen)
+        super()._compute_decisions(*seen)
         self.decide_seconds = time.perf_counter() - started_at
 
 

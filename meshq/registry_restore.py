@@ -24,18 +24,18 @@ class RegistryRestorer:
         self._errors: dict[str, str] = {}
         """The latest restore error by service."""
 
-    async def restore(self, lost: Mapping[str, LostServiceData]) -> None:
+    async def restore(self, lost_by_service: Mapping[str, LostServiceData]) -> None:
         """Write back the lost data, given by service name.
 
         A failed write is logged, not raised. The data is then still missing from the next snapshot, which triggers a
         retry.
         """
-        self._errors = {service: reason for service, reason in self._errors.items() if service in lost}
-        for service, lost_data in lost.items():
+        self._errors = {service: reason for service, reason in self._errors.items() if service in lost_by_service}
+        for service, lost_data in lost_by_service.items():
             description = _describe_lost_data(service, lost_data)
             try:
-                if lost_data.current is not None:
-                    await self._registry.put_current_version(service, lost_data.current)
+                if lost_data.current_version_record is not None:
+                    await self._registry.put_current_version(service, lost_data.current_version_record)
                 if lost_data.majors or lost_data.policy_updated_ms:
                     await self._registry.restore(service, lost_data)
             except RegistryUnavailableError as error:
@@ -53,7 +53,7 @@ class RegistryRestorer:
                 logger.warning("the registry lost %s; restored from this process's copy", description)
 
 
-def _describe_lost_data(service: str, lost: LostServiceData) -> str:
-    parts = ["the route policy"] if lost.policy_updated_ms else []
-    parts += ["the current major version"] if lost.current is not None else []
-    return f"{' and '.join([*parts, *(f'v{major}' for major in lost.majors)])} of {service}"
+def _describe_lost_data(service: str, lost_data: LostServiceData) -> str:
+    parts = ["the route policy"] if lost_data.policy_updated_ms else []
+    parts += ["the current major version"] if lost_data.current_version_record is not None else []
+    return f"{' and '.join([*parts, *(f'v{major}' for major in lost_data.majors)])} of {service}"

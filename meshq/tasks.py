@@ -16,10 +16,10 @@ T = TypeVar("T")
 
 def create_shutdown_event() -> asyncio.Event:
     """Return an event that is set on SIGTERM or SIGINT."""
-    stop = asyncio.Event()
+    stop_event = asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
-    return stop
+        asyncio.get_running_loop().add_signal_handler(signum, stop_event.set)
+    return stop_event
 
 
 def resolve_future(future: "asyncio.Future[T]", result: T) -> None:
@@ -68,23 +68,23 @@ class BackgroundTasks:
     """A group of background tasks that are cancelled together. Task failures are logged."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Task[Any]] = set()
+        self._running_tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         """Run `coroutine` as a task of this group. `name` identifies the task in the log if it fails."""
         task = asyncio.get_running_loop().create_task(coroutine, name=name)
-        self._running.add(task)
+        self._running_tasks.add(task)
         task.add_done_callback(self._on_task_done)
         return task
 
     async def close(self) -> None:
         """Cancel all tasks and wait for them to finish."""
-        for task in self._running:
+        for task in self._running_tasks:
             task.cancel()
-        await asyncio.gather(*self._running, return_exceptions=True)
+        await asyncio.gather(*self._running_tasks, return_exceptions=True)
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        self._running.discard(task)
+        self._running_tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             logger.error("background task '%s' failed", task.get_name(), exc_info=task.exception())
 
@@ -93,7 +93,7 @@ class TimerGroup:
     """A group of timers that are cancelled together."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.TimerHandle] = set()
+        self._pending_timers: set[asyncio.TimerHandle] = set()
         self._closed = False
 
     def call_later(self, seconds: float, callback: Callable[..., None], *args: object) -> None:
@@ -102,15 +102,15 @@ class TimerGroup:
             return
 
         def fire() -> None:
-            self._running.discard(timer)
+            self._pending_timers.discard(timer)
             callback(*args)
 
         timer = asyncio.get_running_loop().call_later(seconds, fire)
-        self._running.add(timer)
+        self._pending_timers.add(timer)
 
     def close(self) -> None:
         """Cancel all timers. Later calls of `call_later` do nothing."""
         self._closed = True
-        for timer in self._running:
+        for timer in self._pending_timers:
             timer.cancel()
-        self._running.clear()
+        self._pending_timers.clear()

@@ -56,9 +56,13 @@ async def allow_anonymous() -> None:
 
 def get_auth_dependency(route: Any) -> Any:
     """Return the route's authorisation dependency, which is a security scheme or `allow_anonymous`, or else None."""
-    declared = (candidate.dependency for candidate in getattr(route, "dependencies", ()))
+    dependencies = (candidate.dependency for candidate in getattr(route, "dependencies", ()))
     return next(
-        (candidate for candidate in declared if candidate is allow_anonymous or isinstance(candidate, SecurityBase)),
+        (
+            candidate
+            for candidate in dependencies
+            if candidate is allow_anonymous or isinstance(candidate, SecurityBase)
+        ),
         None,
     )
 
@@ -78,14 +82,16 @@ def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
     """
     status, headers, body = response
     keeps_length = status == 304 or (is_head and not body and status != 204)
-    converted = Response(b"" if status in (204, 304) else body, status)
-    end_to_end = [
+    starlette_response = Response(b"" if status in (204, 304) else body, status)
+    end_to_end_headers = [
         (name, value.strip(b" \t"))
         for name, value in headers
         if name.lower() not in _FRAMING_HEADERS or (keeps_length and name.lower() == b"content-length")
     ]
-    converted.raw_headers = end_to_end if keeps_length else end_to_end + converted.raw_headers
-    return converted
+    starlette_response.raw_headers = (
+        end_to_end_headers if keeps_length else end_to_end_headers + starlette_response.raw_headers
+    )
+    return starlette_response
 
 
 class _HeadAsGetMiddleware:
@@ -112,8 +118,10 @@ async def handle_http_error(request: Request, error: HTTPException) -> Response:
         # Starlette reports only the methods of the first route with this path.
         path = request.scope["path"]
         methods = {method for route in routes if route.path_regex.match(path) for method in route.methods or ["GET"]}
-        allow = ", ".join(sorted(methods | {"HEAD"} if "GET" in methods else methods))
-        return to_response(method_not_allowed_response(allow.encode(), f"this path supports {allow}"))
+        allowed_methods = ", ".join(sorted(methods | {"HEAD"} if "GET" in methods else methods))
+        return to_response(
+            method_not_allowed_response(allowed_methods.encode(), f"this path supports {allowed_methods}")
+        )
     return to_response(problem_response(error.status_code, HTTPStatus(error.status_code).phrase, error.detail))
 
 
@@ -123,12 +131,12 @@ async def _handle_validation_error(_: Request, error: RequestValidationError) ->
 
 def describe_errors(errors: Sequence[Any]) -> str:
     """Format FastAPI's validation errors as one line, such as `limit: Input should be greater than 0`."""
-    described = []
+    descriptions = []
     for error in errors[:MAX_REPORTED_ERRORS]:
         source, *location = error["loc"]
         field_path = ".".join(str(part)[:40] for part in location) or source
-        described.append(f"{field_path}: {error['msg'].removeprefix('Value error, ')}")
-    return "; ".join(described).encode(errors="replace").decode()  # a JSON escape can produce a lone surrogate
+        descriptions.append(f"{field_path}: {error['msg'].removeprefix('Value error, ')}")
+    return "; ".join(descriptions).encode(errors="replace").decode()  # a JSON escape can produce a lone surrogate
 
 
 async def _handle_internal_error(_: Request, __: Exception) -> Response:

@@ -99,7 +99,9 @@ def _format_markdown_rows(headings: Sequence[str], rows: Sequence[Sequence[str]]
 
 
 def _search(write: bool) -> int:
-    body = search.as_body(search.search(trace_generators.training_traces(), search.all_choices(), _print_progress))
+    body = search.results_as_json(
+        search.search(trace_generators.training_traces(), search.all_rule_configs(), _print_progress)
+    )
     print(search.format_results(body))
     if body == search.load_saved_results():
         _print_progress("the result matches baseline.json")

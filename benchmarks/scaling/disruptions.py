@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from benchmarks.scaling.observations import Observation, QueueCounts, RuleFactory, ScalingRule
 from meshq.scaling.simulate.cluster import DRAINING, READY, TERMINATED, Message, SimulatedCluster, SimulatedPod
-from meshq.scaling.simulate.simulation import NO_COUNTS, NO_REPORTS, SimulatedRun
+from meshq.scaling.simulate.simulation import UNKNOWN_QUEUE_STATS_FIELDS, UNKNOWN_REPORT_FIELDS, SimulatedRun
 from meshq.scaling.simulate.traces import TimeRange, Trace
 
 RETRY_DELAYS = (1.0, 5.0, 30.0, 120.0)
@@ -75,13 +75,13 @@ class DisruptedCluster(SimulatedCluster):
     @property
     def published(self) -> int:
         """The number of messages that have entered the queue, including retries."""
-        return self._next_arrival + self._retried
+        return self._next_arrival_index + self._retried
 
-    def scale(self, desired: int, now: float) -> None:
+    def scale(self, desired_replicas: int, now: float) -> None:
         if self._outdated:  # during a rollout, `advance_rollout` creates and terminates the pods
-            self.desired = desired
+            self.desired = desired_replicas
         else:
-            super().scale(desired, now)
+            super().scale(desired_replicas, now)
 
     def advance_rollout(self, now: float) -> None:
         """Create new replicas up to the surge limit, and retire old ones as they become ready. Call every second."""
@@ -95,7 +95,7 @@ class DisruptedCluster(SimulatedCluster):
         self._create_pods(min(ordered - new, ordered + math.ceil(MAX_SURGE_RATIO * ordered) - len(self.pods)), now)
         min_available = ordered - math.floor(MAX_SURGE_RATIO * ordered)
         for pod in sorted(old, key=lambda pod: pod.state == READY):
-            if pod.state != READY or self.ready > min_available:
+            if pod.state != READY or self.ready_replicas > min_available:
                 self._terminate(pod, now)
         if not self._outdated:
             self.scale(ordered, now)
@@ -200,11 +200,16 @@ class DisruptedRun(SimulatedRun):
         metrics = super().run().values()
         cluster = self._disrupted_cluster
         return RunOutcome(
-            self._trace.name, name, len(cluster.waits), *metrics, killed=cluster.killed, points=tuple(self._points[::5])
+            self._trace.name,
+            name,
+            len(cluster.wait_times),
+            *metrics,
+            killed=cluster.killed,
+            points=tuple(self._points[::5]),
         )
 
     def _update_counts(self, second: int) -> None:
-        counted_at, published = self._counts["counted_at"], self._disrupted_cluster.published
+        counted_at, published = self._queue_stats_fields["counted_at"], self._disrupted_cluster.published
         super()._update_counts(second)
         self._reads_zero = any(missing and span.contains(second) for span, missing in self._trace.outages)
         self._rate = 0.0 if counted_at is None else (published - self._published) / (second - counted_at)
@@ -212,28 +217,28 @@ class DisruptedRun(SimulatedRun):
 
     def _update_reports(self, second: int) -> None:
         super()._update_reports(second)
-        if self._reports is not NO_REPORTS:
-            self._reports["failed"] = self._disrupted_cluster.failed
+        if self._report_fields is not UNKNOWN_REPORT_FIELDS:
+            self._report_fields["failed"] = self._disrupted_cluster.failed
 
     def _decide(self, second: int) -> None:
         cluster, rule = self._disrupted_cluster, self._rule
         cluster.advance_rollout(second)
         if not cluster.desired and cluster.queue:
             self._scale(rule.activate(second), second)
-        if rule.poll_interval == 1 or second % rule.poll_interval == self._decision_phase:
+        if rule.poll_interval == 1 or second % rule.poll_interval == self._decision_offset_seconds:
             self._scale(rule.step(self._observe(second)), second)
         self._points.append(PlotPoint(second, len(cluster.pods), len(cluster.queue)))
 
     def _observe(self, second: int) -> Observation:
         cluster = self._cluster
         counts = None
-        if self._counts is not NO_COUNTS:
-            counts = QueueCounts(*self._counts.values(), self._published, self._rate)
+        if self._queue_stats_fields is not UNKNOWN_QUEUE_STATS_FIELDS:
+            counts = QueueCounts(*self._queue_stats_fields.values(), self._published, self._rate)
         return Observation(
             now=float(second),
             replicas=cluster.desired,
             live_replicas=len(cluster.pods),
-            ready=cluster.ready,
+            ready=cluster.ready_replicas,
             in_flight=cluster.in_flight,
             counts=counts,
             reads_zero=self._reads_zero,

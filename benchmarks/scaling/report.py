@@ -23,20 +23,20 @@ Result = TypeVar("Result")
 @dataclass(frozen=True, slots=True)
 class Study:
     traces: Sequence[Trace]
-    choices: Sequence[RuleConfig]
+    rule_configs: Sequence[RuleConfig]
     seed: int
     description: str
     """Human-readable description of the traces."""
 
 
 Outcomes = Sequence[Sequence[RunOutcome]]
-"""For each trace, the outcomes in the order of `Study.choices`."""
+"""For each trace, the outcomes in the order of `Study.rule_configs`."""
 
 
 def run_study(study: Study, progress: Callable[[str], None] = lambda _: None) -> Outcomes:
     """Run every rule on every trace. `progress` is called with a message after each trace."""
     outcomes = []
-    work = partial(_run_rules, tuple(study.choices), study.seed)
+    work = partial(_run_rules, tuple(study.rule_configs), study.seed)
     for trace, trace_outcomes in zip(study.traces, parallel_map(work, study.traces), strict=True):
         outcomes.append(trace_outcomes)
         progress(f"{trace.name}: {len(trace_outcomes)} runs")
@@ -64,7 +64,7 @@ def build_report(study: Study, outcomes: Outcomes) -> dict[str, Any]:
     return {
         "about": study.description,
         "seed": study.seed,
-        "controllers": [{"controller": choice.name, "values": dict(choice.values)} for choice in study.choices],
+        "controllers": [{"controller": choice.name, "values": dict(choice.values)} for choice in study.rule_configs],
         "traces": [
             _trace_as_json(trace, trace_outcomes) for trace, trace_outcomes in zip(study.traces, outcomes, strict=True)
         ],
@@ -124,14 +124,14 @@ def format_rows(body: dict[str, Any]) -> list[tuple[str, ...]]:
 
 def format_description(body: dict[str, Any]) -> list[str]:
     """Return lines that describe the traces and rules in the report."""
-    tuned = [format_choice(choice) for choice in body["controllers"] if choice["values"]]
+    tuned = [format_rule_config(choice) for choice in body["controllers"] if choice["values"]]
     lines = [f"{body['about']} Seed {body['seed']}."]
     if tuned:
         lines.append(f"The other rules use the parameters that scored best on the training traces: {'; '.join(tuned)}.")
     return lines
 
 
-def format_choice(choice: dict[str, Any]) -> str:
+def format_rule_config(choice: dict[str, Any]) -> str:
     """Format a rule and its parameters, such as `aws (backlog 1, calm 1800, period 15)`."""
     return f"{choice['controller']} ({', '.join(f'{key} {value:g}' for key, value in choice['values'].items())})"
 

@@ -49,7 +49,7 @@ GRID: dict[str, dict[str, tuple[float, ...]]] = {
 class SearchResult:
     """The cost of one rule configuration over the training traces."""
 
-    choice: RuleConfig
+    rule_config: RuleConfig
     missed: float
     """Mean percentage of messages that were late or killed."""
     doublings: float
@@ -59,7 +59,7 @@ class SearchResult:
         return self.missed + weight * self.doublings
 
 
-def all_choices() -> list[RuleConfig]:
+def all_rule_configs() -> list[RuleConfig]:
     return [
         configure_rule(name, dict(zip(values, combination, strict=True)))
         for name, values in GRID.items()
@@ -79,7 +79,7 @@ def search(
         SearchResult(config, missed / len(traces), doubled / len(traces))
         for config, (missed, doubled) in zip(choices, totals, strict=True)
     ]
-    return sorted(rows, key=lambda row: (round(row.score(), 6), row.choice.label))
+    return sorted(rows, key=lambda row: (round(row.score(), 6), row.rule_config.label))
 
 
 def _compute_costs(choices: Sequence[RuleConfig], trace: Trace) -> list[tuple[float, float]]:
@@ -94,21 +94,21 @@ def _compute_costs(choices: Sequence[RuleConfig], trace: Trace) -> list[tuple[fl
 # --- the file ---------------------------------------------------------------------------------------------------------
 
 
-def as_body(rows: Sequence[SearchResult]) -> dict[str, Any]:
+def results_as_json(rows: Sequence[SearchResult]) -> dict[str, Any]:
     """Convert the sorted results of `search` to the content of baseline.json."""
     best = [
         row
         for name in GRID
-        for row in [candidate for candidate in rows if candidate.choice.name == name][:TOP_ROWS_PER_RULE]
+        for row in [candidate for candidate in rows if candidate.rule_config.name == name][:TOP_ROWS_PER_RULE]
     ]
     return {
-        "baseline": _choice_as_json(rows[0].choice),
-        "best": {name: dict(_find_best(rows, name).choice.values) for name in GRID},
+        "baseline": _choice_as_json(rows[0].rule_config),
+        "best": {name: dict(_find_best(rows, name).rule_config.values) for name in GRID},
         "score": {
             "sentence": "mean over the training traces of percent missed or killed + points x doublings of pod-seconds beyond work",
             "points": POD_COST_WEIGHT,
             "bestWithOtherPoints": {
-                f"{weight:g}": _choice_as_json(min(rows, key=lambda row: row.score(weight)).choice)
+                f"{weight:g}": _choice_as_json(min(rows, key=lambda row: row.score(weight)).rule_config)
                 for weight in ALTERNATIVE_WEIGHTS
             },
         },
@@ -116,18 +116,18 @@ def as_body(rows: Sequence[SearchResult]) -> dict[str, Any]:
         "grid": {name: {key: list(values) for key, values in rule_grid.items()} for name, rule_grid in GRID.items()},
         "rows": [
             {
-                **_choice_as_json(row.choice),
+                **_choice_as_json(row.rule_config),
                 "score": round(row.score(), 3),
                 "missed": round(row.missed, 3),
                 "doublings": round(row.doublings, 3),
             }
-            for row in sorted(best, key=lambda row: (round(row.score(), 6), row.choice.label))
+            for row in sorted(best, key=lambda row: (round(row.score(), 6), row.rule_config.label))
         ],
     }
 
 
 def _find_best(rows: Sequence[SearchResult], name: str) -> SearchResult:
-    return next(row for row in rows if row.choice.name == name)
+    return next(row for row in rows if row.rule_config.name == name)
 
 
 def _choice_as_json(config: RuleConfig) -> dict[str, Any]:

@@ -19,13 +19,13 @@ class SystemClock:
     """
 
     def __init__(self) -> None:
-        self._offset = time.time() * 1000 - time.monotonic() * 1000
-        self._offsets: deque[float] = deque(maxlen=OFFSET_SAMPLE_COUNT)
+        self._mesh_offset_ms = time.time() * 1000 - time.monotonic() * 1000
+        self._offset_samples_ms: deque[float] = deque(maxlen=OFFSET_SAMPLE_COUNT)
 
     monotonic = staticmethod(time.monotonic)  # called several times for each message
 
     def mesh_ms(self) -> int:
-        return int(time.monotonic() * 1000 + self._offset)
+        return int(time.monotonic() * 1000 + self._mesh_offset_ms)
 
     def synchronize(self, mesh_ms: int) -> None:
         """Add a sample of the registry's time, and update the offset.
@@ -33,15 +33,15 @@ class SystemClock:
         Each sample lags by the transit time of the registry's response. The largest recent offset had the shortest
         transit time, so it is used.
         """
-        sample = mesh_ms - time.monotonic() * 1000
-        if self._offsets and max(self._offsets) - sample > MAX_SAMPLE_LAG_MS:
-            self._offsets.clear()
-        self._offsets.append(sample)
-        self._offset = max(self._offsets)
+        offset_sample_ms = mesh_ms - time.monotonic() * 1000
+        if self._offset_samples_ms and max(self._offset_samples_ms) - offset_sample_ms > MAX_SAMPLE_LAG_MS:
+            self._offset_samples_ms.clear()
+        self._offset_samples_ms.append(offset_sample_ms)
+        self._mesh_offset_ms = max(self._offset_samples_ms)
 
     @property
     def is_synchronized(self) -> bool:
-        return bool(self._offsets)
+        return bool(self._offset_samples_ms)
 
 
 class ManualClock:
@@ -49,7 +49,7 @@ class ManualClock:
 
     def __init__(self, monotonic: float = 1000.0, mesh_ms: int = 1_700_000_000_000) -> None:
         self._monotonic = monotonic
-        self._offset = mesh_ms - monotonic * 1000
+        self._mesh_offset_ms = mesh_ms - monotonic * 1000
         self.is_synchronized = False
 
     def advance(self, seconds: float) -> None:
@@ -62,8 +62,8 @@ class ManualClock:
         return self._monotonic
 
     def mesh_ms(self) -> int:
-        return round(self._monotonic * 1000 + self._offset)
+        return round(self._monotonic * 1000 + self._mesh_offset_ms)
 
     def synchronize(self, mesh_ms: int) -> None:
-        self._offset = mesh_ms - self._monotonic * 1000
+        self._mesh_offset_ms = mesh_ms - self._monotonic * 1000
         self.is_synchronized = True

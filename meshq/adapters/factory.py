@@ -17,7 +17,12 @@ PasswordProvider = Callable[[], str]
 
 
 def create_broker(
-    url: str, name: str, service: str, clock: Clock, tls: ClientTlsFiles, password: PasswordProvider | None = None
+    url: str,
+    name: str,
+    service: str,
+    clock: Clock,
+    tls_files: ClientTlsFiles,
+    get_password: PasswordProvider | None = None,
 ) -> Broker:
     """Create a broker client, which is not open yet.
 
@@ -39,12 +44,16 @@ def create_broker(
         return EmbeddedHub(None, clock).connect(service)
     from meshq.adapters.amqp.broker import AmqpBroker
 
-    tls_context = ReloadingTlsContext(tls) if url.startswith("amqps:") else None
-    return AmqpBroker(url, name=name, clock=clock, tls=tls_context, password=password)
+    tls_context = ReloadingTlsContext(tls_files) if url.startswith("amqps:") else None
+    return AmqpBroker(url, name=name, clock=clock, tls=tls_context, password=get_password)
 
 
 def create_registry(
-    url: str, mesh: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES, password: PasswordProvider | None = None
+    url: str,
+    mesh: str,
+    clock: Clock,
+    tls_files: ClientTlsFiles = SYSTEM_TLS_FILES,
+    get_password: PasswordProvider | None = None,
 ) -> Registry:
     """Create a registry client for a Redis URL, or an in-process registry for `embedded:`.
 
@@ -58,11 +67,15 @@ def create_registry(
         return EmbeddedRegistry(clock)
     from meshq.adapters.redis.registry import RedisRegistry
 
-    return RedisRegistry(url, mesh, tls=_create_redis_tls(url, tls), password=password)
+    return RedisRegistry(url, mesh, tls=_create_redis_tls(url, tls_files), password=get_password)
 
 
 def create_store(
-    url: str, mesh: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES, password: PasswordProvider | None = None
+    url: str,
+    mesh: str,
+    clock: Clock,
+    tls_files: ClientTlsFiles = SYSTEM_TLS_FILES,
+    get_password: PasswordProvider | None = None,
 ) -> Store:
     """Create a store client, which uses a separate connection to the registry's server.
 
@@ -74,11 +87,11 @@ def create_store(
         return EmbeddedStore(clock)
     from meshq.adapters.redis.store import RedisStore
 
-    return RedisStore(url, mesh, tls=_create_redis_tls(url, tls), password=password)
+    return RedisStore(url, mesh, tls=_create_redis_tls(url, tls_files), password=get_password)
 
 
-def create_spool(directory: Path | None, limit: int) -> Spool | None:
-    """Open the spool in `directory`, limited to `limit` bytes. Return None if `directory` is None.
+def create_spool(directory: Path | None, max_bytes: int) -> Spool | None:
+    """Open the spool in `directory`, limited to `max_bytes` bytes. Return None if `directory` is None.
 
     Raises:
         StorageUnavailableError: The directory is locked by another process or cannot be used.
@@ -87,11 +100,11 @@ def create_spool(directory: Path | None, limit: int) -> Spool | None:
         return None
     from meshq.adapters.spool.disk import DiskSpool
 
-    return DiskSpool(directory, limit)
+    return DiskSpool(directory, max_bytes)
 
 
 def create_tracer(
-    environment: Mapping[str, str], resource_attributes: Mapping[str, str], clock: Clock, broker: str = ""
+    environment: Mapping[str, str], resource_attributes: Mapping[str, str], clock: Clock, messaging_system: str = ""
 ) -> Tracer | None:
     """Create a tracer from OpenTelemetry's environment variables.
 
@@ -100,7 +113,7 @@ def create_tracer(
         resource_attributes: Resource attributes. They override OTEL_SERVICE_NAME, which may be meant for the app: a
             sidecar reports under its service's name.
         clock: The source of span timestamps.
-        broker: The value of the `messaging.system` attribute.
+        messaging_system: The value of the `messaging.system` attribute.
 
     Returns:
         None if no OTLP endpoint is set, tracing is disabled, or the `tracing` extra is not installed.
@@ -111,8 +124,10 @@ def create_tracer(
     exporters = {name.strip() for name in (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower().split(",")}
     if disabled or "none" in exporters:
         return None
-    if unsupported := exporters - {"otlp"}:
-        logger.warning("OTEL_TRACES_EXPORTER: meshq ignores %s; it supports only otlp", ", ".join(sorted(unsupported)))
+    if unsupported_exporters := exporters - {"otlp"}:
+        logger.warning(
+            "OTEL_TRACES_EXPORTER: meshq ignores %s; it supports only otlp", ", ".join(sorted(unsupported_exporters))
+        )
     if "otlp" not in exporters:
         return None
     protocols = (environment.get(f"OTEL_EXPORTER_OTLP_{infix}PROTOCOL") for infix in ("TRACES_", ""))
@@ -127,8 +142,8 @@ def create_tracer(
     except ModuleNotFoundError as error:
         logger.warning("no traces are sent, because %s is not installed: pip install 'meshq[tracing]'", error.name)
         return None
-    return OtelTracer(resource_attributes, clock, broker)
+    return OtelTracer(resource_attributes, clock, messaging_system)
 
 
-def _create_redis_tls(url: str, tls: ClientTlsFiles) -> ReloadingTlsContext | None:
-    return ReloadingTlsContext(tls) if url.startswith("rediss") else None
+def _create_redis_tls(url: str, tls_files: ClientTlsFiles) -> ReloadingTlsContext | None:
+    return ReloadingTlsContext(tls_files) if url.startswith("rediss") else None

@@ -54,7 +54,7 @@ class KedaServer:
 
     def __init__(self, scaler: ExternalScaler) -> None:
         self._scaler = scaler
-        self._open_streams = 0
+        self._open_stream_count = 0
         self._closing = asyncio.Event()
         self._server: Any = None
 
@@ -95,24 +95,28 @@ class KedaServer:
             await self._server.stop(SHUTDOWN_GRACE_SECONDS)
 
     def _build_method_handlers(self) -> dict[str, Any]:
-        ref, specs, active = pb.ScaledObjectRef, pb.GetMetricSpecResponse, pb.IsActiveResponse
+        ref_type, spec_response_type, active_response_type = (
+            pb.ScaledObjectRef,
+            pb.GetMetricSpecResponse,
+            pb.IsActiveResponse,
+        )
         return {
-            "IsActive": _wrap_unary(self._is_active, ref, active),
-            "StreamIsActive": self._wrap_streaming(self._stream_is_active, ref, active),
-            "GetMetricSpec": _wrap_unary(self._get_metric_spec, ref, specs),
+            "IsActive": _wrap_unary(self._is_active, ref_type, active_response_type),
+            "StreamIsActive": self._wrap_streaming(self._stream_is_active, ref_type, active_response_type),
+            "GetMetricSpec": _wrap_unary(self._get_metric_spec, ref_type, spec_response_type),
             "GetMetrics": _wrap_unary(self._get_metrics, pb.GetMetricsRequest, pb.GetMetricsResponse),
-            "StreamMetricSpec": self._wrap_streaming(self._stream_metric_spec, ref, specs),
+            "StreamMetricSpec": self._wrap_streaming(self._stream_metric_spec, ref_type, spec_response_type),
         }
 
     def _wrap_streaming(
         self, handler: Callable[[Any], AsyncIterator[Any]], request_type: Any, response_type: Any
     ) -> Any:
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
-            if self._open_streams >= MAX_STREAMS:
+            if self._open_stream_count >= MAX_STREAMS:
                 await context.abort(
                     grpc.StatusCode.RESOURCE_EXHAUSTED, f"the scaler's limit of {MAX_STREAMS} gRPC streams is reached"
                 )
-            self._open_streams += 1
+            self._open_stream_count += 1
             try:
                 async with aclosing(cast(Any, handler(request))) as responses:
                     async for response in responses:
@@ -120,7 +124,7 @@ class KedaServer:
             except ProblemError as error:
                 await _abort(context, error)
             finally:
-                self._open_streams -= 1
+                self._open_stream_count -= 1
 
         return grpc.unary_stream_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
 

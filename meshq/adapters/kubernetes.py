@@ -30,9 +30,9 @@ class ServiceAccount(NamedTuple):
 
     url: str
     """The API server's URL, as `https://host:port`."""
-    token: Path
+    token_path: Path
     """The token file, which the kubelet rotates while this process runs."""
-    ca: Path
+    ca_path: Path
     """The CA certificate of the API server."""
 
 
@@ -50,7 +50,7 @@ def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_
     account = ServiceAccount(
         f"https://{f'[{host}]' if ':' in host else host}:{port}", folder / "token", folder / "ca.crt"
     )
-    for file in (account.token, account.ca):
+    for file in (account.token_path, account.ca_path):
         if not file.is_file():
             raise KubernetesApiError(
                 f"{file} does not exist: set the pod's serviceAccountName and automountServiceAccountToken"
@@ -66,9 +66,9 @@ AUTOSCALER_APIS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": 
 """The API group and version of each autoscaler kind. ScaledObject exists only if KEDA is installed."""
 _SCALE_PATH = "/apis/apps/v1/namespaces/{}/deployments/{}/scale"
 _SECRET_PATH = "/api/v1/namespaces/{}/secrets/{}"
-JSON = "application/json"
-MERGE_PATCH = "application/merge-patch+json"
-APPLY_PATCH = "application/apply-patch+yaml"
+JSON_MEDIA_TYPE = "application/json"
+MERGE_PATCH_MEDIA_TYPE = "application/merge-patch+json"
+APPLY_PATCH_MEDIA_TYPE = "application/apply-patch+yaml"
 LIST_TIMEOUT_SECONDS = 30.0
 """The timeout for listing all objects of a kind."""
 WATCH_TIMEOUT_SECONDS = 300
@@ -78,7 +78,7 @@ WATCH_READ_TIMEOUT_SECONDS = 90.0
 """
 MAX_EVENT_MESSAGE_CHARS = 1000
 """Maximum length of an Event's message. Kubernetes accepts 1024 characters."""
-STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
+STRATEGIC_MERGE_PATCH_MEDIA_TYPE = "application/strategic-merge-patch+json"
 """The media type of a Kubernetes strategic merge patch, which merges list items by name."""
 
 
@@ -86,7 +86,7 @@ class Secret(NamedTuple):
     """The decoded data of a Kubernetes Secret, and its `resourceVersion`."""
 
     values: Mapping[str, bytes]
-    version: str
+    resource_version: str
 
 
 class KubernetesClient:
@@ -98,7 +98,7 @@ class KubernetesClient:
     def __init__(self, account: ServiceAccount) -> None:
         self._account = account
         with self._translate_errors("the service account"):
-            tls = ssl.create_default_context(cafile=account.ca)
+            tls = ssl.create_default_context(cafile=account.ca_path)
         # The CA certificates of many clusters lack extensions that Python 3.13 and later require. The chain and the
         # host name are still verified.
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -126,7 +126,7 @@ class KubernetesClient:
         """Set a Deployment's replica count. This fails if the Deployment was modified since `resource_version`."""
         patch = {"metadata": {"resourceVersion": resource_version}, "spec": {"replicas": replicas}}
         with self._translate_errors(f"Deployment {namespace}/{deployment}"):
-            await self._request("PATCH", _SCALE_PATH.format(namespace, deployment), patch, MERGE_PATCH)
+            await self._request("PATCH", _SCALE_PATH.format(namespace, deployment), patch, MERGE_PATCH_MEDIA_TYPE)
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]:
         """Return the pods that match the label selector, except for those that have succeeded or failed."""
@@ -140,14 +140,14 @@ class KubernetesClient:
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         patch = {"metadata": {"annotations": {DELETION_COST_ANNOTATION: str(cost)}}}
         with self._translate_errors(f"Pod {namespace}/{pod}"):
-            await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", patch, MERGE_PATCH)
+            await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", patch, MERGE_PATCH_MEDIA_TYPE)
 
     async def list_autoscalers(self, namespace: str, deployment: str) -> Sequence[str]:
         """Return the autoscalers that target the Deployment, such as `HorizontalPodAutoscaler orders`."""
         names = []
-        for kind, api in AUTOSCALER_APIS.items():
-            with self._translate_errors(f"the {kind}s of {namespace}", ignore={404}):
-                resource = await self._request("GET", f"/apis/{api}/namespaces/{namespace}/{kind.lower()}s")
+        for kind, api_version in AUTOSCALER_APIS.items():
+            with self._translate_errors(f"the {kind}s of {namespace}", ignored_statuses={404}):
+                resource = await self._request("GET", f"/apis/{api_version}/namespaces/{namespace}/{kind.lower()}s")
                 for item in resource["items"] or ():
                     target = item["spec"]["scaleTargetRef"]
                     if target.get("kind", "Deployment") == "Deployment" and target.get("name") == deployment:
@@ -156,7 +156,7 @@ class KubernetesClient:
 
     async def get_external_metrics_server(self) -> str | None:
         """Return the `namespace/service` that serves the external metrics API, or None if it is not installed."""
-        with self._translate_errors(f"APIService {EXTERNAL_METRICS_API_SERVICE}", ignore={404}):
+        with self._translate_errors(f"APIService {EXTERNAL_METRICS_API_SERVICE}", ignored_statuses={404}):
             resource = await self._request(
                 "GET", f"/apis/apiregistration.k8s.io/v1/apiservices/{EXTERNAL_METRICS_API_SERVICE}"
             )
@@ -170,28 +170,30 @@ class KubernetesClient:
             values = {key: b64decode(value) for key, value in resource.get("data", {}).items()}
             return Secret(values, resource["metadata"]["resourceVersion"])
 
-    async def set_secret(self, namespace: str, name: str, new: Secret) -> None:
+    async def set_secret(self, namespace: str, name: str, secret: Secret) -> None:
         """Update a Secret's data. This fails if the Secret was modified since `new.version`."""
-        data = {key: b64encode(value).decode() for key, value in new.values.items()}
-        patch = {"metadata": {"resourceVersion": new.version}, "data": data}
+        data = {key: b64encode(value).decode() for key, value in secret.values.items()}
+        patch = {"metadata": {"resourceVersion": secret.resource_version}, "data": data}
         with self._translate_errors(f"Secret {namespace}/{name}"):
-            await self._request("PATCH", _SECRET_PATH.format(namespace, name), patch, MERGE_PATCH)
+            await self._request("PATCH", _SECRET_PATH.format(namespace, name), patch, MERGE_PATCH_MEDIA_TYPE)
 
-    async def set_webhook_ca_bundle(self, name: str, authorities: bytes) -> None:
-        """Set `authorities` (PEM) as the CA bundle of every webhook in a MutatingWebhookConfiguration."""
+    async def set_webhook_ca_bundle(self, name: str, ca_pem: bytes) -> None:
+        """Set `ca_pem` (PEM) as the CA bundle of every webhook in a MutatingWebhookConfiguration."""
         path = f"/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}"
-        bundle = b64encode(authorities).decode()
+        bundle = b64encode(ca_pem).decode()
         with self._translate_errors(f"MutatingWebhookConfiguration {name}"):
             webhooks = (await self._request("GET", path)).get("webhooks", ())
-            outdated = [item["name"] for item in webhooks if item["clientConfig"].get("caBundle") != bundle]
-            if outdated:
-                patch = {"webhooks": [{"name": item, "clientConfig": {"caBundle": bundle}} for item in outdated]}
-                await self._request("PATCH", path, patch, STRATEGIC_MERGE_PATCH)
+            outdated_webhooks = [item["name"] for item in webhooks if item["clientConfig"].get("caBundle") != bundle]
+            if outdated_webhooks:
+                patch = {
+                    "webhooks": [{"name": item, "clientConfig": {"caBundle": bundle}} for item in outdated_webhooks]
+                }
+                await self._request("PATCH", path, patch, STRATEGIC_MERGE_PATCH_MEDIA_TYPE)
 
     # The following methods implement meshq.gateway.kube.controller.KubernetesApi.
 
     async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
-        with self._translate_errors(path, ignore={404}):
+        with self._translate_errors(path, ignored_statuses={404}):
             resource = await self._request("GET", path, timeout=LIST_TIMEOUT_SECONDS)
             return [_strip_unused_fields(item) for item in resource["items"] or ()], resource["metadata"][
                 "resourceVersion"
@@ -222,16 +224,18 @@ class KubernetesClient:
 
     async def apply(self, path: str, manifest: Mapping[str, Any]) -> None:
         with self._translate_errors(path):
-            await self._request("PATCH", f"{path}?fieldManager=meshq-gateway&force=true", manifest, APPLY_PATCH)
+            await self._request(
+                "PATCH", f"{path}?fieldManager=meshq-gateway&force=true", manifest, APPLY_PATCH_MEDIA_TYPE
+            )
 
     async def delete(self, path: str) -> None:
-        with self._translate_errors(path, ignore={404}):
+        with self._translate_errors(path, ignored_statuses={404}):
             await self._request("DELETE", path)
 
     async def set_status(self, path: str, version: str, status: Mapping[str, Any]) -> None:
         patch = {"metadata": {"resourceVersion": version}, "status": status}
-        with self._translate_errors(path, ignore={404, 409}):
-            await self._request("PATCH", f"{path}/status", patch, MERGE_PATCH)
+        with self._translate_errors(path, ignored_statuses={404, 409}):
+            await self._request("PATCH", f"{path}/status", patch, MERGE_PATCH_MEDIA_TYPE)
 
     async def create_warning_event(self, ingress: Mapping[str, Any], message: str) -> None:
         metadata = ingress["metadata"]
@@ -250,7 +254,7 @@ class KubernetesClient:
             "count": 1,
         }
         path = f"/api/v1/namespaces/{metadata['namespace']}/events"
-        with self._translate_errors(path, ignore={409}):
+        with self._translate_errors(path, ignored_statuses={409}):
             await self._request("POST", path, event)
 
     async def _request(
@@ -258,7 +262,7 @@ class KubernetesClient:
         method: str,
         path: str,
         body: object = None,
-        media_type: str = JSON,
+        media_type: str = JSON_MEDIA_TYPE,
         timeout: float = REQUEST_TIMEOUT_SECONDS,
     ) -> Any:
         """Send a request and return the decoded JSON response.
@@ -272,31 +276,31 @@ class KubernetesClient:
 
     def _authenticate(self, request: httpx2.Request) -> httpx2.Request:
         """Add the service account's bearer token to a request. The token is read each time: the kubelet rotates it."""
-        request.headers["Authorization"] = f"Bearer {self._account.token.read_text('ascii').strip()}"
+        request.headers["Authorization"] = f"Bearer {self._account.token_path.read_text('ascii').strip()}"
         return request
 
     @contextmanager
-    def _translate_errors(self, subject: str, ignore: Container[int] = ()) -> Iterator[None]:
+    def _translate_errors(self, subject: str, ignored_statuses: Container[int] = ()) -> Iterator[None]:
         """Convert errors to KubernetesApiError.
 
         Args:
             subject: The object's name in messages, such as `Deployment shop/orders`.
-            ignore: HTTP status codes that end the block without an error.
+            ignored_statuses: HTTP status codes that end the block without an error.
         """
-        api = f"the Kubernetes API at {self._account.url}"
+        api_label = f"the Kubernetes API at {self._account.url}"
         try:
             yield
         except httpx2.HTTPStatusError as error:
-            if error.response.status_code not in ignore:
+            if error.response.status_code not in ignored_statuses:
                 raise KubernetesApiError(_describe_rejection(error.response, subject)) from error
         except (httpx2.TimeoutException, TimeoutError) as error:
-            raise KubernetesApiError(f"{api} did not respond in time") from error
+            raise KubernetesApiError(f"{api_label} did not respond in time") from error
         except httpx2.ConnectError as error:  # includes an untrusted certificate
-            raise KubernetesApiError(f"{api} cannot be reached: {error}") from error
+            raise KubernetesApiError(f"{api_label} cannot be reached: {error}") from error
         except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
-            raise KubernetesApiError(f"{api} cannot be used: {str(error) or type(error).__name__}") from error
+            raise KubernetesApiError(f"{api_label} cannot be used: {str(error) or type(error).__name__}") from error
         except (ValueError, LookupError, TypeError, AttributeError) as error:
-            raise KubernetesApiError(f"{api} returned an invalid response for {subject}: {error}") from error
+            raise KubernetesApiError(f"{api_label} returned an invalid response for {subject}: {error}") from error
 
 
 def _strip_unused_fields(resource: Any) -> Any:
@@ -346,11 +350,11 @@ def _describe_rejection(response: httpx2.Response, subject: str) -> str:
         message = str(response.json()["message"])
     except (ValueError, KeyError, TypeError):  # a proxy's response is not a Status object
         message = response.reason_phrase
-    _, denied, permission = message.partition(" is forbidden: User ")
+    _, denial_marker, permission = message.partition(" is forbidden: User ")
     match response.status_code:
         case 401:
             return "the Kubernetes API does not accept the pod's token: does its service account still exist?"
-        case 403 if denied:  # other 403s mean a full quota or a terminating namespace
+        case 403 if denial_marker:  # other 403s mean a full quota or a terminating namespace
             return f"the service account lacks a permission: {permission}; {RBAC_HINT}"
         case 404:
             return f"{subject} does not exist"

@@ -22,7 +22,7 @@ from prometheus_client.utils import floatToGoString
 LATENCY_BUCKETS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 
-EVENTS = {
+EVENT_COUNTERS = {
     "late_reply": ("late_replies", "Replies that arrived after their call had completed or been abandoned"),
     "forged_reply": (
         "forged_replies",
@@ -66,7 +66,7 @@ EVENTS = {
     "result_unroutable": ("results_unroutable", "Results dropped because the caller's results queue no longer exists"),
     "broker_lost": ("broker_reconnects", "Times that the publishing connection to the broker was lost"),
 }
-"""The counter name (without `meshq_` and `_total`) and the help text for each event."""
+"""The counter name (without `meshq_` and `_total_evaluation_seconds`) and the help text for each event."""
 EVENTS_WITH_REASON = frozenset({"requeued", "dead_lettered", "mirror_failed"})
 
 
@@ -111,8 +111,8 @@ class _RequestMetrics:
         histogram = HistogramMetricFamily(
             f"{self._name}_request_duration_seconds", self._histogram_help, labels=self._labels[:1]
         )
-        for subject, (buckets, total) in self._histograms.items():
-            histogram.add_metric([subject], _to_cumulative_buckets(LATENCY_BUCKETS_SECONDS, buckets), total[0])
+        for label_value, (buckets, total) in self._histograms.items():
+            histogram.add_metric([label_value], _to_cumulative_buckets(LATENCY_BUCKETS_SECONDS, buckets), total[0])
         yield counter
         yield histogram
 
@@ -131,31 +131,31 @@ class PrometheusMetrics:
     """The sidecar's `Metrics` implementation, which is also a Prometheus collector."""
 
     def __init__(self) -> None:
-        self._outbound = _RequestMetrics(
+        self._outbound_requests = _RequestMetrics(
             "outbound",
             ("service", "route", "code"),
             "Completed outbound calls from this app",
             "Duration of outbound calls, from the app's request to the response",
         )
-        self._inbound = _RequestMetrics(
+        self._inbound_requests = _RequestMetrics(
             "inbound",
             ("topic", "code"),
             "Inbound messages handled by this app",
             "The app's processing time per message",
         )
-        self._events = dict.fromkeys(EVENTS.keys() - EVENTS_WITH_REASON, 0)
+        self._event_counts = dict.fromkeys(EVENT_COUNTERS.keys() - EVENTS_WITH_REASON, 0)
         """Event counts, keyed by `<event>` or `<event>:<reason>`."""
         self._collectors: list[Callable[[], Metric]] = []
         """Functions that each produce one metric per scrape."""
 
     def count(self, event: str) -> None:
-        self._events[event] = self._events.get(event, 0) + 1
+        self._event_counts[event] = self._event_counts.get(event, 0) + 1
 
     def record_call(self, service: str, route: str, code: str, seconds: float) -> None:
-        self._outbound.observe((service, route, code), seconds)
+        self._outbound_requests.observe((service, route, code), seconds)
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
-        self._inbound.observe((topic, code), seconds)
+        self._inbound_requests.observe((topic, code), seconds)
 
     def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
         """Register the gauge `meshq_<name>`, which calls `value` on each scrape."""
@@ -184,13 +184,13 @@ class PrometheusMetrics:
         self._collectors.append(lambda: _build_info(**labels))
 
     def collect(self) -> Iterator[Metric]:
-        yield from self._outbound.collect()
-        yield from self._inbound.collect()
+        yield from self._outbound_requests.collect()
+        yield from self._inbound_requests.collect()
         families = {
             event: CounterMetricFamily(f"meshq_{name}", help, labels=["reason"] if event in EVENTS_WITH_REASON else [])
-            for event, (name, help) in EVENTS.items()
+            for event, (name, help) in EVENT_COUNTERS.items()
         }
-        for event_key, count in self._events.items():
+        for event_key, count in self._event_counts.items():
             event, _, reason = event_key.partition(":")
             families[event].add_metric([reason] if reason else [], count)
         yield from families.values()
@@ -227,12 +227,12 @@ class SignalMetrics:
     version: str
 
     def __post_init__(self) -> None:
-        self._buckets = [0] * (len(EVALUATION_BUCKETS_SECONDS) + 1)
-        self._total = 0.0
+        self._evaluation_buckets = [0] * (len(EVALUATION_BUCKETS_SECONDS) + 1)
+        self._total_evaluation_seconds = 0.0
 
     def record_evaluation(self, seconds: float) -> None:
-        self._buckets[bisect_left(EVALUATION_BUCKETS_SECONDS, seconds)] += 1
-        self._total += seconds
+        self._evaluation_buckets[bisect_left(EVALUATION_BUCKETS_SECONDS, seconds)] += 1
+        self._total_evaluation_seconds += seconds
 
     def collect(self) -> Iterator[Metric]:
         families = {
@@ -248,7 +248,11 @@ class SignalMetrics:
             help = "1 if this replica is the leader, otherwise 0"
             yield GaugeMetricFamily("meshq_signals_leader", help, value=float(is_leader))
         durations = HistogramMetricFamily("meshq_signals_evaluation_duration_seconds", "Time to evaluate all topics")
-        durations.add_metric([], _to_cumulative_buckets(EVALUATION_BUCKETS_SECONDS, self._buckets), self._total)
+        durations.add_metric(
+            [],
+            _to_cumulative_buckets(EVALUATION_BUCKETS_SECONDS, self._evaluation_buckets),
+            self._total_evaluation_seconds,
+        )
         yield durations
         yield _build_info(version=self.version)
 

@@ -30,9 +30,9 @@ The temporary file is named after the process ID, and `meshq dev` runs several s
 
 def get_cache_dir(environment: Mapping[str, str]) -> Path | None:
     """Return meshq's cache directory under the XDG Base Directory Specification, or None if no home is set."""
-    base = environment.get("XDG_CACHE_HOME", "")
-    if os.path.isabs(base):
-        return Path(base) / "meshq"
+    cache_home = environment.get("XDG_CACHE_HOME", "")
+    if os.path.isabs(cache_home):
+        return Path(cache_home) / "meshq"
     home = environment.get("HOME", "")
     return Path(home) / ".cache" / "meshq" if os.path.isabs(home) else None
 
@@ -54,7 +54,7 @@ class SnapshotCache:
         # Hashed, because the URL may hold a password.
         name = hashlib.sha256(f"{registry_url}\n{mesh}".encode()).hexdigest()[:32]
         self._path = folder / f"picture-{name}"
-        self._private = private
+        self._require_private_directory = private
         self._last_error = ""
         """The last write error, so that it is logged only once."""
 
@@ -115,7 +115,7 @@ class SnapshotCache:
             raise
 
     def _check_folder(self) -> None:
-        if self._private:
+        if self._require_private_directory:
             _check_ownership(os.stat(self._path.parent), "the cache directory")
 
 

@@ -19,12 +19,12 @@ RETRY_INTERVAL_SECONDS = 1.0
 """Interval between write attempts after a failure."""
 
 
-def prepare_database(db: sqlite3.Connection, tables: str, *pragmas: str) -> sqlite3.Connection:
+def prepare_database(db: sqlite3.Connection, schema_sql: str, *pragmas: str) -> sqlite3.Connection:
     """Set `pragmas` and WAL mode, and create missing tables. If that fails, the connection is closed."""
     try:
         for pragma in (*pragmas, "journal_mode = WAL", "synchronous = FULL"):
             db.execute(f"PRAGMA {pragma}")
-        db.executescript(tables)
+        db.executescript(schema_sql)
     except BaseException:
         db.close()
         raise
@@ -119,7 +119,7 @@ class GroupCommitter(Generic[C]):
         While writes are failing, this returns after `RETRY_INTERVAL_SECONDS` even without new changes.
         """
         with self._condition:
-            if self.last_error and not self._closing and all(w.retry for w in self._changes.callbacks):
+            if self.last_error and not self._closing and all(callback.retry for callback in self._changes.callbacks):
                 self._condition.wait(RETRY_INTERVAL_SECONDS)
             while not (self._changes or self._closing or self.last_error):
                 self._condition.wait()
@@ -138,20 +138,20 @@ class GroupCommitter(Generic[C]):
                     )
                 else:
                     self._changes = changes.merge_for_retry(self._changes)
-            self._report([w for w in changes.callbacks if not w.retry], False, str(error))
+            self._report([callback for callback in changes.callbacks if not callback.retry], False, str(error))
         else:
             self._report(changes.callbacks, True, "")
 
     def _report(self, callbacks: list[CommitCallback], written: bool, error: str) -> None:
-        changed, self.last_error = error != self.last_error, error
+        error_changed, self.last_error = error != self.last_error, error
 
         def report() -> None:
-            if changed:
+            if error_changed:
                 self._on_error(error)
             for callback in callbacks:
                 callback.on_done(written)
 
-        if self._loop is not None and (changed or callbacks):
+        if self._loop is not None and (error_changed or callbacks):
             try:
                 self._loop.call_soon_threadsafe(report)
             except RuntimeError:  # the loop was closed before the file

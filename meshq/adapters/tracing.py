@@ -46,15 +46,15 @@ from meshq.interfaces import Clock
 
 FLUSH_TIMEOUT_SECONDS = 2.0
 """Maximum time that `close` waits for the remaining spans to be exported."""
-CLOCK_SLACK_SECONDS = 0.002
+CLOCK_OFFSET_TOLERANCE_SECONDS = 0.002
 """Tolerance for jitter in the offset between mesh time and the monotonic clock.
 
 Mesh time is rounded down to milliseconds, so a smaller offset within this tolerance is ignored as a rounding error.
 """
 _TRACEPARENT_HEADER = b"traceparent"
 
-Attributes = dict[str, str | int]
-Parent = bytes | int
+SpanAttributes = dict[str, str | int]
+SpanParent = bytes | int
 """The parent of a span: a valid `traceparent` header value, or the trace ID for a new trace."""
 
 
@@ -73,10 +73,10 @@ class OtelTracer:
     Args:
         resource: OpenTelemetry resource attributes.
         clock: The source of span timestamps.
-        system: The value of the `messaging.system` attribute; "" omits it.
+        messaging_system: The value of the `messaging.system` attribute; "" omits it.
     """
 
-    def __init__(self, resource: Mapping[str, str], clock: Clock, system: str) -> None:
+    def __init__(self, resource: Mapping[str, str], clock: Clock, messaging_system: str) -> None:
         self._id_generator = _PresetIdGenerator()
         self._provider = TracerProvider(
             resource=Resource.create(resource), id_generator=self._id_generator, shutdown_on_exit=False
@@ -86,8 +86,8 @@ class OtelTracer:
         self._sampler = self._provider.sampler
         self._is_parent_based = isinstance(self._sampler, ParentBased)
         self._clock = clock
-        self._system = system
-        self._offset = 0.0
+        self._messaging_system = messaging_system
+        self._mesh_offset_seconds = 0.0
         """Offset from the monotonic clock to mesh time, in seconds."""
         self._send_spans: dict[str, Span] = {}
         """Open sender-side spans by message ID."""
@@ -110,7 +110,7 @@ class OtelTracer:
             )
         operation, service = "call" if call.durable is None else "send", call.address.service
         kind = SpanKind.CLIENT if call.durable is None else SpanKind.PRODUCER
-        attributes: Attributes = {
+        attributes: SpanAttributes = {
             "messaging.operation.name": operation,
             "server.address": service,
             "http.request.method": call.method,
@@ -123,13 +123,19 @@ class OtelTracer:
         parent = _get_parent(headers, message_id)
         if not self._is_sampled(parent):
             return self._build_unsampled_headers(headers, parent)
-        attributes: Attributes = {"messaging.operation.name": "publish"}
+        attributes: SpanAttributes = {"messaging.operation.name": "publish"}
         return self._start_send_span(
             headers, parent, message_id, f"publish {event_topic}", SpanKind.PRODUCER, attributes
         )
 
     def _start_send_span(
-        self, headers: Headers, parent: Parent, message_id: str, name: str, kind: SpanKind, attributes: Attributes
+        self,
+        headers: Headers,
+        parent: SpanParent,
+        message_id: str,
+        name: str,
+        kind: SpanKind,
+        attributes: SpanAttributes,
     ) -> Headers:
         attributes |= {"messaging.message.id": message_id, "messaging.operation.type": "send"}
         span = self._start_span(parent, name, kind, attributes)
@@ -138,13 +144,13 @@ class OtelTracer:
         self._send_spans[message_id] = span
         return _inject_span(headers, parent, span)
 
-    def _is_sampled(self, parent: Parent) -> bool:
+    def _is_sampled(self, parent: SpanParent) -> bool:
         """Return whether the message may be sampled, as far as can be determined without creating a span."""
         if isinstance(parent, bytes):
             return not self._is_parent_based or parent[53:55] != b"00"
         return bool(self._sampler.should_sample(None, parent, "").decision.is_sampled())
 
-    def _build_unsampled_headers(self, headers: Headers, parent: Parent) -> Headers:
+    def _build_unsampled_headers(self, headers: Headers, parent: SpanParent) -> Headers:
         """Return the headers for an unsampled message. A new trace gets a `traceparent` with sampling off."""
         if isinstance(parent, bytes):
             return headers
@@ -202,9 +208,9 @@ class OtelTracer:
             parent, attributes = _get_parent(request.headers, request.id), _build_attributes(request, topic)
             retry_span = self._start_span(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
             if retry_span is not None:
-                retry_span.end(now + decision.delay * 10**9)
+                retry_span.end(now + decision.delay_seconds * 10**9)
 
-    def _record_wait_span(self, parent: Parent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
+    def _record_wait_span(self, parent: SpanParent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
         """Record a span for the time that the message waited before it was passed to the app.
 
         For a retried or replayed message, the span starts when the sidecar received it, because the time at which it
@@ -219,7 +225,7 @@ class OtelTracer:
             span.end(now)
 
     def record_event(self, headers: Headers, event: str, topic: str, message_id: str, error: str = "") -> None:
-        attributes: Attributes = {"messaging.message.id": message_id, "messaging.destination.name": topic}
+        attributes: SpanAttributes = {"messaging.message.id": message_id, "messaging.destination.name": topic}
         span = self._start_span(_get_parent(headers, message_id), f"{event} {topic}", SpanKind.INTERNAL, attributes)
         if span is not None:
             if error:
@@ -229,7 +235,7 @@ class OtelTracer:
     # --- spans --------------------------------------------------------------------------------------------------------
 
     def _start_span(
-        self, parent: Parent, name: str, kind: SpanKind, attributes: Attributes, at_ns: int | None = None
+        self, parent: SpanParent, name: str, kind: SpanKind, attributes: SpanAttributes, at_ns: int | None = None
     ) -> Span | None:
         """Start a span. Return None if it is not sampled."""
         context = None
@@ -242,21 +248,21 @@ class OtelTracer:
             parent_context = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), True, TraceFlags(flags))
             context = set_span_in_context(NonRecordingSpan(parent_context))
         start_ns = self._to_mesh_ns(self._clock.monotonic()) if at_ns is None else at_ns
-        if self._system:
-            attributes["messaging.system"] = self._system
+        if self._messaging_system:
+            attributes["messaging.system"] = self._messaging_system
         span = self._tracer.start_span(name, context, kind, attributes, start_time=start_ns)
         return span if isinstance(span, Span) and span.get_span_context().trace_flags.sampled else None
 
     def _to_mesh_ns(self, monotonic_time: float) -> int:
         """Convert monotonic seconds to mesh time in nanoseconds, so that spans from several machines line up."""
         offset = self._clock.mesh_ms() / 1000 - self._clock.monotonic()
-        if offset > self._offset or offset < self._offset - CLOCK_SLACK_SECONDS:
-            self._offset = offset
-        return int((monotonic_time + self._offset) * 1e9)
+        if offset > self._mesh_offset_seconds or offset < self._mesh_offset_seconds - CLOCK_OFFSET_TOLERANCE_SECONDS:
+            self._mesh_offset_seconds = offset
+        return int((monotonic_time + self._mesh_offset_seconds) * 1e9)
 
 
-def _build_attributes(request: Request, topic: str) -> Attributes:
-    attributes: Attributes = {
+def _build_attributes(request: Request, topic: str) -> SpanAttributes:
+    attributes: SpanAttributes = {
         "messaging.message.id": request.id,
         "messaging.destination.name": topic,
         "messaging.operation.name": "handle",
@@ -274,23 +280,23 @@ def _set_error(span: Span, kind: str, detail: str = "") -> None:
     span.set_status(Status(StatusCode.ERROR, detail or None))
 
 
-def _get_parent(headers: Headers, message_id: str) -> Parent:
+def _get_parent(headers: Headers, message_id: str) -> SpanParent:
     value = get_header(headers, _TRACEPARENT_HEADER)
     if value is not None and is_valid_traceparent(value):
         return value
     return int.from_bytes(blake2s(message_id.encode(), digest_size=16).digest())
 
 
-def _inject_span(headers: Headers, parent: Parent, span: Span) -> Headers:
+def _inject_span(headers: Headers, parent: SpanParent, span: Span) -> Headers:
     """Return the headers with a `traceparent` that names `span` as the parent."""
     context = span.get_span_context()
     return _replace_parent(headers, parent, _format_traceparent(context.trace_id, context.span_id, context.trace_flags))
 
 
-def _replace_parent(headers: Headers, parent: Parent, traceparent: bytes) -> Headers:
+def _replace_parent(headers: Headers, parent: SpanParent, traceparent: bytes) -> Headers:
     """Replace `traceparent`. A new trace also drops `tracestate` (W3C Trace Context, section 4.2)."""
-    dropped = (_TRACEPARENT_HEADER,) if isinstance(parent, bytes) else TRACE_CONTEXT_HEADERS
-    return [*(pair for pair in headers if pair[0].lower() not in dropped), (_TRACEPARENT_HEADER, traceparent)]
+    dropped_headers = (_TRACEPARENT_HEADER,) if isinstance(parent, bytes) else TRACE_CONTEXT_HEADERS
+    return [*(pair for pair in headers if pair[0].lower() not in dropped_headers), (_TRACEPARENT_HEADER, traceparent)]
 
 
 def _format_traceparent(trace_id: int, span_id: int, flags: int) -> bytes:

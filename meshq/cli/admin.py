@@ -52,7 +52,7 @@ class ServerAdmin:
             self._stats_sources["the management API"] = ManagementQueueStats(
                 settings.broker_url, management_url, clock
             ).queues
-            self._mesh = settings.mesh
+            self._mesh_name = settings.mesh
             self._redis_tls = (
                 ReloadingTlsContext(tls_files(os.environ)) if settings.registry_url.startswith("rediss") else None
             )
@@ -61,24 +61,24 @@ class ServerAdmin:
         except (ValueError, OSError) as error:
             exit_with_error(EXIT_INVALID_SETTINGS, str(error))
 
-    def check_broker(self, size: MeshSize) -> Iterator[Finding]:
+    def check_broker(self, mesh_size: MeshSize) -> Iterator[Finding]:
         """Check RabbitMQ's certificates and configuration, then test each broker operation that meshq needs."""
         url = self._broker_url
         yield from _check_certificates(url.hosts if url.tls else ())
         try:
-            facts = self._fetch_broker_facts()
+            broker_info = self._fetch_broker_info()
         except OSError as error:
             yield Finding(CheckStatus.FAILED, "cannot read the broker's configuration", str(error))
         else:
-            yield from check_broker(facts, url.vhost, size)
-            has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in facts.nodes)
-            if has_alarm or url.vhost not in {vhost["name"] for vhost in facts.vhosts}:
+            yield from check_broker(broker_info, url.vhost, mesh_size)
+            has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in broker_info.nodes)
+            if has_alarm or url.vhost not in {vhost["name"] for vhost in broker_info.vhosts}:
                 return  # already reported above; the test operations would only fail too
-        yield from _run_probe(
+        yield from _run_operation_checks(
             probe_broker(url, create_client_context(*tls_files(os.environ)) if url.tls else None, self._stats_sources)
         )
 
-    def _fetch_broker_facts(self) -> BrokerInfo:
+    def _fetch_broker_info(self) -> BrokerInfo:
         broker, vhost = self.broker, self._broker_url.vhost
         vhosts = broker.get_json("vhosts?columns=name")
         vhost_exists = vhost in {item["name"] for item in vhosts}
@@ -92,28 +92,28 @@ class ServerAdmin:
             broker.get_json(f"queues/{quote(vhost, safe='')}?columns=name,members,online") if vhost_exists else [],
         )
 
-    def check_redis(self, size: MeshSize) -> Iterator[Finding]:
+    def check_redis(self, mesh_size: MeshSize) -> Iterator[Finding]:
         """Check Redis's certificates and configuration, then test each Redis command that meshq needs."""
         yield from _check_certificates(self._redis_url.hosts if self._redis_url.tls else ())
-        probe_findings = _run_probe(probe_redis(self._redis_url, self._redis_tls, self._mesh))
+        operation_findings = _run_operation_checks(probe_redis(self._redis_url, self._redis_tls, self._mesh_name))
         try:
-            info, is_open = asyncio.run(self.redis.get_info())
-            yield from check_redis(info, is_open, size, datetime.now(UTC))
+            info, allows_anonymous_access = asyncio.run(self.redis.get_info())
+            yield from check_redis(info, allows_anonymous_access, mesh_size, datetime.now(UTC))
         except OSError as error:
             yield Finding(CheckStatus.FAILED, "cannot read the Redis server's configuration", str(error))
-        yield from probe_findings
+        yield from operation_findings
 
 
-def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
+def _run_operation_checks(checks: Coroutine[None, None, list[Finding]]) -> list[Finding]:
     """Run a coroutine that tests a server's operations, and return its findings.
 
     SIGTERM is treated like Ctrl-C, so that the coroutine still deletes its temporary queues and keys.
     """
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        return asyncio.run(probe)
+        return asyncio.run(checks)
     finally:
-        signal.signal(signal.SIGTERM, previous)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
 def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
@@ -142,18 +142,18 @@ class AccessChanges:
 
     Args:
         servers: The servers to compare the policy with.
-        access: The desired access policy.
-        passwords: Derives the password of each user.
+        access_policy: The desired access policy.
+        password_deriver: Derives the password of each user.
 
     Raises:
         OSError: A server could not be queried.
     """
 
-    def __init__(self, servers: ServerAdmin, access: AccessPolicy, passwords: PasswordDeriver) -> None:
+    def __init__(self, servers: ServerAdmin, access_policy: AccessPolicy, password_deriver: PasswordDeriver) -> None:
         self._broker, self._redis = servers.broker, servers.redis
-        self._users = build_redis_acls(access, passwords, cluster=self._redis.is_cluster)
-        self._broker_changes = self._broker.diff(build_broker_definitions(access, passwords))
-        self._redis_changes = asyncio.run(self._redis.diff_users(self._users, redis_user(access, "")))
+        self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
+        self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
+        self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, "")))
 
     def to_rows(self) -> list[dict[str, str]]:
         """Return one output row per change, with the keys `change`, `server`, `kind` and `name`."""
@@ -188,7 +188,7 @@ class AccessChanges:
             self._broker.apply(upserts)
         is_persistent = True
         if users_to_put := {difference.user for difference in self._redis_changes if difference.change != "remove"}:
-            is_persistent = asyncio.run(self._redis.put_users({user: self._users[user] for user in users_to_put}))
+            is_persistent = asyncio.run(self._redis.put_users({user: self._redis_acls[user] for user in users_to_put}))
         if prune:
             self._broker.remove(difference for difference in self._broker_changes if difference.change == "remove")
             if users_to_remove := {

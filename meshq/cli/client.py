@@ -141,13 +141,13 @@ class ControlApiClient:
         with self._open_response(request, STREAM_READ_TIMEOUT_SECONDS) as response:
             if response.status != 200:
                 check_response(HttpResponse(response.status, [], response.read()), self._api_name)
-            kind = ""
+            event_type = ""
             while line := response.readline():
                 field, _, value = line.decode().rstrip().partition(": ")
                 if field == "event":
-                    kind = value
+                    event_type = value
                 elif field == "data":
-                    yield kind, json.loads(value)
+                    yield event_type, json.loads(value)
 
     def _send(self, request: HttpRequest, timeout: float) -> HttpResponse:
         with self._open_response(request, timeout) as response:

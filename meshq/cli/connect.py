@@ -29,7 +29,7 @@ from meshq.cli.exit_codes import (
     exit_on_invalid_settings,
     exit_with_error,
 )
-from meshq.cli.options import reject_ignored
+from meshq.cli.options import reject_ineffective_options
 from meshq.control import DEFAULT_URL
 from meshq.core.hosts import is_loopback
 from meshq.core.http import HttpRequest, HttpResponse
@@ -97,8 +97,8 @@ def _is_control_api(url: str) -> bool:
 
 
 def _connect_directly(environment: Mapping[str, str]) -> client.MeshClient:
-    broker, registry = environment.get("MESHQ_BROKER_URL", ""), environment.get("MESHQ_REGISTRY_URL", "")
-    if "embedded" in (broker.rstrip(":"), registry.rstrip(":")):
+    broker_url, registry_url = environment.get("MESHQ_BROKER_URL", ""), environment.get("MESHQ_REGISTRY_URL", "")
+    if "embedded" in (broker_url.rstrip(":"), registry_url.rstrip(":")):
         exit_with_error(
             EXIT_INVALID_SETTINGS,
             "MESHQ_BROKER_URL or MESHQ_REGISTRY_URL is `embedded:`, which other processes cannot connect to: unset it "
@@ -107,7 +107,7 @@ def _connect_directly(environment: Mapping[str, str]) -> client.MeshClient:
     from meshq.cli.direct_client import DirectClient
 
     with exit_on_invalid_settings():
-        return DirectClient(broker, registry, environment)
+        return DirectClient(broker_url, registry_url, environment)
 
 
 @contextmanager
@@ -118,8 +118,8 @@ def open_client(
     try:
         with closing(client_factory(control)) as mesh_client:
             yield mesh_client
-    except client.MeshUnreachableError as unreachable:
-        exit_with_error(EXIT_UNREACHABLE, str(unreachable))
+    except client.MeshUnreachableError as unreachable_error:
+        exit_with_error(EXIT_UNREACHABLE, str(unreachable_error))
     except client.ApiError as error:
         exit_with_error(EXIT_FAILURE, str(error))
 
@@ -165,10 +165,10 @@ SCALE_TIMEOUT_SECONDS = 20.0
 On the first request, the control API must sample the queue statistics twice, five seconds apart.
 """
 
-ServiceAndMajor = Annotated[
+ServiceVersionArgument = Annotated[
     str, typer.Argument(metavar="SERVICE[@MAJOR]", help="Service with an optional major version: orders or orders@2.")
 ]
-SignalsUrl = Annotated[
+SignalsUrlOption = Annotated[
     str | None,
     typer.Option(
         "--signals",
@@ -187,17 +187,17 @@ def fetch_scaling_decisions(mesh_client: client.MeshClient, service: str, major:
     rows: list[dict[str, Any]] = request_json(
         mesh_client, build_request("GET", f"/v1/scale/{quote_segment(service)}"), SCALE_TIMEOUT_SECONDS
     )
-    matching = [row for row in rows if major in ("", row["topic"].rpartition(".v")[2])]
-    if not matching:
+    matching_rows = [row for row in rows if major in ("", row["topic"].rpartition(".v")[2])]
+    if not matching_rows:
         topics = ", ".join(row["topic"] for row in rows)
         raise client.ApiError(f"{service} has no major version {major[:40]!r}: it has {topics}", 404, {})
-    return matching
+    return matching_rows
 
 
 def open_signals_client(signals: str | None, control: str | None) -> AbstractContextManager[client.MeshClient]:
     """Open a client for the autoscaling service (`meshq signals`) if its URL is set, otherwise for the control API."""
     if signals:
-        reject_ignored("with --signals", {"--control": control})
+        reject_ineffective_options("with --signals", {"--control": control})
     url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))
     return open_client(url, _create_signals_client) if url else open_client(control)
 

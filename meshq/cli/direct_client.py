@@ -28,15 +28,15 @@ class DirectClient:
     """A `MeshClient` that needs no running control API.
 
     Args:
-        broker: The broker URL.
-        registry: The registry URL.
+        broker_url: The broker URL.
+        registry_url: The registry URL.
         environment: The other MESHQ_* settings, such as the mesh name.
 
     Raises:
         InvalidSettingsError: A setting is invalid.
     """
 
-    def __init__(self, broker: str, registry: str, environment: Mapping[str, str]) -> None:
+    def __init__(self, broker_url: str, registry_url: str, environment: Mapping[str, str]) -> None:
         logging.disable()  # errors are reported in the responses instead
         self._runner = asyncio.Runner()
         self._lock = threading.Lock()
@@ -46,15 +46,15 @@ class DirectClient:
         """
         self._closed = False
         try:
-            self._mesh = self._runner.run(self._open(broker, registry, environment))
+            self._mesh = self._runner.run(self._open(broker_url, registry_url, environment))
         except BaseException:
             self._runner.close()
             logging.disable(logging.NOTSET)
             raise
 
-    async def _open(self, broker: str, registry: str, environment: Mapping[str, str]) -> ControlledMesh:
+    async def _open(self, broker_url: str, registry_url: str, environment: Mapping[str, str]) -> ControlledMesh:
         mesh = build_mesh_from_urls(
-            broker, registry, environment.get("MESHQ_MESH") or "default", environment, SystemClock()
+            broker_url, registry_url, environment.get("MESHQ_MESH") or "default", environment, SystemClock()
         )
         await mesh.open()
         return mesh

@@ -15,7 +15,7 @@ from urllib.parse import quote
 from meshq.core.diagnostics.findings import Finding
 from meshq.kube import checks
 from meshq.kube.checks import ClusterFacts, DryRunResult
-from meshq.kube.sidecar_config import INJECT_KEY, INJECTED_ANNOTATION, SERVICE_KEY
+from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY
 
 REQUEST_TIMEOUT_SECONDS = 5
 """Timeout for one kubectl request."""
@@ -37,7 +37,7 @@ PRIVILEGED_RESOURCES = (
 DRY_RUN_POD = {
     "apiVersion": "v1",
     "kind": "Pod",
-    "metadata": {"generateName": "meshq-check-", "labels": {INJECT_KEY: "enabled", "app": "meshq-check"}},
+    "metadata": {"generateName": "meshq-check-", "labels": {INJECT_METADATA_KEY: "enabled", "app": "meshq-check"}},
     "spec": {
         "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [
@@ -68,12 +68,16 @@ def run_pre_install_checks() -> Iterable[Finding]:
         KubectlError: A query failed.
     """
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
-        version = executor.submit(_get, "/version")
-        dns = executor.submit(_list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns")
-        allowed = dict(zip(PRIVILEGED_RESOURCES, executor.map(_can_create, PRIVILEGED_RESOURCES), strict=True))
-        findings = [checks.check_version(version.result()), checks.check_rbac(allowed)]
+        version_future = executor.submit(_get, "/version")
+        dns_services_future = executor.submit(
+            _list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns"
+        )
+        can_create_by_resource = dict(
+            zip(PRIVILEGED_RESOURCES, executor.map(_can_create, PRIVILEGED_RESOURCES), strict=True)
+        )
+        findings = [checks.check_version(version_future.result()), checks.check_rbac(can_create_by_resource)]
         with suppress(KubectlError):  # not every user may read kube-system
-            findings.append(checks.check_dns(dns.result()))
+            findings.append(checks.check_dns(dns_services_future.result()))
         return findings
 
 
@@ -85,31 +89,35 @@ def run_post_install_checks() -> Iterable[Finding]:
     """
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
         submit: Callable[..., Future[Any]] = executor.submit
-        version, webhook = submit(_get, "/version"), submit(_get, WEBHOOK_PATH, missing_ok=True)
-        namespaces = submit(_list_items, "/api/v1/namespaces", f"{INJECT_KEY}=enabled")
-        component_pods = submit(_list_items, "/api/v1/pods", "app.kubernetes.io/part-of=meshq")
-        injected_pods = submit(_list_items, "/api/v1/pods", SERVICE_KEY)
-        opted_in_pods = submit(_list_items, "/api/v1/pods", f"{INJECT_KEY}=enabled,!{SERVICE_KEY}")
-        dry_run = submit(_dry_run_injection) if webhook.result() else None
-        excluded_namespaces = checks.get_excluded_namespaces(webhook.result())
+        version_future, webhook_future = submit(_get, "/version"), submit(_get, WEBHOOK_PATH, missing_ok=True)
+        namespaces_future = submit(_list_items, "/api/v1/namespaces", f"{INJECT_METADATA_KEY}=enabled")
+        component_pods_future = submit(_list_items, "/api/v1/pods", "app.kubernetes.io/part-of=meshq")
+        injected_pods_future = submit(_list_items, "/api/v1/pods", SERVICE_METADATA_KEY)
+        opted_in_pods_future = submit(
+            _list_items, "/api/v1/pods", f"{INJECT_METADATA_KEY}=enabled,!{SERVICE_METADATA_KEY}"
+        )
+        dry_run_future = submit(_dry_run_injection) if webhook_future.result() else None
+        excluded_namespaces = checks.get_excluded_namespaces(webhook_future.result())
         enabled_namespaces = [
             name
-            for namespace in namespaces.result()
+            for namespace in namespaces_future.result()
             if (name := namespace["metadata"]["name"]) not in excluded_namespaces
         ]
-        unlabeled_pods = [
-            submit(_list_items, f"/api/v1/namespaces/{namespace}/pods", f"!{INJECT_KEY},!{SERVICE_KEY}")
+        unlabeled_pod_futures = [
+            submit(
+                _list_items, f"/api/v1/namespaces/{namespace}/pods", f"!{INJECT_METADATA_KEY},!{SERVICE_METADATA_KEY}"
+            )
             for namespace in enabled_namespaces
         ]
         facts = ClusterFacts(
-            version.result(),
+            version_future.result(),
             enabled_namespaces,
-            webhook.result(),
-            dry_run.result() if dry_run else None,
-            _get_ca_bundle_expiry(webhook.result()),
-            component_pods.result(),
-            injected_pods.result(),
-            [pod for future in (opted_in_pods, *unlabeled_pods) for pod in future.result()],
+            webhook_future.result(),
+            dry_run_future.result() if dry_run_future else None,
+            _get_ca_bundle_expiry(webhook_future.result()),
+            component_pods_future.result(),
+            injected_pods_future.result(),
+            [pod for future in (opted_in_pods_future, *unlabeled_pod_futures) for pod in future.result()],
         )
     return checks.check_cluster(facts, datetime.now(UTC))
 

@@ -18,7 +18,7 @@ from meshq.tasks import resolve_future
 
 CALL_TIMEOUT_SECONDS = 60.0
 PROGRESS_INTERVAL_SECONDS = 0.5
-NO_RESPONSE = "no response"
+NO_RESPONSE_LABEL = "no response"
 PERCENTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 
 
@@ -28,13 +28,18 @@ class LoadGenerator:
     Args:
         api_client: Provides the URL and token of the sidecar or control API.
         request: The request to send.
-        connections: The number of concurrent calls.
-        seconds: The duration of the test.
+        connection_count: The number of concurrent calls.
+        duration_seconds: The duration of the test.
         rate: Total calls per second. If None, each connection sends its next call as soon as it has a response.
     """
 
     def __init__(
-        self, api_client: ControlApiClient, request: HttpRequest, connections: int, seconds: float, rate: float | None
+        self,
+        api_client: ControlApiClient,
+        request: HttpRequest,
+        connection_count: int,
+        duration_seconds: float,
+        rate: float | None,
     ) -> None:
         host = api_client.url.netloc.rpartition("@")[2].encode()
         headers = api_client.with_token([*request.headers, (b"Host", host), (b"Meshq-Api", b"1")])
@@ -42,12 +47,12 @@ class LoadGenerator:
             headers=headers, target=api_client.url.path.rstrip("/").encode() + request.target
         )
         self._address = api_client.url.hostname or "", api_client.url.port or 80
-        self._connections = connections
-        self._duration_seconds = seconds
-        self._rate = rate
+        self._connection_count = connection_count
+        self._duration_seconds = duration_seconds
+        self._calls_per_second = rate
         self._latencies = array("d")
         """The latency in seconds of each call with a status below 400."""
-        self._codes: Counter[str] = Counter()
+        self._outcome_counts: Counter[str] = Counter()
         """Call counts by outcome: an HTTP status, a mesh error code, or a connection failure."""
 
     async def run(self, on_progress: Callable[[float, str], None]) -> dict[str, Any]:
@@ -57,13 +62,13 @@ class LoadGenerator:
             on_progress: Called periodically with the elapsed seconds and the formatted current rate.
         """
         loop = asyncio.get_running_loop()
-        client = Client(*self._address, max_response=MAX_RESPONSE_BYTES, max_connections=self._connections)
+        client = Client(*self._address, max_response=MAX_RESPONSE_BYTES, max_connections=self._connection_count)
         started_at, call_numbers = loop.time(), count()
         try:
             async with asyncio.TaskGroup() as group:
                 workers = {
                     group.create_task(self._run_worker(client, started_at, call_numbers))
-                    for _ in range(self._connections)
+                    for _ in range(self._connection_count)
                 }
                 while workers:
                     _, workers = await asyncio.wait(workers, timeout=PROGRESS_INTERVAL_SECONDS)
@@ -78,33 +83,37 @@ class LoadGenerator:
     async def _run_worker(self, client: Client, started_at: float, call_numbers: Iterator[int]) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            due = loop.time() if self._rate is None else started_at + next(call_numbers) / self._rate
-            if due >= started_at + self._duration_seconds:
+            scheduled_at = (
+                loop.time()
+                if self._calls_per_second is None
+                else started_at + next(call_numbers) / self._calls_per_second
+            )
+            if scheduled_at >= started_at + self._duration_seconds:
                 return
-            await asyncio.sleep(max(0.0, due - loop.time()))
+            await asyncio.sleep(max(0.0, scheduled_at - loop.time()))
             future: asyncio.Future[HttpResponse | RequestFailure] = loop.create_future()
             client.request(self._request, CALL_TIMEOUT_SECONDS, partial(resolve_future, future))
             outcome = await future
-            self._codes[_get_outcome_code(outcome)] += 1
+            self._outcome_counts[_get_outcome_code(outcome)] += 1
             if isinstance(outcome, HttpResponse) and outcome.status < 400:
-                self._latencies.append(loop.time() - due)
+                self._latencies.append(loop.time() - scheduled_at)
 
-    def _build_report(self, seconds: float) -> dict[str, Any]:
+    def _build_report(self, duration_seconds: float) -> dict[str, Any]:
         latencies = sorted(self._latencies)
         return {
-            "calls": self._codes.total(),
-            "failed": self._codes.total() - len(latencies),
-            "seconds": round(seconds, 3),
-            "rate": round(len(latencies) / seconds, 1),
+            "calls": self._outcome_counts.total(),
+            "failed": self._outcome_counts.total() - len(latencies),
+            "seconds": round(duration_seconds, 3),
+            "rate": round(len(latencies) / duration_seconds, 1),
             "latencyMs": {
                 name: round(1000 * latencies[int(quantile * (len(latencies) - 1))], 3) if latencies else None
                 for name, quantile in PERCENTILES.items()
             },
-            "codes": dict(self._codes.most_common()),
+            "codes": dict(self._outcome_counts.most_common()),
         }
 
 
 def _get_outcome_code(outcome: HttpResponse | RequestFailure) -> str:
     if isinstance(outcome, RequestFailure):
-        return f"{NO_RESPONSE}: {outcome.detail}"
+        return f"{NO_RESPONSE_LABEL}: {outcome.detail}"
     return get_error_code(outcome) or str(outcome.status)

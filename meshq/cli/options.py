@@ -16,7 +16,7 @@ from meshq.core.units import parse_duration_ms
 if TYPE_CHECKING:
     from meshq.formats.yaml_file import YamlDocument
 
-Data = Annotated[
+DataOption = Annotated[
     str | None,
     typer.Option(
         "-d",
@@ -48,7 +48,7 @@ def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str
     return check
 
 
-def reject_ignored(reason: str, options: Mapping[str, object]) -> None:
+def reject_ineffective_options(reason: str, options: Mapping[str, object]) -> None:
     """Exit with a usage error if the user passed an option that would have no effect.
 
     Args:
@@ -77,10 +77,10 @@ def port_option(help: str = "Port to listen on. 0 picks a free port.") -> Any:
 
 
 def listen_option(help: str) -> Any:
-    return typer.Option(metavar="ADDRESS", help=help, callback=make_validator(_check_address))
+    return typer.Option(metavar="ADDRESS", help=help, callback=make_validator(_validate_listen_address))
 
 
-def _check_address(text: str) -> None:
+def _validate_listen_address(text: str) -> None:
     try:
         if text != "localhost":
             ipaddress.ip_address(text)

@@ -37,7 +37,7 @@ TableBuilder = Callable[[Any], Table]
 ProgressCallback = Callable[[float, str], None]
 
 
-class Format(StrEnum):
+class OutputFormat(StrEnum):
     """The output formats of `-o`."""
 
     TABLE = "table"
@@ -49,10 +49,10 @@ def format_option(help: str) -> Any:
     return typer.Option("-o", "--output", help=help)
 
 
-FormatOption = Annotated[Format, format_option("Output format.")]
-Watch = Annotated[bool, typer.Option("--watch", "-w", help="Keep updating the output until interrupted.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would happen, without changing anything.")]
-ControlUrl = Annotated[
+FormatOption = Annotated[OutputFormat, format_option("Output format.")]
+WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Keep updating the output until interrupted.")]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would happen, without changing anything.")]
+ControlOption = Annotated[
     str | None,
     typer.Option(
         metavar="URL",
@@ -61,12 +61,12 @@ ControlUrl = Annotated[
 ]
 
 
-def show_view(
+def show_resource(
     control: str | None,
     path: str,
     query: dict[str, Any],
-    as_table: TableBuilder,
-    output: Format,
+    table_builder: TableBuilder,
+    output: OutputFormat,
     watch: bool,
     select: Callable[[Any], Any] = lambda body: body,
 ) -> None:
@@ -76,34 +76,34 @@ def show_view(
         control: The value of `--control`.
         path: The path of the resource.
         query: The query parameters, as for `build_request`.
-        as_table: Converts the selected JSON to a table.
+        table_builder: Converts the selected JSON to a table.
         output: The output format.
         watch: Whether to keep printing updates until Ctrl-C.
         select: Extracts the part of the JSON response to print.
     """
     with open_client(control) as mesh_client:
-        show(map(select, _watch_view(mesh_client, path, query)), as_table, output, watch)
+        show(map(select, _watch_resource(mesh_client, path, query)), table_builder, output, watch)
 
 
-def _watch_view(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
+def _watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
     """Fetch a control API resource repeatedly, and yield each JSON response.
 
     For registry resources, every request after the first is a blocking query, which waits up to
     `REFRESH_INTERVAL_SECONDS` for a change.
     """
-    blocking_params: dict[str, str] = {}
+    blocking_query_params: dict[str, str] = {}
     last_warning = None
     while True:
         response = mesh_client.request(
-            build_request("GET", path, **query, **blocking_params), client.REQUEST_TIMEOUT_SECONDS
+            build_request("GET", path, **query, **blocking_query_params), client.REQUEST_TIMEOUT_SECONDS
         )
         if (index := get_header(response.headers, b"meshq-index")) is not None:
-            blocking_params = {"index": index.decode(), "wait": f"{REFRESH_INTERVAL_SECONDS:g}s"}
+            blocking_query_params = {"index": index.decode(), "wait": f"{REFRESH_INTERVAL_SECONDS:g}s"}
         if (warning := get_header(response.headers, b"meshq-incomplete")) is not None and warning != last_warning:
             typer.echo(f"meshq: {warning.decode()}", err=True)
             last_warning = warning
         yield parse_json_body(response)
-        mesh_client.sleep(MIN_POLL_INTERVAL_SECONDS if blocking_params else POLL_INTERVAL_SECONDS)
+        mesh_client.sleep(MIN_POLL_INTERVAL_SECONDS if blocking_query_params else POLL_INTERVAL_SECONDS)
 
 
 def poll(mesh_client: client.MeshClient, fetch: Callable[[], Any], interval: float) -> Iterator[Any]:
@@ -113,16 +113,16 @@ def poll(mesh_client: client.MeshClient, fetch: Callable[[], Any], interval: flo
         mesh_client.sleep(interval)
 
 
-def show(bodies: Iterator[Any], as_table: TableBuilder, output: Format, watch: bool) -> None:
+def show(bodies: Iterator[Any], table_builder: TableBuilder, output: OutputFormat, watch: bool) -> None:
     """Print the first response body or, with `watch`, every response body until Ctrl-C.
 
     On a terminal, a table is redrawn in place. Otherwise each update is appended.
     """
     if not watch:
-        write_output(next(bodies), as_table, output)
+        write_output(next(bodies), table_builder, output)
         return
     with suppress(KeyboardInterrupt):
-        if output is not Format.TABLE:
+        if output is not OutputFormat.TABLE:
             for body in bodies:
                 write_stream_document(body, output)
         elif sys.stdout.isatty():
@@ -130,40 +130,44 @@ def show(bodies: Iterator[Any], as_table: TableBuilder, output: Format, watch: b
             from rich.text import Text
 
             with Live(console=_create_console(), auto_refresh=False) as live:
-                for table in map(as_table, bodies):
+                for table in map(table_builder, bodies):
                     live.update(render_table(table) if table.rows else Text(table.empty_message), refresh=True)
         else:
             for body in bodies:
-                write_output(body, as_table, output)
+                write_output(body, table_builder, output)
                 print(flush=True)
 
 
-def write_output(body: Any, as_table: TableBuilder, output: Format) -> None:
+def write_output(body: Any, table_builder: TableBuilder, output: OutputFormat) -> None:
     """Print `body` in the given format. For an empty table, print its `empty_message` to stderr instead."""
-    if output is not Format.TABLE:
+    if output is not OutputFormat.TABLE:
         write_document(body, output)
-    elif (table := as_table(body)).rows:
+    elif (table := table_builder(body)).rows:
         _create_console().print(render_table(table))
     else:
         print(table.empty_message, file=sys.stderr)
 
 
-def write_summary(body: Any, summary: str, output: Format) -> None:
+def write_summary(body: Any, summary: str, output: OutputFormat) -> None:
     """Like `write_output`, but print `summary` in place of a table."""
-    if output is Format.TABLE:
+    if output is OutputFormat.TABLE:
         typer.echo(summary)
     else:
         write_document(body, output)
 
 
-def write_document(body: Any, output: Format) -> None:
+def write_document(body: Any, output: OutputFormat) -> None:
     """Print `body` as YAML or as indented JSON."""
-    sys.stdout.write(as_yaml(body) if output is Format.YAML else f"{json.dumps(body, indent=2, ensure_ascii=False)}\n")
+    sys.stdout.write(
+        as_yaml(body) if output is OutputFormat.YAML else f"{json.dumps(body, indent=2, ensure_ascii=False)}\n"
+    )
 
 
-def write_stream_document(body: Any, output: Format) -> None:
+def write_stream_document(body: Any, output: OutputFormat) -> None:
     """Print one document of a stream: a line of JSON, or a YAML document with a separator."""
-    sys.stdout.write(f"---\n{as_yaml(body)}" if output is Format.YAML else f"{json.dumps(body, ensure_ascii=False)}\n")
+    sys.stdout.write(
+        f"---\n{as_yaml(body)}" if output is OutputFormat.YAML else f"{json.dumps(body, ensure_ascii=False)}\n"
+    )
     sys.stdout.flush()
 
 
@@ -229,7 +233,7 @@ def render_table(table: Table, gap: str = COLUMN_GAP) -> "Text":
 
 
 def _pad_cell(text: str, widths: list[int], column: int, table: Table) -> str:
-    return text.rjust(widths[column]) if column in table.right_aligned else text.ljust(widths[column])
+    return text.rjust(widths[column]) if column in table.right_aligned_columns else text.ljust(widths[column])
 
 
 def _create_console() -> "Console":

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-UNKNOWN = "-"
+UNKNOWN_PLACEHOLDER = "-"
 STATE_STYLES = {
     "ready": "green",
     "starting": "yellow",
@@ -31,7 +31,7 @@ class Table(NamedTuple):
     rows: Sequence[tuple[Cell, ...]]
     empty_message: str
     """The message to print instead of the table if there are no rows."""
-    right_aligned: frozenset[int] = frozenset()
+    right_aligned_columns: frozenset[int] = frozenset()
     """The indexes of the right-aligned columns."""
 
 
@@ -42,11 +42,14 @@ Columns = Mapping[str, str | Callable[[Any], object]]
 def build_table(body: Iterable[Any], empty_message: str, columns: Columns) -> Table:
     """Build a table with one row per item of `body`. A final NOTE column is omitted if it is empty in every row."""
     rows = [tuple(_build_cell(row, column) for column in columns.values()) for row in body]
-    count = len(columns) - ("NOTE" in columns and not any(row[-1].text for row in rows))
-    headings = tuple(columns)[:count]
-    right_aligned = frozenset(number for number, heading in enumerate(headings) if heading.startswith(">"))
+    column_count = len(columns) - ("NOTE" in columns and not any(row[-1].text for row in rows))
+    headings = tuple(columns)[:column_count]
+    right_aligned_columns = frozenset(number for number, heading in enumerate(headings) if heading.startswith(">"))
     return Table(
-        tuple(heading.lstrip(">") for heading in headings), [row[:count] for row in rows], empty_message, right_aligned
+        tuple(heading.lstrip(">") for heading in headings),
+        [row[:column_count] for row in rows],
+        empty_message,
+        right_aligned_columns,
     )
 
 
@@ -113,7 +116,7 @@ def subscriptions_table(body: list[dict[str, Any]]) -> Table:
         "NAME": "name",
         "MODE": "mode",
         "VERSIONS": _format_event_shares,
-        "PATH": lambda row: sanitize_line(row["path"] or UNKNOWN),
+        "PATH": lambda row: sanitize_line(row["path"] or UNKNOWN_PLACEHOLDER),
         ">READY": "ready",
         ">CONSUMERS": lambda row: Cell(format_value(row["consumers"]), "" if row["consumers"] else "red"),
         "NOTE": _subscription_note_cell,
@@ -123,12 +126,12 @@ def subscriptions_table(body: list[dict[str, Any]]) -> Table:
 
 def _format_event_shares(row: dict[str, Any]) -> str:
     """Format each version's share of the events, as `v1 90%, v2 10%`. Omit the percentages if all are 100%."""
-    is_split = any(version["share"] < 1 for version in row["versions"])
+    has_traffic_split = any(version["share"] < 1 for version in row["versions"])
     shares = (
-        f"v{version['major']} {version['share']:.0%}" if is_split else f"v{version['major']}"
+        f"v{version['major']} {version['share']:.0%}" if has_traffic_split else f"v{version['major']}"
         for version in row["versions"]
     )
-    return ", ".join(shares) or UNKNOWN
+    return ", ".join(shares) or UNKNOWN_PLACEHOLDER
 
 
 def _subscription_note_cell(row: dict[str, Any]) -> Cell:
@@ -191,8 +194,8 @@ def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) ->
     """Format the remaining time of a pause, such as `for 4m10s` or `until it is resumed`."""
     if pause["until"] is None:
         return "until it is resumed" if pause["by"] == "operator" else "until it resumes"
-    remaining = (datetime.fromisoformat(pause["until"]) - (now or datetime.now(UTC))).total_seconds()
-    return f"for {format_duration(max(0.0, remaining))}"
+    remaining_seconds = (datetime.fromisoformat(pause["until"]) - (now or datetime.now(UTC))).total_seconds()
+    return f"for {format_duration(max(0.0, remaining_seconds))}"
 
 
 def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
@@ -227,7 +230,7 @@ def sanitize_text(text: str) -> str:
 def format_local_time(timestamp: str | None) -> str:
     """Format an ISO 8601 timestamp as local time, including the date unless it is today."""
     if timestamp is None:
-        return UNKNOWN
+        return UNKNOWN_PLACEHOLDER
     local_time = datetime.fromisoformat(timestamp).astimezone()
     day = "" if local_time.date() == datetime.now(local_time.tzinfo).date() else f"{local_time:%Y-%m-%d} "
     return f"{day}{local_time:%H:%M:%S}.{local_time.microsecond // 1000:03}"
@@ -243,21 +246,21 @@ def _has_unconsumed_backlog(queue: dict[str, Any]) -> bool:
 
 
 def _states_cell(states: dict[str, int]) -> Cell:
-    text = ", ".join(f"{count} {state}" for state, count in states.items()) or UNKNOWN
+    text = ", ".join(f"{count} {state}" for state, count in states.items()) or UNKNOWN_PLACEHOLDER
     style = STATE_STYLES.get(next(iter(states)), "") if len(states) == 1 else ""
     return Cell(text, style)
 
 
 def format_value(value: Any) -> str:
-    return UNKNOWN if value is None else str(value)
+    return UNKNOWN_PLACEHOLDER if value is None else str(value)
 
 
 def format_rate(value: float | None) -> str:
-    return UNKNOWN if value is None else f"{value:.1f}"
+    return UNKNOWN_PLACEHOLDER if value is None else f"{value:.1f}"
 
 
 def format_time_ago(timestamp: str | None, now: datetime) -> str:
-    return UNKNOWN if timestamp is None else f"{_format_age(timestamp, now)} ago"
+    return UNKNOWN_PLACEHOLDER if timestamp is None else f"{_format_age(timestamp, now)} ago"
 
 
 def _format_age(timestamp: str, now: datetime) -> str:
@@ -267,7 +270,7 @@ def _format_age(timestamp: str, now: datetime) -> str:
 def format_duration(seconds: float | None) -> str:
     """Format a duration with at most two units: 1.3s, 42s, 5m10s, 3h05m."""
     if seconds is None:
-        return UNKNOWN
+        return UNKNOWN_PLACEHOLDER
     if seconds < 10:
         return f"{seconds:.1f}s"
     if seconds < 60:

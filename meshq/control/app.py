@@ -32,34 +32,34 @@ DEFAULT_HOST = "127.0.0.1"
 
 
 def build_mesh_from_urls(
-    broker_url: str, registry_url: str, name: str, environment: Mapping[str, str], clock: Clock
+    broker_url: str, registry_url: str, mesh_name: str, environment: Mapping[str, str], clock: Clock
 ) -> ControlledMesh:
     """Build a mesh that connects to RabbitMQ and Redis.
 
     Args:
         broker_url: The broker's URL, or "" if none is configured.
         registry_url: The registry's URL, or "" if none is configured.
-        name: The name of the mesh.
+        mesh_name: The name of the mesh.
         environment: Environment variables, read for MESHQ_MANAGEMENT_URL and the TLS files.
         clock: The time source.
 
     Raises:
         InvalidSettingsError: Lists every invalid setting.
     """
-    tls = tls_files(environment)
+    tls_config = tls_files(environment)
     errors: list[SettingError] = []
     broker: Broker | None = None
     registry: Registry | None = None
     list_queues: ListQueues | None = None
     if broker_url:
         with collect_errors(errors, "MESHQ_BROKER_URL"):
-            broker = factory.create_broker(broker_url, "meshq control", SERVICE, clock, tls)
+            broker = factory.create_broker(broker_url, "meshq control", SERVICE, clock, tls_config)
     if broker is not None:
         with collect_errors(errors, "MESHQ_MANAGEMENT_URL"):
             list_queues = build_queue_lister(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock)
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            registry = factory.create_registry(registry_url, name, clock, tls)
+            registry = factory.create_registry(registry_url, mesh_name, clock, tls_config)
     if errors:
         raise InvalidSettingsError(errors)
     return build_mesh(broker, registry, list_queues, clock)
@@ -81,12 +81,14 @@ def build_mesh(
         clock: The time source.
         sample_interval: Time between the autoscaler's samples of the queue statistics, in seconds.
     """
-    scaler = None
+    scaling_sampler = None
     if list_queues is not None and registry is not None:
-        scaler = OnDemandSampler(
+        scaling_sampler = OnDemandSampler(
             Sampler(list_queues, registry, clock, interval=sample_interval, publishes_decisions=False), clock
         )
-    return ControlledMesh(broker, registry, clock, PrometheusMetrics(), list_queues, scaler, send_admin_request)
+    return ControlledMesh(
+        broker, registry, clock, PrometheusMetrics(), list_queues, scaling_sampler, send_admin_request
+    )
 
 
 async def send_admin_request(
@@ -182,7 +184,7 @@ def load_settings(environment: Mapping[str, str]) -> ControlSettings:
     )
 
 
-async def run(control_settings: ControlSettings, listen: str, port: int, hosts: Sequence[str]) -> None:
+async def run(control_settings: ControlSettings, listen_address: str, port: int, hosts: Sequence[str]) -> None:
     """Serve the control API until SIGTERM.
 
     Args:
@@ -197,32 +199,32 @@ async def run(control_settings: ControlSettings, listen: str, port: int, hosts: 
     settings = control_settings.server
     logs.configure_logging(settings.log_level, settings.log_format)
     servers.warn_about_unused(os.environ, "meshq control")
-    stop = create_shutdown_event()
-    beyond_loopback = listen != "localhost" and not ipaddress.ip_address(listen).is_loopback
+    shutdown_event = create_shutdown_event()
+    is_remotely_reachable = listen_address != "localhost" and not ipaddress.ip_address(listen_address).is_loopback
     allowed_hosts = frozenset(host.lower() for host in hosts)
-    access = ApiAccessRules(
-        settings.domain, beyond_loopback, allowed_hosts, settings.api_token, control_settings.read_token
+    access_rules = ApiAccessRules(
+        settings.domain, is_remotely_reachable, allowed_hosts, settings.api_token, control_settings.read_token
     )
     mesh = build_mesh_from_urls(settings.broker_url, settings.registry_url, settings.mesh, os.environ, SystemClock())
     await mesh.declare_shared_topology()  # takes effect once the broker is connected
     tokens = RegistrationTokens(settings.mesh, control_settings.secrets)
-    control = ControlServer(mesh, lambda: {"mesh": settings.mesh}, tokens=tokens, access=access)
+    control_server = ControlServer(mesh, lambda: {"mesh": settings.mesh}, tokens=tokens, access=access_rules)
     try:
-        bound_port = await control.start(port, listen)
+        bound_port = await control_server.start(port, listen_address)
     except OSError as error:
-        await control.close()
+        await control_server.close()
         raise InvalidSettingsError(
-            [SettingError("--port", f"{listen} port {port}: {error.strerror or error}")]
+            [SettingError("--port", f"{listen_address} port {port}: {error.strerror or error}")]
         ) from error
     logger.info(
-        "control API for mesh %s is listening on http://%s", settings.mesh, format_host_port(listen, bound_port)
+        "control API for mesh %s is listening on http://%s", settings.mesh, format_host_port(listen_address, bound_port)
     )
-    if beyond_loopback and not settings.api_token:
+    if is_remotely_reachable and not settings.api_token:
         logger.warning(
             "the control API listens on a non-loopback address without MESHQ_API_TOKEN; all changes will be rejected"
         )
     if not tokens.secrets:
         logger.info("MESHQ_CONTROL_SECRET is not set, so containers without a sidecar cannot register")
-    await stop.wait()
+    await shutdown_event.wait()
     logger.info("shutting down the control API")
-    await control.close()
+    await control_server.close()

@@ -88,10 +88,10 @@ class ApiAccessRules:
         """Check the Host and Origin headers, as a sidecar does: Host must name this machine, Origin must be trusted."""
         host = (get_header(request.headers, b"host") or b"localhost").decode("latin-1")
         if not request.target.startswith(b"/") or not self._is_allowed_host(host):
-            names = ", ".join(["localhost", *sorted(self.hosts)])
+            allowed_names = ", ".join(["localhost", *sorted(self.hosts)])
             raise problem_error(
                 Code.MISDIRECTED,
-                f"host {host[:100]!r} is not allowed: use {names}, or add the name with --allow-host",
+                f"host {host[:100]!r} is not allowed: use {allowed_names}, or add the name with --allow-host",
             )
         origin = get_header(request.headers, b"origin")
         if origin is not None and self._is_foreign_origin(origin.decode("latin-1"), host):
@@ -119,8 +119,8 @@ def _check_same_site(request: HttpRequest) -> None:
 
 
 def _has_token(request: HttpRequest, *tokens: str) -> bool:
-    presented = get_header(request.headers, b"meshq-token") or b""
-    return any(hmac.compare_digest(presented, token.encode()) for token in tokens if token)
+    presented_token = get_header(request.headers, b"meshq-token") or b""
+    return any(hmac.compare_digest(presented_token, token.encode()) for token in tokens if token)
 
 
 def _is_csrf_safe(request: HttpRequest) -> bool:

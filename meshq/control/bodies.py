@@ -19,7 +19,7 @@ def parse_json(request: HttpRequest) -> Any:
     Raises:
         ProblemError: The body is too large, invalid or null.
     """
-    document = _load_json(_get_limited_body(request).strip() or b"{}")
+    document = _load_json(_get_size_checked_body(request).strip() or b"{}")
     if document is None:  # FastAPI would treat it as an omitted body, and apply the defaults
         raise problem_error(Code.BAD_REQUEST, "body: must be a map, not null")
     return document
@@ -31,7 +31,7 @@ def parse_json_or_yaml(request: HttpRequest) -> Any:
     Raises:
         ProblemError: The body is too large or invalid.
     """
-    body = _get_limited_body(request)
+    body = _get_size_checked_body(request)
     content_type = (get_header(request.headers, b"content-type") or b"").lower()
     if b"json" in content_type:
         return _load_json(body)
@@ -41,7 +41,7 @@ def parse_json_or_yaml(request: HttpRequest) -> Any:
     return _load_yaml(body)
 
 
-def _get_limited_body(request: HttpRequest) -> bytes:
+def _get_size_checked_body(request: HttpRequest) -> bytes:
     body = request.body or b""
     if len(body) > MAX_BODY_BYTES:
         raise problem_error(Code.TOO_LARGE, f"the body exceeds the limit of {MAX_BODY_BYTES:,} bytes")
@@ -65,21 +65,21 @@ def _load_yaml(body: bytes) -> Any:
         _check_yaml_structure(YAML(typ="safe", pure=True).parse(text))
         return _check_unicode(YAML(typ="safe", pure=True).load(text))
     except (YAMLError, ValueError, RecursionError) as error:  # ValueError: not UTF-8, or an impossible date
-        mark = getattr(error, "problem_mark", None)
-        location = f" in line {mark.line + 1}" if mark is not None else ""
+        error_position = getattr(error, "problem_mark", None)
+        location = f" in line {error_position.line + 1}" if error_position is not None else ""
         reason = getattr(error, "problem", None) or str(error).partition("\n")[0]
         raise problem_error(Code.BAD_REQUEST, f"the body is neither JSON nor YAML{location}: {reason}") from error
 
 
 def _check_unicode(document: Any) -> Any:
     """Reject strings with a lone surrogate, which an escape sequence can produce but UTF-8 cannot encode."""
-    pending = [document]
-    while pending:
-        node = pending.pop()
+    pending_nodes = [document]
+    while pending_nodes:
+        node = pending_nodes.pop()
         if isinstance(node, dict):
-            pending += [*node.keys(), *node.values()]
+            pending_nodes += [*node.keys(), *node.values()]
         elif isinstance(node, list | tuple | set):
-            pending += node
+            pending_nodes += node
         elif isinstance(node, str) and not is_valid_unicode(node):
             raise problem_error(Code.BAD_REQUEST, f"{node[:40]!r} is not valid Unicode: it contains a lone surrogate")
     return document

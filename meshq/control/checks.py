@@ -9,14 +9,14 @@ from meshq.control.overview import problems
 from meshq.control.overview.state import Overview
 from meshq.core.acl.definitions import as_object, has_message_stats
 from meshq.core.diagnostics.findings import (
-    BROKER_CHANNELS,
-    BROKER_CONNECTIONS,
+    CHANNELS_PER_SIDECAR,
+    CONNECTIONS_PER_SIDECAR,
     CheckStatus,
     Finding,
     abbreviate_list,
     check_expiry,
-    check_that,
-    good_finding,
+    finding_for_problem,
+    ok_finding,
 )
 from meshq.core.protocol import declarations, topology
 from meshq.core.protocol.declarations import results_topology, shared_topology
@@ -41,7 +41,7 @@ class MeshSize(NamedTuple):
         return f"{pluralize(self.services, 'service')} in {pluralize(self.pods, 'instance')}"
 
     @property
-    def queues(self) -> int:
+    def queue_count(self) -> int:
         service_topology = declarations.service_topology("x.v1") + results_topology("x")
         return len(shared_topology().queues) + self.services * len(service_topology.queues) + self.pods
 
@@ -77,8 +77,8 @@ class BrokerInfo(NamedTuple):
     queues: list[dict[str, Any]]
 
 
-def check_broker(info: BrokerInfo, vhost: str, size: MeshSize) -> Iterator[Finding]:
-    yield good_finding(f"RabbitMQ {info.overview.get('rabbitmq_version', 'of an unknown version')}")
+def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[Finding]:
+    yield ok_finding(f"RabbitMQ {info.overview.get('rabbitmq_version', 'of an unknown version')}")
     if not has_message_stats(info.overview):
         hint = "rates are missing or estimated: set management.rates_mode = basic and enable the metrics collector"
         yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
@@ -87,31 +87,31 @@ def check_broker(info: BrokerInfo, vhost: str, size: MeshSize) -> Iterator[Findi
         hint = "`meshq policy apply` or `rabbitmqctl add_vhost` creates it"
         yield Finding(CheckStatus.FAILED, f"virtual host {vhost} does not exist", hint)
         return
-    yield good_finding(f"virtual host {vhost} exists")
-    yield from list(_check_policies(info.policies, vhost)) or [good_finding("no policy limits the mesh's queues")]
-    yield from _check_vhost_limits(info.limits, vhost, size)
-    without_quorum = [
+    yield ok_finding(f"virtual host {vhost} exists")
+    yield from list(_check_policies(info.policies, vhost)) or [ok_finding("no policy limits the mesh's queues")]
+    yield from _check_vhost_limits(info.limits, vhost, mesh_size)
+    queues_without_quorum = [
         queue["name"]
         for queue in info.queues
         if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
     ]
-    hint = f"start the nodes that are down; affected queues: {abbreviate_list(without_quorum)}"
-    yield check_that(
-        without_quorum,
+    hint = f"start the nodes that are down; affected queues: {abbreviate_list(queues_without_quorum)}"
+    yield finding_for_problem(
+        queues_without_quorum,
         "every queue has a quorum",
-        Finding(CheckStatus.FAILED, f"{pluralize(len(without_quorum), 'queue')} without a quorum", hint),
+        Finding(CheckStatus.FAILED, f"{pluralize(len(queues_without_quorum), 'queue')} without a quorum", hint),
     )
 
 
 def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
-    down = [node["name"] for node in nodes if not node.get("running")]
-    yield check_that(
-        down,
+    down_nodes = [node["name"] for node in nodes if not node.get("running")]
+    yield finding_for_problem(
+        down_nodes,
         f"{len(nodes)} of {len(nodes)} nodes are running",
         Finding(
             CheckStatus.FAILED,
-            f"{len(nodes) - len(down)} of {len(nodes)} nodes are running",
-            f"start {abbreviate_list(down)}",
+            f"{len(nodes) - len(down_nodes)} of {len(nodes)} nodes are running",
+            f"start {abbreviate_list(down_nodes)}",
         ),
     )
     if len(nodes) < 3:
@@ -121,17 +121,21 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     for alarm, resource in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
         if not any(alarm in node for node in nodes):  # statistics are disabled
             continue
-        alarmed = [node["name"] for node in nodes if node.get(alarm)]
-        hint = f"the broker blocks publishers until the alarm clears: free {resource} on {abbreviate_list(alarmed)}"
-        yield check_that(
-            alarmed, f"there is enough {resource}", Finding(CheckStatus.FAILED, f"a {resource} alarm is active", hint)
+        alarmed_nodes = [node["name"] for node in nodes if node.get(alarm)]
+        hint = (
+            f"the broker blocks publishers until the alarm clears: free {resource} on {abbreviate_list(alarmed_nodes)}"
         )
-    partitioned = [node["name"] for node in nodes if node.get("partitions")]
-    if partitioned:
+        yield finding_for_problem(
+            alarmed_nodes,
+            f"there is enough {resource}",
+            Finding(CheckStatus.FAILED, f"a {resource} alarm is active", hint),
+        )
+    partitioned_nodes = [node["name"] for node in nodes if node.get("partitions")]
+    if partitioned_nodes:
         yield Finding(
             CheckStatus.FAILED,
             "the cluster is partitioned",
-            f"restart the nodes of the smaller partition; affected nodes: {abbreviate_list(partitioned)}",
+            f"restart the nodes of the smaller partition; affected nodes: {abbreviate_list(partitioned_nodes)}",
         )
 
 
@@ -143,7 +147,7 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
     """
     hint = 'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
     for is_operator_policy in (False, True):
-        matching = [
+        matching_policies = [
             policy
             for policy in policies
             if policy.get("vhost") == vhost
@@ -151,9 +155,9 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
             and policy.get("apply-to") in ("all", "queues", "quorum_queues")
             and _matches_work_queues(policy.get("pattern", ""))
         ]
-        if not matching:
+        if not matching_policies:
             continue
-        policy = max(matching, key=lambda candidate: candidate.get("priority", 0))
+        policy = max(matching_policies, key=lambda candidate: candidate.get("priority", 0))
         for name in as_object(policy.get("definition")):
             if name in DESTRUCTIVE_POLICY_KEYS:
                 yield Finding(
@@ -174,65 +178,76 @@ def _matches_work_queues(pattern: str) -> bool:
         return False
 
 
-def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, size: MeshSize) -> Iterator[Finding]:
+def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, mesh_size: MeshSize) -> Iterator[Finding]:
     (vhost_limits,) = [as_object(entry.get("value")) for entry in limits if entry.get("vhost") == vhost] or [{}]
-    requirements = {"max-queues": size.queues, "max-connections": BROKER_CONNECTIONS * size.pods}
-    for name, required in requirements.items():
+    requirements = {"max-queues": mesh_size.queue_count, "max-connections": CONNECTIONS_PER_SIDECAR * mesh_size.pods}
+    for name, required_count in requirements.items():
         limit, resource = vhost_limits.get(name, -1), name.removeprefix("max-")
-        text = f"the mesh needs about {required} {resource} for {size.description}"
-        hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required}}}'"
-        yield check_that(
-            0 <= limit < required, text, Finding(CheckStatus.FAILED, f"{text}, but {vhost} is limited to {limit}", hint)
+        text = f"the mesh needs about {required_count} {resource} for {mesh_size.description}"
+        hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required_count}}}'"
+        yield finding_for_problem(
+            0 <= limit < required_count,
+            text,
+            Finding(CheckStatus.FAILED, f"{text}, but {vhost} is limited to {limit}", hint),
         )
     # A virtual host cannot limit channels.
-    yield good_finding(f"the mesh needs about {BROKER_CHANNELS * size.pods} channels for {size.description}")
+    yield ok_finding(
+        f"the mesh needs about {CHANNELS_PER_SIDECAR * mesh_size.pods} channels for {mesh_size.description}"
+    )
 
 
-def check_redis(info: Mapping[str, Any], is_passwordless: bool, size: MeshSize, now: datetime) -> Iterator[Finding]:
+def check_redis(
+    info: Mapping[str, Any], is_passwordless: bool, mesh_size: MeshSize, now: datetime
+) -> Iterator[Finding]:
     """Check that Redis is configured suitably for the mesh.
 
     Args:
         info: The output of INFO on a master.
         is_passwordless: Whether Redis accepts clients without a password.
-        size: The size of the mesh, which determines the number of connections.
+        mesh_size: The size of the mesh, which determines the number of connections.
         now: The current time on this machine, to detect clock skew.
     """
     # Valkey also reports a redis_version, which is always 7.2.4.
-    yield good_finding(
+    yield ok_finding(
         f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}"
     )
-    policy, max_memory = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
+    eviction_policy, max_memory = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
     hint = "set maxmemory-policy noeviction: an evicted key removes an instance from the registry"
-    yield check_that(
-        max_memory and policy != "noeviction",
+    yield finding_for_problem(
+        max_memory and eviction_policy != "noeviction",
         "key eviction is off",
-        Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({policy})", hint),
+        Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({eviction_policy})", hint),
     )
-    yield check_that(
+    yield finding_for_problem(
         not info.get("aof_enabled"),
         "AOF persistence is on",
         Finding(CheckStatus.WARNING, "AOF persistence is off: a restart loses recent changes", "set appendonly yes"),
     )
     hint = "give the default user a password: ACL SETUSER default resetpass >PASSWORD"
-    yield check_that(
+    yield finding_for_problem(
         is_passwordless,
         "a password is required",
         Finding(CheckStatus.WARNING, "clients can connect without a password", hint),
     )
-    required, max_clients = REDIS_CONNECTIONS_PER_SIDECAR * size.pods, int(info.get("maxclients", 10_000))
-    text = f"{size.pods} pods need up to {required} connections"
-    yield check_that(
-        max_clients < required,
-        text,
-        Finding(CheckStatus.FAILED, f"{text}, but maxclients is {max_clients}", f"set maxclients {2 * required}"),
+    required_connections, max_clients = (
+        REDIS_CONNECTIONS_PER_SIDECAR * mesh_size.pods,
+        int(info.get("maxclients", 10_000)),
     )
-    skew = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
-    direction = "ahead of" if skew > 0 else "behind"
+    text = f"{mesh_size.pods} pods need up to {required_connections} connections"
+    yield finding_for_problem(
+        max_clients < required_connections,
+        text,
+        Finding(
+            CheckStatus.FAILED, f"{text}, but maxclients is {max_clients}", f"set maxclients {2 * required_connections}"
+        ),
+    )
+    clock_skew_seconds = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
+    direction = "ahead of" if clock_skew_seconds > 0 else "behind"
     hint = "synchronise both with NTP: all times that the mesh shows come from Redis's clock"
-    yield check_that(
-        abs(skew) > MAX_CLOCK_SKEW_SECONDS,
+    yield finding_for_problem(
+        abs(clock_skew_seconds) > MAX_CLOCK_SKEW_SECONDS,
         "its clock is in sync with this machine's",
-        Finding(CheckStatus.WARNING, f"its clock is {abs(skew):.0f} s {direction} this machine's", hint),
+        Finding(CheckStatus.WARNING, f"its clock is {abs(clock_skew_seconds):.0f} s {direction} this machine's", hint),
     )
 
 
@@ -242,13 +257,13 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
     for problem in mesh_problems:
         status = CheckStatus.FAILED if problem.severity == problems.CRITICAL else CheckStatus.WARNING
         yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
-    if without_rate := _find_versions_without_rate(overview):
+    if versions_without_rate := _find_versions_without_rate(overview):
         hint = "a control API has rates 30 s after the instances start: retry then, or select one with --control"
         yield Finding(
-            CheckStatus.WARNING, f"the failure rate of {abbreviate_list(without_rate)} is not known yet", hint
+            CheckStatus.WARNING, f"the failure rate of {abbreviate_list(versions_without_rate)} is not known yet", hint
         )
     elif not mesh_problems:
-        yield good_finding(f"no problems found in {get_mesh_size(overview).description}")
+        yield ok_finding(f"no problems found in {get_mesh_size(overview).description}")
 
 
 def _find_versions_without_rate(overview: Overview) -> list[str]:

@@ -24,9 +24,11 @@ from meshq.interfaces import QueueStats
 def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
     if (owner := parse_results_service(queue)) is not None:
         return owner not in snapshot.services
-    if (parsed := parse_subscription_queue(queue)) is not None:
-        record = snapshot.services.get(parsed.service)
-        return record is None or (parsed.major is not None and parsed.major not in record.majors)
+    if (subscription_queue := parse_subscription_queue(queue)) is not None:
+        record = snapshot.services.get(subscription_queue.service)
+        return record is None or (
+            subscription_queue.major is not None and subscription_queue.major not in record.majors
+        )
     if name.topic is None or name.kind not in VERSION_QUEUE_KINDS:
         return False
     service, major = parse_topic(name.topic)
@@ -43,8 +45,8 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
     Raises:
         ConflictError: The registry appears incomplete: it is empty, or an orphaned queue has a consumer.
     """
-    named = [(stats, name) for stats in all_queues if (name := parse_queue_name(stats.queue)) is not None]
-    orphans = [(stats, name) for stats, name in named if is_orphaned(stats.queue, name, snapshot)]
+    parsed_queues = [(stats, name) for stats in all_queues if (name := parse_queue_name(stats.queue)) is not None]
+    orphans = [(stats, name) for stats, name in parsed_queues if is_orphaned(stats.queue, name, snapshot)]
     # Consumers of dead-letter and results queues do not indicate an unregistered service: operators read dead letters,
     # and a client-only app may have just stopped.
     consumed_queue = next(
@@ -59,7 +61,7 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
     # Keep the results queue of a client-only app. The app leaves the registry when it stops, but results of its calls
     # may still arrive.
     served_services = {
-        parse_topic(name.topic)[0] for _, name in named if name.kind == "call" and name.topic is not None
+        parse_topic(name.topic)[0] for _, name in parsed_queues if name.kind == "call" and name.topic is not None
     }
     return [
         stats
@@ -86,8 +88,8 @@ async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, forc
         A JSON row with the outcome for each of `queues` that is orphaned.
     """
     rows = {row["queue"]: row for row in await find_orphans(retirer, force=force) if row["queue"] in queues}
-    undeleted = await retirer.delete_queues([queue for queue, row in rows.items() if not row["detail"]])
-    for queue, reason in undeleted.items():
+    undeleted_queues = await retirer.delete_queues([queue for queue, row in rows.items() if not row["detail"]])
+    for queue, reason in undeleted_queues.items():
         rows[queue].update(outcome="kept", detail=reason)
     return list(rows.values())
 

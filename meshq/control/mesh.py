@@ -18,7 +18,7 @@ from meshq.control.errors import ConflictError, UnavailableError, broker_not_rea
 from meshq.control.registry_cache import RegistryCache, SingleFlight, translate_registry_errors
 from meshq.control.retire import VersionRetirer
 from meshq.control.sidecar_client import AdminRequestSender
-from meshq.control.subscriptions import SubscriptionAdmin, subscription_queues
+from meshq.control.subscriptions import SubscriptionAdmin, get_subscription_queues
 from meshq.control.tap import TapCollector
 from meshq.core import names
 from meshq.core.diagnostics.journal import Journal
@@ -83,19 +83,19 @@ class ControlledMesh:
         self._list_queues = list_queues
         self.registry_cache = RegistryCache(registry)
         self.retirer = VersionRetirer(self.registry_cache, self._require_broker, self._try_list_queues, clock)
-        self.subscriptions = SubscriptionAdmin(self.registry_cache, self._require_broker, self._try_list_queues)
-        self._listing_error = ""
+        self.subscription_admin = SubscriptionAdmin(self.registry_cache, self._require_broker, self._try_list_queues)
+        self._queue_listing_error = ""
         self._reports: Sequence[InstanceReport] = ()
         self._reports_read_at = -inf
-        self._reports_request = SingleFlight(self._read_reports)
+        self._reports_single_flight = SingleFlight(self._read_reports)
         self._tasks = BackgroundTasks()
         self._sender: Sender | None = None
         self._caller: Caller | None = None
         self._event_publisher: EventPublisher | None = None
-        self._shared_declared = False
-        self._dead_letters: DeadLetterManager | None = None
+        self._is_shared_topology_declared = False
+        self._dead_letter_manager: DeadLetterManager | None = None
         journal = Journal()
-        self.traces = trace.TraceCollector(
+        self.trace_collector = trace.TraceCollector(
             send_request,
             self.registry_cache.fetch,
             lambda: self.dead_letters,
@@ -103,11 +103,11 @@ class ControlledMesh:
             journal,
             clock,
         )
-        self.taps = TapCollector(send_request, self.registry_cache, clock)
+        self.tap_collector = TapCollector(send_request, self.registry_cache, clock)
         if broker is not None:
-            instance = names.make_instance_id(socket.gethostname(), secrets.token_hex(3))
+            instance_id = names.make_instance_id(socket.gethostname(), secrets.token_hex(3))
             activate = noop if registry is None else Activator(registry, clock, self._tasks).activate
-            sender = Sender(SERVICE, instance, broker, self.registry_cache, clock, metrics, journal=journal)
+            sender = Sender(SERVICE, instance_id, broker, self.registry_cache, clock, metrics, journal=journal)
             durable_publisher = DurablePublisher(broker, clock, sender.denials)
             # The control API has no result store, so a durable call returns its receipt but never its result.
             self._sender = sender
@@ -124,7 +124,7 @@ class ControlledMesh:
                                 sender.tracer.record_event(record.headers, "replay", "", record.id)
                 durable_publisher.publish(publication, on_done)
 
-            self._dead_letters = DeadLetterManager(
+            self._dead_letter_manager = DeadLetterManager(
                 broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty
             )
 
@@ -154,7 +154,9 @@ class ControlledMesh:
             UnavailableError: The registry is unavailable.
         """
         with translate_registry_errors():
-            await self._reports_request.run(lambda: self.clock.monotonic() - self._reports_read_at >= max_age_seconds)
+            await self._reports_single_flight.run(
+                lambda: self.clock.monotonic() - self._reports_read_at >= max_age_seconds
+            )
         return self._reports
 
     async def _read_reports(self) -> None:
@@ -169,34 +171,34 @@ class ControlledMesh:
         """
         broker = self._require_broker()
         snapshot = EMPTY_SNAPSHOT
-        expected: list[str] = []
-        retrying: Mapping[str, queues.PendingRetries] = {}
-        listed = await self._list_queues_or_empty()
+        expected_queue_names: list[str] = []
+        pending_retries: Mapping[str, queues.PendingRetries] = {}
+        listed_stats = await self._list_queues_or_empty()
         try:
             snapshot = await self.registry_cache.fetch()
-            expected = queues.expected_queues(snapshot)
-            if self._listing_error:
-                expected += subscription_queues(snapshot)
-            retrying = queues.count_pending_retries(await self.get_reports(REPORT_CACHE_SECONDS))
+            expected_queue_names = queues.get_expected_queues(snapshot)
+            if self._queue_listing_error:
+                expected_queue_names += get_subscription_queues(snapshot)
+            pending_retries = queues.count_pending_retries(await self.get_reports(REPORT_CACHE_SECONDS))
         except UnavailableError as error:
             logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
-        listed_names = {stats.queue for stats in listed}
-        queried = await broker.stats([queue for queue in expected if queue not in listed_names])
-        return queues.build_rows([*listed, *queried], include_all, retrying, snapshot)
+        listed_names = {stats.queue for stats in listed_stats}
+        queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
+        return queues.build_rows([*listed_stats, *queried_stats], include_all, pending_retries, snapshot)
 
     @property
-    def listing_warning(self) -> str:
+    def queue_listing_warning(self) -> str:
         """A warning with the cause and the remedy if the last attempt to list the broker's queues failed, else ""."""
-        return self._listing_error and (
-            f"{self._listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). "
+        return self._queue_listing_error and (
+            f"{self._queue_listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). "
             "Without it, only the queues of registered services are shown, with their ready message counts"
         )
 
     @property
     def dead_letters(self) -> DeadLetterManager:
-        if self._dead_letters is None:
+        if self._dead_letter_manager is None:
             raise UnavailableError(NO_BROKER_MESSAGE)
-        return self._dead_letters
+        return self._dead_letter_manager
 
     async def call(self, request: HttpRequest, address: Address, target: bytes, prefix: bytes = b"") -> HttpResponse:
         """Send a call to a service and return the response, as a sidecar would.
@@ -207,14 +209,14 @@ class ControlledMesh:
         self._require_broker()
         assert self._caller is not None
         call = parse_call(request, address, target, prefix)
-        if call.durable is not None and call.durable.delay:
+        if call.durable is not None and call.durable.delay_seconds:
             await self.declare_shared_topology()
         response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
-        abandon = self._caller.call(call, partial(resolve_future, response))
+        abandon_call = self._caller.call(call, partial(resolve_future, response))
         try:
-            return _without_location(await response) if call.durable is not None else await response
+            return _remove_location_header(await response) if call.durable is not None else await response
         except asyncio.CancelledError:
-            abandon()
+            abandon_call()
             raise
 
     async def publish(self, request: HttpRequest) -> HttpResponse:
@@ -244,20 +246,20 @@ class ControlledMesh:
         broker = self._require_broker()
         await self.declare_shared_topology()
         queue = topology.log_queue(event.topic)
-        existing = await broker.stats([queue])
+        existing_stats = await broker.stats([queue])
         await broker.declare(log_topology(event.topic))
         if queue in broker.state.error:
             raise ConflictError(broker.state.error)
-        return queue, not existing
+        return queue, not existing_stats
 
     async def declare_shared_topology(self) -> None:
         """Declare the exchanges and queues that all services share.
 
         Sidecars declare them too, but none may have started yet, or their broker users may lack the permission.
         """
-        if self._broker is not None and not self._shared_declared:
+        if self._broker is not None and not self._is_shared_topology_declared:
             await self._broker.declare(shared_topology())
-            self._shared_declared = True
+            self._is_shared_topology_declared = True
 
     def get_status(self) -> dict[str, Any]:
         """Return the last known state of the broker and the registry, without contacting either."""
@@ -273,7 +275,7 @@ class ControlledMesh:
                 "instances": self.registry_cache.snapshot.instance_count,
                 "stale": self.registry_cache.snapshot.stale,
             },
-            "queueStats": self._listing_error or "ok",
+            "queueStats": self._queue_listing_error or "ok",
         }
 
     def _require_broker(self) -> Broker:
@@ -295,15 +297,15 @@ class ControlledMesh:
             all_queues = await self._list_queues()
         except OSError as error:
             message = str(error)
-            if message != self._listing_error:
+            if message != self._queue_listing_error:
                 logger.warning("cannot list the queues: %s; showing only the statistics available over AMQP", message)
-            self._listing_error = message
+            self._queue_listing_error = message
             return None
-        self._listing_error = ""
+        self._queue_listing_error = ""
         return all_queues
 
 
-def _without_location(response: HttpResponse) -> HttpResponse:
+def _remove_location_header(response: HttpResponse) -> HttpResponse:
     """Remove the Location header from a durable call's 202 response.
 
     The header would point to the call's result, which the control API does not store.

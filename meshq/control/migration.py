@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from meshq.core.acl.definitions import as_object
-from meshq.core.diagnostics.findings import CheckStatus, Finding, good_finding
+from meshq.core.diagnostics.findings import CheckStatus, Finding, ok_finding
 from meshq.core.names import parse_topic
 from meshq.core.protocol.topology import (
     CONSUMER_TAG,
@@ -22,7 +22,7 @@ from meshq.core.subscriptions.parser import default_subscription_name
 
 QueueInfo = Mapping[str, Any]
 """One queue as returned by RabbitMQ's management API (`GET /api/queues/<vhost>/<name>`)."""
-CONSUMED_STATS = ("ack", "deliver_no_ack")
+CONSUMED_STAT_KEYS = ("ack", "deliver_no_ack")
 """The keys of RabbitMQ's `message_stats` that count the messages which consumers have permanently removed."""
 
 
@@ -33,10 +33,10 @@ def check_queue(queue: QueueInfo) -> Iterator[Finding]:
         hint = 'subscribe to the exchange that it is bound to, as in from: {exchange: shop, key: "order.#"}'
         yield Finding(CheckStatus.FAILED, "the queue is exclusive to the connection that declared it", hint)
         return
-    yield good_finding(f"messages: {queue.get('messages', 'unknown')}; consumers: {len(consumers)}")
+    yield ok_finding(f"messages: {queue.get('messages', 'unknown')}; consumers: {len(consumers)}")
     if (destination := _get_dead_letter_destination(queue)) is not None:
         setting = f"deadLetters: {json.dumps(destination.as_json())}"
-        yield good_finding(
+        yield ok_finding(
             f"it has a dead-letter exchange, which the sidecar can use unless it routes back here: add {setting}"
         )
     if queue.get("auto_delete"):
@@ -45,36 +45,46 @@ def check_queue(queue: QueueInfo) -> Iterator[Finding]:
     if has_single_active_consumer(queue) and consumers:
         hint = "stop the old consumers: the sidecar then becomes the active consumer"
         yield Finding(CheckStatus.WARNING, "it has a single active consumer, and the others are on standby", hint)
-    elif unthrottled := [
+    elif unlimited_prefetch_consumers := [
         consumer for consumer in consumers if not consumer.get("ack_required") or not consumer.get("prefetch_count")
     ]:
         hint = "use a prefetch limit and manual acks: otherwise they take the whole backlog and the sidecar gets none"
-        yield Finding(CheckStatus.WARNING, f"consumers with unlimited prefetch: {len(unthrottled)}", hint)
+        yield Finding(
+            CheckStatus.WARNING, f"consumers with unlimited prefetch: {len(unlimited_prefetch_consumers)}", hint
+        )
 
 
-def check_share(queue: QueueInfo, percent: int) -> Finding:
+def check_sidecar_traffic_share(queue: QueueInfo, percent: int) -> Finding:
     """Report how many sidecars and old consumers are needed for the sidecars to get `percent` of the messages.
 
     Old consumers are the queue's consumers that are not meshq sidecars. The calculation assumes that the broker
     delivers round-robin.
     """
-    old_consumers = sum(consumer.get("consumer_tag") != CONSUMER_TAG for consumer in queue.get("consumer_details", []))
+    old_consumer_count = sum(
+        consumer.get("consumer_tag") != CONSUMER_TAG for consumer in queue.get("consumer_details", [])
+    )
     if has_single_active_consumer(queue) or queue.get("type") == "stream":
         return Finding(CheckStatus.FAILED, "its consumers cannot share its messages", "migrate them all in one step")
-    if not old_consumers:
+    if not old_consumer_count:
         return Finding(
             CheckStatus.WARNING, "it has no old consumer, so the sidecars get all messages", "start one first"
         )
-    sidecars = max(1, round(old_consumers * percent / (100 - percent)))
-    required_old = max(old_consumers, round(sidecars * (100 - percent) / percent)) if sidecars == 1 else old_consumers
+    sidecar_count = max(1, round(old_consumer_count * percent / (100 - percent)))
+    required_old_consumers = (
+        max(old_consumer_count, round(sidecar_count * (100 - percent) / percent))
+        if sidecar_count == 1
+        else old_consumer_count
+    )
     summary = (
-        f"for {sidecars / (sidecars + required_old):.0%} of the messages: "
-        f"{sidecars} with a sidecar beside {required_old} of the old consumers"
+        f"for {sidecar_count / (sidecar_count + required_old_consumers):.0%} of the messages: "
+        f"{sidecar_count} with a sidecar beside {required_old_consumers} of the old consumers"
     )
     return (
-        good_finding(summary)
-        if required_old == old_consumers
-        else Finding(CheckStatus.WARNING, summary, f"start {required_old - old_consumers} more of the old ones")
+        ok_finding(summary)
+        if required_old_consumers == old_consumer_count
+        else Finding(
+            CheckStatus.WARNING, summary, f"start {required_old_consumers - old_consumer_count} more of the old ones"
+        )
     )
 
 
@@ -135,8 +145,8 @@ def compute_shares(
     sidecar_rate = (
         sum(rate_by_channel[item] for item in sidecar_channels) if sidecar_channels <= rate_by_channel.keys() else None
     )
-    old_rate = None if sidecar_rate is None else max(0.0, _get_consume_rate(queue) - sidecar_rate)
-    total_rate = (sidecar_rate or 0.0) + (old_rate or 0.0)
+    old_consumer_rate = None if sidecar_rate is None else max(0.0, _get_consume_rate(queue) - sidecar_rate)
+    total_rate = (sidecar_rate or 0.0) + (old_consumer_rate or 0.0)
     publish_rates = {item["name"]: _get_rate(item, "publish") for item in all_queues}
     name = default_subscription_name(ExternalSource(queue["name"]))
     service_by_queue = {
@@ -152,12 +162,14 @@ def compute_shares(
     }
     # Exclude per-version queues: their messages were forwarded from another version and did not fail.
     retry_queues = [
-        item for item in service_by_queue if (parsed := parse_subscription_queue(item)) and parsed.major is None
+        item
+        for item in service_by_queue
+        if (subscription_queue := parse_subscription_queue(item)) and subscription_queue.major is None
     ]
     dead_letter_queues = [item for item in publish_rates if _get_dead_letter_owner(item) in service_by_queue.values()]
-    moved_rate = sum(publish_rates[item] for item in (*retry_queues, *dead_letter_queues))
+    retried_or_dead_lettered_rate = sum(publish_rates[item] for item in (*retry_queues, *dead_letter_queues))
     versions = [version for service in services.values() for version in service["versions"]]
-    reported_rate = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
+    reported_failure_rate = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
     return [
         {
             "by": label,
@@ -167,8 +179,8 @@ def compute_shares(
             "failedRate": failed_rate,
         }
         for label, is_sidecar, rate, failed_rate in (
-            ("old consumers", False, old_rate, _get_rate(queue, "redeliver")),
-            ("sidecars", True, sidecar_rate, max(moved_rate, reported_rate)),
+            ("old consumers", False, old_consumer_rate, _get_rate(queue, "redeliver")),
+            ("sidecars", True, sidecar_rate, max(retried_or_dead_lettered_rate, reported_failure_rate)),
         )
     ]
 
@@ -186,7 +198,7 @@ def _get_channel_name(consumer: Mapping[str, Any]) -> str:
 
 def _get_consume_rate(resource: Mapping[str, Any]) -> float:
     """Return the messages per second that were permanently consumed from a queue or by a channel."""
-    return sum(_get_rate(resource, stat) for stat in CONSUMED_STATS)
+    return sum(_get_rate(resource, stat) for stat in CONSUMED_STAT_KEYS)
 
 
 def _get_rate(resource: Mapping[str, Any], stat: str) -> float:

@@ -21,7 +21,7 @@ HIDDEN_QUEUE_KINDS = frozenset({"delay", "reply"})
 MAX_FAILURES_PER_TOPIC = 3
 
 
-def expected_queues(snapshot: Snapshot) -> list[str]:
+def get_expected_queues(snapshot: Snapshot) -> list[str]:
     """Return the queue names that the registry snapshot implies, for use when the broker cannot list its queues."""
     topic_queues = [
         queue_name(names.topic_name(service.name, major))
@@ -35,7 +35,7 @@ def expected_queues(snapshot: Snapshot) -> list[str]:
 class PendingRetries(NamedTuple):
     """The messages of one topic that are waiting in delay queues for a retry."""
 
-    messages: int = 0
+    message_count: int = 0
     failures: frozenset[str] = frozenset()
     """The latest failure (`InboundStats.last_failure`) of each instance that has messages waiting for a retry."""
 
@@ -43,15 +43,16 @@ class PendingRetries(NamedTuple):
 def count_pending_retries(reports: Iterable[InstanceReport]) -> Mapping[str, PendingRetries]:
     """Return the pending retries by topic. Only reports from the topic's own service are counted."""
     retries: dict[str, PendingRetries] = {}
-    for reported in reports:
-        for topic, count in reported.report.retrying.items():
-            if topic.startswith(f"{reported.service}.v"):
-                total, last_failure = (
+    for instance_report in reports:
+        for topic, count in instance_report.report.retrying_counts.items():
+            if topic.startswith(f"{instance_report.service}.v"):
+                topic_retries, last_failure = (
                     retries.get(topic, PendingRetries()),
-                    reported.report.inbound.get(topic, InboundStats()).last_failure,
+                    instance_report.report.inbound_stats.get(topic, InboundStats()).last_failure,
                 )
                 retries[topic] = PendingRetries(
-                    total.messages + count, total.failures | ({last_failure} if last_failure else set())
+                    topic_retries.message_count + count,
+                    topic_retries.failures | ({last_failure} if last_failure else set()),
                 )
     return retries
 
@@ -75,14 +76,14 @@ def build_rows(
     """
     named_stats = [(name, stats) for stats in all_stats if (name := _classify_queue(stats.queue, snapshot)) is not None]
     named_stats += _split_delayed_by_topic(
-        named_stats, {topic: retries.messages for topic, retries in pending_retries.items()}
+        named_stats, {topic: retries.message_count for topic, retries in pending_retries.items()}
     )
     dead_letter_counts = {name.topic: _count_messages(stats) for name, stats in named_stats if name.kind == "dead"}
-    visible = [(name, stats) for name, stats in named_stats if include_all or not _is_hidden(name, stats)]
-    visible.sort(key=lambda row: (row[0].topic is None, row[0].topic or "", row[1].queue))
+    visible_queues = [(name, stats) for name, stats in named_stats if include_all or not _is_hidden(name, stats)]
+    visible_queues.sort(key=lambda row: (row[0].topic is None, row[0].topic or "", row[1].queue))
     result = [
         _queue_row(name, stats, None if name.topic is None else dead_letter_counts.get(name.topic))
-        for name, stats in visible
+        for name, stats in visible_queues
     ]
     for row in result:
         if row["kind"] == "delay" and (failures := pending_retries.get(row["topic"], PendingRetries()).failures):
@@ -91,20 +92,23 @@ def build_rows(
 
 
 def _classify_queue(queue: str, snapshot: Snapshot) -> QueueName | None:
-    parsed = topology.parse_subscription_queue(queue)
-    if parsed is not None and (weights := get_queue_consumers(queue, snapshot)):
-        return QueueName(names.topic_name(parsed.service, primary_major(weights)), "event")
+    subscription_queue = topology.parse_subscription_queue(queue)
+    if subscription_queue is not None and (weights := get_queue_consumers(queue, snapshot)):
+        return QueueName(names.topic_name(subscription_queue.service, primary_major(weights)), "event")
     return parse_queue_name(queue)
 
 
 def _split_delayed_by_topic(
     named_stats: Iterable[tuple[QueueName, QueueStats]], pending_retries: Mapping[str, int]
 ) -> list[tuple[QueueName, QueueStats]]:
-    waiting = sum(stats.ready or 0 for name, stats in named_stats if name.kind == "delay")
-    by_topic: list[tuple[str | None, int]] = [*pending_retries.items(), (None, waiting - sum(pending_retries.values()))]
+    delayed_count = sum(stats.ready or 0 for name, stats in named_stats if name.kind == "delay")
+    counts_by_topic: list[tuple[str | None, int]] = [
+        *pending_retries.items(),
+        (None, delayed_count - sum(pending_retries.values())),
+    ]
     return [
         (QueueName(topic, "delay"), QueueStats(topology.DELAY_EXCHANGE, ready=count))
-        for topic, count in by_topic
+        for topic, count in counts_by_topic
         if count > 0
     ]
 
@@ -117,8 +121,8 @@ def _count_messages(stats: QueueStats) -> int | None:
 def _is_hidden(name: QueueName, stats: QueueStats) -> bool:
     if stats.queue == topology.DELAY_EXCHANGE:
         return False
-    if (parsed := topology.parse_subscription_queue(stats.queue)) is not None:
-        return parsed.major is not None and _count_messages(stats) == 0
+    if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
+        return subscription_queue.major is not None and _count_messages(stats) == 0
     return name.kind in HIDDEN_QUEUE_KINDS or (name.kind == "lost" and not _count_messages(stats))
 
 

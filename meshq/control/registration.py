@@ -31,7 +31,7 @@ class RegistrationResult(NamedTuple):
     created: bool
 
 
-async def register(cache: RegistryCache, requested: Instance) -> RegistrationResult:
+async def register(cache: RegistryCache, requested_instance: Instance) -> RegistrationResult:
     """Register the instance, or renew its lease, with the state that the container reported.
 
     Raises:
@@ -39,57 +39,83 @@ async def register(cache: RegistryCache, requested: Instance) -> RegistrationRes
         ProblemError: The service has reached `MAX_INSTANCES_PER_SERVICE`.
     """
     snapshot = await cache.fetch_if_changed()
-    existing = _find_instance(snapshot, requested.service, requested.id)
-    if existing is not None and existing.state is not InstanceState.DOWN:
-        _check_no_sidecar(existing)
-        if _can_renew(existing, requested) and (renewed := await _renew_lease(cache, existing, requested)) is not None:
-            return renewed
-    elif existing is None:
-        record = snapshot.services.get(requested.service)
+    existing_instance = _find_instance(snapshot, requested_instance.service, requested_instance.id)
+    if existing_instance is not None and existing_instance.state is not InstanceState.DOWN:
+        _check_no_sidecar(existing_instance)
+        if (
+            _can_renew(existing_instance, requested_instance)
+            and (renewal_result := await _renew_lease(cache, existing_instance, requested_instance)) is not None
+        ):
+            return renewal_result
+    elif existing_instance is None:
+        record = snapshot.services.get(requested_instance.service)
         if record is not None and len(record.instances) >= MAX_INSTANCES_PER_SERVICE:
             raise problem_error(
                 Code.OVERLOADED,
-                f"{requested.service} has reached the limit of registered instances ({len(record.instances):,})",
+                f"{requested_instance.service} has reached the limit of registered instances ({len(record.instances):,})",
             )
-    await cache.registry.register(requested)
-    registered = _find_instance(await cache.fetch(), requested.service, requested.id) or requested
+    await cache.registry.register(requested_instance)
+    registered_instance = (
+        _find_instance(await cache.fetch(), requested_instance.service, requested_instance.id) or requested_instance
+    )
     return RegistrationResult(
-        registered, registered.last_seen_ms, created=existing is None or existing.state is InstanceState.DOWN
+        registered_instance,
+        registered_instance.last_seen_ms,
+        created=existing_instance is None or existing_instance.state is InstanceState.DOWN,
     )
 
 
 async def deregister(cache: RegistryCache, service: str, instance_id: str) -> None:
     for get_snapshot in (cache.fetch_if_changed, cache.fetch):
-        existing = _find_instance(await get_snapshot(), service, instance_id)
-        if existing is None:
+        existing_instance = _find_instance(await get_snapshot(), service, instance_id)
+        if existing_instance is None:
             break
-        _check_no_sidecar(existing)
+        _check_no_sidecar(existing_instance)
         with suppress(FencedError):  # it registered again after the snapshot was read
-            await cache.registry.deregister(service, instance_id, existing.generation)
+            await cache.registry.deregister(service, instance_id, existing_instance.generation)
             return
     raise NotFoundError(f"{service} has no instance {instance_id[:80]!r}")
 
 
-async def _renew_lease(cache: RegistryCache, existing: Instance, requested: Instance) -> RegistrationResult | None:
+async def _renew_lease(
+    cache: RegistryCache, existing_instance: Instance, requested_instance: Instance
+) -> RegistrationResult | None:
     """Renew the lease. Return None if the registry lost the instance or another request re-registered it first."""
-    registry, generation = cache.registry, existing.generation
+    registry, generation = cache.registry, existing_instance.generation
     try:
-        heartbeat = await registry.heartbeat(requested.service, requested.id, generation, requested.load)
+        heartbeat = await registry.heartbeat(
+            requested_instance.service, requested_instance.id, generation, requested_instance.load
+        )
         if heartbeat is None:
             return None
-        if dict(existing.metadata) != dict(requested.metadata):
-            await registry.set_metadata(requested.service, requested.id, generation, requested.metadata)
+        if dict(existing_instance.metadata) != dict(requested_instance.metadata):
+            await registry.set_metadata(
+                requested_instance.service, requested_instance.id, generation, requested_instance.metadata
+            )
         # Only an instance that reported `ready` can become `suspect`. For a paused instance, the snapshot does not show
         # the reported state.
-        reported_state = InstanceState.READY if existing.state is InstanceState.SUSPECT else existing.state
-        if reported_state is not requested.state or reported_state is InstanceState.PAUSED:
-            await registry.set_state(requested.service, requested.id, generation, requested.state)
+        reported_state = (
+            InstanceState.READY if existing_instance.state is InstanceState.SUSPECT else existing_instance.state
+        )
+        if reported_state is not requested_instance.state or reported_state is InstanceState.PAUSED:
+            await registry.set_state(
+                requested_instance.service, requested_instance.id, generation, requested_instance.state
+            )
     except FencedError:
         return None
     now_ms = heartbeat.now_ms
-    state = visible_state(requested.state, existing.pause, existing.commands, now_ms, expired=False, evicted=False)
+    state = visible_state(
+        requested_instance.state,
+        existing_instance.pause,
+        existing_instance.commands,
+        now_ms,
+        expired=False,
+        evicted=False,
+    )
     return RegistrationResult(
-        replace(requested, state=state, pause=existing.pause, commands=existing.commands), now_ms, created=False
+        replace(requested_instance, state=state, pause=existing_instance.pause, commands=existing_instance.commands),
+        now_ms,
+        created=False,
     )
 
 
@@ -98,18 +124,18 @@ def _find_instance(snapshot: Snapshot, service: str, instance_id: str) -> Instan
     return None if record is None else next((i for i in record.instances if i.id == instance_id), None)
 
 
-def _can_renew(existing: Instance, requested: Instance) -> bool:
-    """Return whether `existing` and `requested` differ only in fields that a heartbeat can update."""
+def _can_renew(existing_instance: Instance, requested_instance: Instance) -> bool:
+    """Return whether `existing_instance` and `requested_instance` differ only in fields that a heartbeat can update."""
     return (
-        existing.version == requested.version
-        and dict(existing.endpoints) == dict(requested.endpoints)
-        and (existing.ttl_ms or LEASE_TTL_MS) == requested.ttl_ms
+        existing_instance.version == requested_instance.version
+        and dict(existing_instance.endpoints) == dict(requested_instance.endpoints)
+        and (existing_instance.ttl_ms or LEASE_TTL_MS) == requested_instance.ttl_ms
     )
 
 
-def _check_no_sidecar(existing: Instance) -> None:
-    if existing.majors:
+def _check_no_sidecar(existing_instance: Instance) -> None:
+    if existing_instance.majors:
         raise ConflictError(
-            f"{existing.service}/{existing.id} is registered by a sidecar: "
+            f"{existing_instance.service}/{existing_instance.id} is registered by a sidecar: "
             "give this container another id, such as its host name"
         )

@@ -53,7 +53,7 @@ class SingleFlight:
     def __init__(self, request: Callable[[], Awaitable[None]]) -> None:
         self._request = request
         self._lock = asyncio.Lock()
-        self._last_started = self._last_finished = 0
+        self._last_started_sequence = self._last_finished_sequence = 0
         """The sequence numbers of the most recently started and finished requests."""
         self._error = ""
         """The error message of the last request, or "" if it succeeded."""
@@ -66,19 +66,25 @@ class SingleFlight:
         Raises:
             RegistryUnavailableError: The request failed.
         """
-        started_before = self._last_started
+        sequence_at_entry = self._last_started_sequence
         async with self._lock:
-            if self._last_finished > started_before:
+            if self._last_finished_sequence > sequence_at_entry:
                 if self._error:
                     raise RegistryUnavailableError(self._error)
             elif is_needed():
-                self._last_started += 1
+                self._last_started_sequence += 1
                 try:
                     await self._request()
                 except RegistryUnavailableError as error:
-                    self._last_finished, self._error = self._last_started, str(error) or "the registry is unavailable"
+                    self._last_finished_sequence, self._error = (
+                        self._last_started_sequence,
+                        str(error) or "the registry is unavailable",
+                    )
                     raise
-                self._last_finished, self._error = self._last_started, ""  # not reached if the caller was cancelled
+                self._last_finished_sequence, self._error = (
+                    self._last_started_sequence,
+                    "",
+                )  # not reached if the caller was cancelled
 
 
 class RegistryCache:
@@ -91,11 +97,11 @@ class RegistryCache:
     def __init__(self, registry: Registry | None) -> None:
         self._registry = registry
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
-        self._changed = asyncio.Event()
+        self._revision_changed_event = asyncio.Event()
         """An event that is set when the registry's revision changes, and is then replaced by a new event."""
-        self._blocking_queries = 0
+        self._blocking_query_count = 0
         self._watch_task: asyncio.Task[None] | None = None
-        self._snapshot_request = SingleFlight(self._read_snapshot)
+        self._snapshot_single_flight = SingleFlight(self._read_snapshot)
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
@@ -151,7 +157,9 @@ class RegistryCache:
         snapshot, recovery = await self.fetch(), self._recovery
         if snapshot.stale:
             raise UnavailableError("the registry is unavailable, so orphaned queues cannot be identified: try again")
-        is_incomplete = recovery.is_recovering or any(lost.majors for lost in recovery.lost_data.values())
+        is_incomplete = recovery.is_recovering or any(
+            lost_service_data.majors for lost_service_data in recovery.lost_data.values()
+        )
         if is_incomplete or recovery.snapshot.epoch not in ("", snapshot.epoch):
             raise UnavailableError(
                 "the registry lost data, and some services may not have been restored yet: try again in a minute"
@@ -187,27 +195,27 @@ class RegistryCache:
             await self.fetch_if_changed()
         if self.snapshot.revision != index:
             return self.snapshot
-        if self._blocking_queries >= MAX_BLOCKING_QUERIES:
+        if self._blocking_query_count >= MAX_BLOCKING_QUERIES:
             raise problem_error(
                 Code.OVERLOADED,
-                f"{self._blocking_queries:,} blocking queries are already waiting: retry later, or omit ?index=",
+                f"{self._blocking_query_count:,} blocking queries are already waiting: retry later, or omit ?index=",
             )
-        self._blocking_queries += 1
+        self._blocking_query_count += 1
         try:
             async with asyncio.timeout(timeout):
                 if self._watch_task is None or self._watch_task.done():
                     self._watch_task = self._tasks.start(self._watch(), "watch the registry")
                 while self.snapshot.revision == index:
-                    await self._changed.wait()
+                    await self._revision_changed_event.wait()
                 return self.snapshot
         except TimeoutError:
             return await self.fetch()
         finally:
-            self._blocking_queries -= 1
+            self._blocking_query_count -= 1
 
     async def _watch(self) -> None:
         """Long-poll the registry for as long as any blocking query is waiting."""
-        while self._blocking_queries:
+        while self._blocking_query_count:
             try:
                 await self._refresh(await self.registry.wait_for_change(self.snapshot.revision, POLL_INTERVAL_SECONDS))
             except RegistryUnavailableError:
@@ -222,7 +230,7 @@ class RegistryCache:
         Raises:
             RegistryUnavailableError: The read failed.
         """
-        await self._snapshot_request.run(
+        await self._snapshot_single_flight.run(
             lambda: revision is None or self.snapshot.revision != revision or not self._has_fresh_snapshot()
         )
 
@@ -231,8 +239,8 @@ class RegistryCache:
         changed = snapshot.revision != self.snapshot.revision
         self.snapshot = snapshot
         if changed:
-            self._changed.set()
-            self._changed = asyncio.Event()
+            self._revision_changed_event.set()
+            self._revision_changed_event = asyncio.Event()
 
     @contextmanager
     def _fall_back_to_stale(self) -> Iterator[None]:

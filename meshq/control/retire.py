@@ -26,7 +26,7 @@ from meshq.control.retire_obstacles import (
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.protocol.topology import parse_subscription_queue
 from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats
@@ -81,7 +81,7 @@ class VersionRetirer:
     list_queues: Callable[[], Awaitable[Sequence[QueueStats] | None]]
     clock: Clock
 
-    async def preview(self, version: ServiceMajor, idle_ms: int) -> Retirement:
+    async def preview(self, version: ServiceMajor, min_idle_ms: int) -> Retirement:
         snapshot = await self.registry_cache.fetch()
         if snapshot.stale:
             raise UnavailableError("the registry is unavailable, so the version's usage cannot be checked: try again")
@@ -92,47 +92,51 @@ class VersionRetirer:
             raise _unknown_version_error(version, service)
         record = service or ServiceRecord(version.service, {})
         version_queues += select_subscription_queues(version.major, record, all_queues)
-        forwarding = [
+        forwarding_queues = [
             stats
             for stats in select_forwarding_queues(version.major, record, all_queues)
             if stats not in version_queues
         ]
-        live_stats = await self._require_broker().stats([stats.queue for stats in version_queues + forwarding])
+        live_stats = await self._require_broker().stats([stats.queue for stats in version_queues + forwarding_queues])
         callers = await self.registry_cache.registry.get_callers(version.service)
-        since_ms = _estimate_registry_time_ms(snapshot, self.clock) - idle_ms
+        since_ms = _estimate_registry_time_ms(snapshot, self.clock) - min_idle_ms
         reasons = [
             *find_instance_obstacles(version.major, service),
             *find_caller_obstacles(version.major, callers, since_ms),
             *find_queue_obstacles(version_queues, live_stats),
-            *find_forwarding_obstacles(forwarding, live_stats),
+            *find_forwarding_obstacles(forwarding_queues, live_stats),
             *find_policy_obstacles(version.major, snapshot.policies.get(version.service)),
         ]
         queues = [stats.queue for stats in version_queues] + _select_results_queue(version, service, all_queues)
-        queues += [stats.queue for stats in forwarding if stats.queue.endswith(f".v{version.major}")]
+        queues += [stats.queue for stats in forwarding_queues if stats.queue.endswith(f".v{version.major}")]
         return Retirement(version, False, reasons, queues, format_delay_warning(all_queues))
 
-    async def retire(self, version: ServiceMajor, idle_ms: int = DEFAULT_IDLE_MS, *, force: bool = False) -> Retirement:
+    async def retire(
+        self, version: ServiceMajor, min_idle_ms: int = DEFAULT_IDLE_MS, *, force: bool = False
+    ) -> Retirement:
         """Retire the version and delete its queues, unless there are obstacles.
 
         Args:
             version: The major version to retire.
-            idle_ms: The minimum time since the last call to the version.
+            min_idle_ms: The minimum time since the last call to the version.
             force: Override the obstacles that are `forcible`.
         """
-        preview = await self.preview(version, idle_ms)
+        preview = await self.preview(version, min_idle_ms)
         if any(not (force and reason.forcible) for reason in preview.reasons):
             return preview
         is_unused = await self.registry_cache.registry.retire(version.service, version.major)
         if not is_unused:
             new_obstacle = Obstacle("instances", version.topic, "an instance has registered meanwhile")
             return Retirement(version, False, [*preview.reasons, new_obstacle], preview.queues)
-        undeleted = [
+        undeleted_queues = [
             Obstacle("messages", name, reason) for name, reason in (await self.delete_queues(preview.queues)).items()
         ]
         for subscription in await self.registry_cache.registry.sync_subscriptions(version.service):
-            if subscription.major == version.major and not undeleted:
+            if subscription.major == version.major and not undeleted_queues:
                 await self.registry_cache.registry.remove_subscription(version.service, subscription)
-        return Retirement(version, not undeleted, [*preview.reasons, *undeleted], preview.queues, preview.warning)
+        return Retirement(
+            version, not undeleted_queues, [*preview.reasons, *undeleted_queues], preview.queues, preview.warning
+        )
 
     async def require_queue_list(self) -> Sequence[QueueStats]:
         all_queues = await self.list_queues()
@@ -148,27 +152,34 @@ class VersionRetirer:
         Returns:
             `NOT_DELETED_MESSAGE` or `DELETION_UNKNOWN_MESSAGE` for each queue that remains, by queue name.
         """
-        await self._require_broker().undeclare(Topology(queues=tuple(Queue(name, ()) for name in queues)))
-        must_disappear = [name for name in queues if not _is_shared_queue(name)]
+        await self._require_broker().undeclare(Topology(queues=tuple(QueueSpec(name, ()) for name in queues)))
+        queues_to_verify = [name for name in queues if not _is_shared_queue(name)]
         for _ in range(MAX_DELETION_POLLS - 1):
-            if DELETION_UNKNOWN_MESSAGE not in (undeleted := await self._find_undeleted(must_disappear)).values():
-                return undeleted
+            if (
+                DELETION_UNKNOWN_MESSAGE
+                not in (undeleted_queues := await self._find_undeleted_queues(queues_to_verify)).values()
+            ):
+                return undeleted_queues
             await asyncio.sleep(DELETION_POLL_INTERVAL_SECONDS)
-        return await self._find_undeleted(must_disappear)
+        return await self._find_undeleted_queues(queues_to_verify)
 
-    async def _find_undeleted(self, queues: list[str]) -> dict[str, str]:
+    async def _find_undeleted_queues(self, queues: list[str]) -> dict[str, str]:
         """Return the queues among `queues` that may still exist, each mapped to a message that explains why.
 
         `Broker.stats` returns no counts both for a deleted queue and for a query that timed out. The management API's
         queue list, if available, distinguishes the two cases.
         """
         all_queues = await self.list_queues()
-        existing = {stats.queue for stats in await self._require_broker().stats(queues) if stats.ready is not None}
-        possibly_existing = set(queues) if all_queues is None else existing | {stats.queue for stats in all_queues}
+        existing_queues = {
+            stats.queue for stats in await self._require_broker().stats(queues) if stats.ready is not None
+        }
+        possibly_existing_queues = (
+            set(queues) if all_queues is None else existing_queues | {stats.queue for stats in all_queues}
+        )
         return {
-            name: NOT_DELETED_MESSAGE if name in existing else DELETION_UNKNOWN_MESSAGE
+            name: NOT_DELETED_MESSAGE if name in existing_queues else DELETION_UNKNOWN_MESSAGE
             for name in queues
-            if name in possibly_existing
+            if name in possibly_existing_queues
         }
 
     def _require_broker(self) -> Broker:
@@ -180,8 +191,8 @@ class VersionRetirer:
 
 def _is_shared_queue(queue: str) -> bool:
     """Return whether instances of other versions may still consume the queue."""
-    parsed = parse_subscription_queue(queue)
-    return queue.endswith(".results") if parsed is None else parsed.major is not None
+    subscription_queue = parse_subscription_queue(queue)
+    return queue.endswith(".results") if subscription_queue is None else subscription_queue.major is not None
 
 
 def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:

@@ -39,18 +39,23 @@ def select_subscription_queues(
     major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]
 ) -> list[QueueStats]:
     """Return the subscription queues that no other major version of the service declares or could consume."""
-    is_last = service.majors.keys() <= {major}
+    is_last_major_version = service.majors.keys() <= {major}
     retired_queues, remaining_queues = set[str](), set[str]()
     for item in service.subscriptions:
-        is_other = item.major != major and item.major in service.majors
-        (remaining_queues if is_other else retired_queues).update(item.queues(service.name))
-    named = ((item, parse_subscription_queue(item.queue)) for item in sorted(all_queues, key=lambda item: item.queue))
+        is_of_remaining_version = item.major != major and item.major in service.majors
+        (remaining_queues if is_of_remaining_version else retired_queues).update(item.queues(service.name))
+    parsed_queues = (
+        (item, parse_subscription_queue(item.queue)) for item in sorted(all_queues, key=lambda item: item.queue)
+    )
     return [
         item
-        for item, parsed in named
-        if parsed is not None
-        and parsed.service == service.name
-        and (is_last or (item.queue if parsed.major is None else parsed.base) in retired_queues - remaining_queues)
+        for item, parsed_name in parsed_queues
+        if parsed_name is not None
+        and parsed_name.service == service.name
+        and (
+            is_last_major_version
+            or (item.queue if parsed_name.major is None else parsed_name.base_name) in retired_queues - remaining_queues
+        )
     ]
 
 
@@ -59,9 +64,13 @@ def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Seq
 
     These are the queues of `major`. If at most one major version remains, they also include that version's queues.
     """
-    named = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
+    parsed_queues = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
     majors = {major, *service.majors} if len(service.majors.keys() - {major}) <= 1 else {major}
-    return [stats for stats, parsed in named if parsed and parsed.service == service.name and parsed.major in majors]
+    return [
+        stats
+        for stats, parsed_name in parsed_queues
+        if parsed_name and parsed_name.service == service.name and parsed_name.major in majors
+    ]
 
 
 def find_forwarding_obstacles(
@@ -71,12 +80,12 @@ def find_forwarding_obstacles(
 
     A consumer of such a queue is not an obstacle, because it deletes the queue itself once the version is retired.
     """
-    ready = {stats.queue: stats.ready for stats in live_stats}
+    ready_count_by_queue = {stats.queue: stats.ready for stats in live_stats}
     for stats in listed_stats:
-        if (waiting := ready.get(stats.queue, 0)) is None:
+        if (message_count := ready_count_by_queue.get(stats.queue, 0)) is None:
             yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
-        elif waiting := waiting + (stats.in_flight or 0):
-            yield Obstacle("messages", stats.queue, f"{pluralize(waiting, 'event')} in {stats.queue}")
+        elif message_count := message_count + (stats.in_flight or 0):
+            yield Obstacle("messages", stats.queue, f"{pluralize(message_count, 'event')} in {stats.queue}")
 
 
 def find_instance_obstacles(major: int, service: ServiceRecord | None) -> Iterator[Obstacle]:
@@ -88,9 +97,9 @@ def find_instance_obstacles(major: int, service: ServiceRecord | None) -> Iterat
 
 
 def find_caller_obstacles(major: int, callers: Mapping[tuple[int, str], int], since_ms: int) -> Iterator[Obstacle]:
-    for (called_major, caller), last_ms in sorted(callers.items()):
-        if called_major == major and last_ms > since_ms:
-            yield Obstacle("callers", caller, f"{caller} called it at {format_unix_ms(last_ms)}", forcible=True)
+    for (called_major, caller), last_call_ms in sorted(callers.items()):
+        if called_major == major and last_call_ms > since_ms:
+            yield Obstacle("callers", caller, f"{caller} called it at {format_unix_ms(last_call_ms)}", forcible=True)
 
 
 def find_policy_obstacles(major: int, policy: Policy | None) -> Iterator[Obstacle]:
@@ -123,19 +132,19 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
         name = parse_queue_name(stats.queue)
         if name is None:
             continue
-        live = live_by_queue.get(stats.queue, QueueStats(stats.queue))
-        ready, consumers = live.ready, live.consumers
-        if ready is None or consumers is None:  # an unknown count must not be treated as 0
+        live_queue_stats = live_by_queue.get(stats.queue, QueueStats(stats.queue))
+        ready_count, consumers = live_queue_stats.ready, live_queue_stats.consumers
+        if ready_count is None or consumers is None:  # an unknown count must not be treated as 0
             yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
             continue
         # A client that holds an unacknowledged message of a quorum queue counts as one of its consumers.
-        waiting = ready + ((stats.in_flight or 0) if consumers else 0)
+        message_count = ready_count + ((stats.in_flight or 0) if consumers else 0)
         if (owner_and_name := parse_subscription_name(stats.queue)) is not None:
-            subscriptions.setdefault(owner_and_name[1], []).append(waiting + consumers)
-        if waiting and name.kind == "dead":
-            yield Obstacle("deadLetters", stats.queue, f"{pluralize(waiting, 'dead letter')} in {stats.queue}")
-        elif waiting:
-            yield Obstacle("messages", stats.queue, f"{pluralize(waiting, 'message')} in {stats.queue}")
+            subscriptions.setdefault(owner_and_name[1], []).append(message_count + consumers)
+        if message_count and name.kind == "dead":
+            yield Obstacle("deadLetters", stats.queue, f"{pluralize(message_count, 'dead letter')} in {stats.queue}")
+        elif message_count:
+            yield Obstacle("messages", stats.queue, f"{pluralize(message_count, 'message')} in {stats.queue}")
         elif consumers:
             yield Obstacle("instances", stats.queue, f"{pluralize(consumers, 'consumer')} of {stats.queue}")
     for subscription, usage_counts in subscriptions.items():
@@ -148,11 +157,11 @@ def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
 
     The warning cannot be limited to one version, because queue statistics do not show where a delayed message is going.
     """
-    named = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
-    waiting = sum(stats.ready or 0 for stats, name in named if name is not None and name.kind == "delay")
-    if not waiting:
+    parsed_queues = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
+    message_count = sum(stats.ready or 0 for stats, name in parsed_queues if name is not None and name.kind == "delay")
+    if not message_count:
         return ""
     return (
-        f"{pluralize(waiting, 'message')} in the mesh {'is' if waiting == 1 else 'are'} delayed or awaiting a retry; "
+        f"{pluralize(message_count, 'message')} in the mesh {'is' if message_count == 1 else 'are'} delayed or awaiting a retry; "
         "any that are addressed to this version will end up in meshq.lost (`meshq dead list lost`)"
     )

@@ -13,7 +13,7 @@ from meshq.control.errors import ConflictError, NotFoundError
 from meshq.control.registry_cache import RegistryCache, translate_registry_errors
 from meshq.core import names
 from meshq.core.protocol.topology import (
-    PARTITIONS,
+    PARTITION_COUNT,
     is_broadcast_queue,
     parse_subscription_name,
     parse_subscription_queue,
@@ -50,12 +50,12 @@ class SubscriptionState(NamedTuple):
     state: str
 
     @property
-    def ready(self) -> int | None:
+    def ready_count(self) -> int | None:
         counts = [stats.ready for stats in self.queues if stats.ready is not None]
         return sum(counts) if len(counts) == len(self.queues) > 0 else None
 
     @property
-    def consumers(self) -> int | None:
+    def consumer_count(self) -> int | None:
         return _count_consumers(self.queues)
 
     @property
@@ -87,16 +87,16 @@ class SubscriptionAdmin:
     async def preview_removal(self, service: str, name: str) -> dict[str, Any]:
         """Return the result that `remove` would return, or raise the same errors, without removing anything.
 
-        The result's `dropped` count is None if the broker does not report the length of every queue.
+        The result's `dropped_count` count is None if the broker does not report the length of every queue.
         """
         ready_by_queue = {
             queue.queue: queue.ready
-            for subscription in await self._find_unused(service, name)
+            for subscription in await self._find_unused_subscriptions(service, name)
             for queue in subscription.queues
         }
         known_counts = [ready for ready in ready_by_queue.values() if ready is not None]
-        dropped = sum(known_counts) if len(known_counts) == len(ready_by_queue) else None
-        return {"service": service, "name": name, "queues": sorted(ready_by_queue), "dropped": dropped}
+        dropped_count = sum(known_counts) if len(known_counts) == len(ready_by_queue) else None
+        return {"service": service, "name": name, "queues": sorted(ready_by_queue), "dropped": dropped_count}
 
     async def remove(self, service: str, name: str) -> dict[str, Any]:
         """Remove the service's unused subscriptions with this name, and delete their queues.
@@ -105,67 +105,73 @@ class SubscriptionAdmin:
             NotFoundError: The service has no such subscription.
             ConflictError: An instance still uses the subscription.
         """
-        unused = await self._find_unused(service, name)
-        queue_names = sorted({queue.queue for subscription in unused for queue in subscription.queues})
+        unused_subscriptions = await self._find_unused_subscriptions(service, name)
+        queue_names = sorted({queue.queue for subscription in unused_subscriptions for queue in subscription.queues})
         broker = self.get_broker()
-        dropped = sum([await broker.delete_queue(queue) or 0 for queue in queue_names])
-        if consumed := await broker.stats(queue_names):
-            raise ConflictError(f"{consumed[0].queue} was not deleted: stop its consumer and try again")
-        for record in (record for subscription in unused for record in subscription.records):
+        dropped_count = sum([await broker.delete_queue(queue) or 0 for queue in queue_names])
+        if undeleted_queues := await broker.stats(queue_names):
+            raise ConflictError(f"{undeleted_queues[0].queue} was not deleted: stop its consumer and try again")
+        for record in (record for subscription in unused_subscriptions for record in subscription.records):
             await self.registry_cache.registry.remove_subscription(service, record)
-        return {"service": service, "name": name, "queues": queue_names, "dropped": dropped}
+        return {"service": service, "name": name, "queues": queue_names, "dropped": dropped_count}
 
-    async def _find_unused(self, service: str, name: str) -> list[SubscriptionState]:
+    async def _find_unused_subscriptions(self, service: str, name: str) -> list[SubscriptionState]:
         subscriptions = await self._load_states(service)
         matches = [subscription for subscription in subscriptions if subscription.name == name]
         if not matches:
             known_names = ", ".join(sorted({subscription.name for subscription in subscriptions})) or "none"
             raise NotFoundError(f"{service} has no subscription {name!r}; it has: {known_names}")
-        unused = [subscription for subscription in matches if not subscription.is_used]
-        if not unused:
+        unused_subscriptions = [subscription for subscription in matches if not subscription.is_used]
+        if not unused_subscriptions:
             raise ConflictError(
                 f"instances of {service} still use {name}: remove it from their settings (MESHQ_SUBSCRIBE), "
                 f"or have the app delete it (DELETE /v1/subscriptions/{name} at its sidecar)"
             )
-        return unused
+        return unused_subscriptions
 
     async def _load_states(self, service: str | None) -> list[SubscriptionState]:
         snapshot = await self.registry_cache.fetch()
-        listed = {
+        listed_stats_by_queue = {
             item.queue: item
             for item in await self.list_queues() or ()
             if parse_subscription_name(item.queue) is not None
         }
         services = (
-            sorted({*snapshot.services, *(_subscription_key(queue).service for queue in listed)})
+            sorted({*snapshot.services, *(_subscription_key(queue).service for queue in listed_stats_by_queue)})
             if service is None
             else [service]
         )
         with translate_registry_errors():
             records = dict(zip(services, await self.registry_cache.registry.list_subscriptions(services), strict=True))
-        declared: defaultdict[_SubscriptionKey, list[SubscriptionRecord]] = defaultdict(list)
+        records_by_key: defaultdict[_SubscriptionKey, list[SubscriptionRecord]] = defaultdict(list)
         queue_names = {
-            queue for queue in [*listed, *subscription_queues(snapshot)] if _subscription_key(queue).service in records
+            queue
+            for queue in [*listed_stats_by_queue, *get_subscription_queues(snapshot)]
+            if _subscription_key(queue).service in records
         }
         for owner, service_records in records.items():
             for record in sorted(service_records, key=lambda item: item.major):
                 queues = record.declaration.queues(owner)
-                declared[
+                records_by_key[
                     _subscription_key(queues[0]) if queues else _SubscriptionKey(owner, record.subscription.name)
                 ].append(record)
                 queue_names.update(queues)
         # The listing is a few seconds old, so a queue without consumers is checked again.
-        trusted = {
-            queue for queue in queue_names & listed.keys() if listed[queue].consumers or is_broadcast_queue(queue)
+        queues_with_reliable_stats = {
+            queue
+            for queue in queue_names & listed_stats_by_queue.keys()
+            if listed_stats_by_queue[queue].consumers or is_broadcast_queue(queue)
         }
-        live_stats = await self.get_broker().stats(sorted(queue_names - trusted))
+        live_stats = await self.get_broker().stats(sorted(queue_names - queues_with_reliable_stats))
         stats: defaultdict[_SubscriptionKey, list[QueueStats]] = defaultdict(list)
-        for item in [*(listed[queue] for queue in trusted), *live_stats]:
+        for item in [*(listed_stats_by_queue[queue] for queue in queues_with_reliable_stats), *live_stats]:
             stats[_subscription_key(item.queue)].append(item)
-        return [_build_state(key, declared[key], stats[key], snapshot) for key in sorted({*declared, *stats})]
+        return [
+            _build_state(key, records_by_key[key], stats[key], snapshot) for key in sorted({*records_by_key, *stats})
+        ]
 
 
-def subscription_queues(snapshot: Snapshot) -> list[str]:
+def get_subscription_queues(snapshot: Snapshot) -> list[str]:
     """Return the durable subscription queues in the snapshot, for use when the broker cannot list its queues."""
     queues: list[str] = []
     for name, service in snapshot.services.items():
@@ -184,26 +190,39 @@ class _SubscriptionKey(NamedTuple):
 
     service: str
     name: str
-    base: str = ""
+    base_queue_name: str = ""
     is_partitioned: bool = False
 
 
 def _subscription_key(queue: str) -> _SubscriptionKey:
-    if (parsed := parse_subscription_queue(queue)) is not None:
-        return _SubscriptionKey(parsed.service, parsed.name, parsed.base, parsed.partition is not None)
+    if (subscription_queue := parse_subscription_queue(queue)) is not None:
+        return _SubscriptionKey(
+            subscription_queue.service,
+            subscription_queue.name,
+            subscription_queue.base_name,
+            subscription_queue.partition is not None,
+        )
     return _SubscriptionKey(*parse_subscription_name(queue) or ("", ""))
 
 
 def _build_state(
     key: _SubscriptionKey, records: Sequence[SubscriptionRecord], stats: Sequence[QueueStats], snapshot: Snapshot
 ) -> SubscriptionState:
-    shares = _compute_shares(key, snapshot) if key.base else dict.fromkeys((record.major for record in records), 1.0)
+    shares = (
+        _compute_shares(key, snapshot)
+        if key.base_queue_name
+        else dict.fromkeys((record.major for record in records), 1.0)
+    )
     state = _classify_state(key.service, shares, records, _count_consumers(stats), snapshot)
     return SubscriptionState(key.service, key.name, records, shares, stats, state)
 
 
 def _compute_shares(key: _SubscriptionKey, snapshot: Snapshot) -> dict[int, float]:
-    queues = [partition_queue(key.base, p) for p in range(PARTITIONS)] if key.is_partitioned else [key.base]
+    queues = (
+        [partition_queue(key.base_queue_name, p) for p in range(PARTITION_COUNT)]
+        if key.is_partitioned
+        else [key.base_queue_name]
+    )
     weights = Counter[int]()
     for queue in queues:
         weights.update(get_queue_consumers(queue, snapshot))
@@ -252,7 +271,7 @@ def _subscription_row(subscription: SubscriptionState) -> dict[str, Any]:
         "event": None if definition is None else str(definition.events),
         "mode": None if definition is None else definition.mode.value,
         "path": None if definition is None else definition.path,
-        "ready": subscription.ready,
-        "consumers": subscription.consumers,
+        "ready": subscription.ready_count,
+        "consumers": subscription.consumer_count,
         "state": subscription.state,
     }

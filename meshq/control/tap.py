@@ -21,17 +21,17 @@ from meshq.control.sidecar_client import (
     has_fields,
     query_sidecars,
 )
-from meshq.core.diagnostics.tap import MAX_MESSAGES_PER_POLL, make_permit, parse_tap_filter
+from meshq.core.diagnostics.tap import MAX_MESSAGES_PER_POLL, make_tap_authorization, parse_tap_filter
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import Headers
-from meshq.core.protocol.message import is_valid_id
+from meshq.core.protocol.message import is_valid_message_id
 from meshq.core.registry.instances import Instance
 from meshq.core.registry.views import format_unix_ms
 from meshq.interfaces import BroadcastChannel, Clock
 
 MAX_TAPPED_INSTANCES = 100
 """The maximum number of instances that one poll of a tap queries. In a larger mesh, a subset is queried."""
-PERMIT_TTL_MS = 120_000
+TAP_TOKEN_TTL_MS = 120_000
 
 _OPTIONAL_STR = (str, NoneType)
 _MESSAGE_FIELDS: dict[str, tuple[type, ...]] = {
@@ -63,7 +63,7 @@ class TapCollector:
         self._registry_cache = registry_cache
         self._clock = clock
         self._secret = secrets.token_bytes(32)
-        self._permit_expiry_ms: dict[str, int] = {}
+        self._token_expiry_ms_by_service: dict[str, int] = {}
         """Maps each service to the mesh time until which its sidecars accept this collector's tap token."""
 
     async def poll(self, query: Mapping[str, str]) -> dict[str, Any]:
@@ -74,41 +74,47 @@ class TapCollector:
             UnavailableError: No registry snapshot is available.
             RegistryUnavailableError: The tap's access tokens could not be sent to the sidecars.
         """
-        if not is_valid_id(query["tap"]):
+        if not is_valid_message_id(query["tap"]):
             raise problem_error(Code.BAD_REQUEST, "tap: choose a name that consists of letters and digits")
         with as_problem_error(Code.BAD_REQUEST):
             tap_filter = parse_tap_filter(query)
         instances = get_queryable_instances(await self._registry_cache.fetch())
         # The tapped service's instances come first; the id keeps the sample of the others stable.
         instances.sort(key=lambda instance: (instance.service != tap_filter.name, instance.id))
-        queried = instances[:MAX_TAPPED_INSTANCES]
-        await self._renew_permits({instance.service for instance in queried})
-        responses = await query_sidecars(self._send_request, queried, f"/tap?{urlencode(query)}", self._token_header)
-        messages, omitted, unresponsive = [], 0, []
-        for instance in queried:
+        queried_instances = instances[:MAX_TAPPED_INSTANCES]
+        await self._renew_tap_tokens({instance.service for instance in queried_instances})
+        responses = await query_sidecars(
+            self._send_request, queried_instances, f"/tap?{urlencode(query)}", self._token_header
+        )
+        messages, omitted_count, unresponsive_instances = [], 0, []
+        for instance in queried_instances:
             response = responses.get(format_instance_name(instance), {})
             if _is_valid_response(response):
                 messages += _extract_messages(instance, response["messages"])
-                omitted += response["omitted"]
+                omitted_count += response["omitted"]
             else:
-                unresponsive.append(format_instance_name(instance))
+                unresponsive_instances.append(format_instance_name(instance))
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
         return {
             "messages": [{**message, "at": format_unix_ms(message["at"])} for message in messages],
-            "omitted": omitted,
-            "instances": len(queried) - len(unresponsive),
-            "unresponsive": sorted(unresponsive),
-            "notQueried": len(instances) - len(queried),
+            "omitted": omitted_count,
+            "instances": len(queried_instances) - len(unresponsive_instances),
+            "unresponsive": sorted(unresponsive_instances),
+            "notQueried": len(instances) - len(queried_instances),
         }
 
-    async def _renew_permits(self, services: Iterable[str]) -> None:
+    async def _renew_tap_tokens(self, services: Iterable[str]) -> None:
         now = self._clock.mesh_ms()
-        due = sorted(name for name in services if self._permit_expiry_ms.get(name, 0) < now + PERMIT_TTL_MS // 2)
-        if due:
-            expires_at_ms = now + PERMIT_TTL_MS
-            permits = [make_permit(name, self._derive_token(name), expires_at_ms) for name in due]
-            await self._registry_cache.registry.broadcast(BroadcastChannel.TAP_PERMITS, permits)
-            self._permit_expiry_ms |= dict.fromkeys(due, expires_at_ms)
+        services_to_renew = sorted(
+            name for name in services if self._token_expiry_ms_by_service.get(name, 0) < now + TAP_TOKEN_TTL_MS // 2
+        )
+        if services_to_renew:
+            expires_at_ms = now + TAP_TOKEN_TTL_MS
+            token_grants = [
+                make_tap_authorization(name, self._derive_token(name), expires_at_ms) for name in services_to_renew
+            ]
+            await self._registry_cache.registry.broadcast(BroadcastChannel.TAP_PERMITS, token_grants)
+            self._token_expiry_ms_by_service |= dict.fromkeys(services_to_renew, expires_at_ms)
 
     def _derive_token(self, service: str) -> str:
         return hmac.new(self._secret, service.encode(), "sha256").hexdigest()

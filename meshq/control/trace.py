@@ -23,7 +23,7 @@ from meshq.control.sidecar_client import (
 from meshq.control.trace_timeline import Rows, Step, build_trace
 from meshq.core.diagnostics.journal import MIN_ID_PREFIX_LENGTH, Journal, matches_id
 from meshq.core.errors import Code, ProblemError, problem_error
-from meshq.core.protocol.message import is_valid_id
+from meshq.core.protocol.message import is_valid_message_id
 from meshq.core.registry.instances import Snapshot
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock
@@ -33,7 +33,7 @@ class JournalSteps(NamedTuple):
     """The journal entries of one message, collected from all instances."""
 
     steps: list[Step]
-    unresponsive: list[str]
+    unresponsive_instances: list[str]
     """The instances that did not respond."""
 
 
@@ -54,23 +54,23 @@ class TraceCollector:
     clock: Clock
 
     async def get_trace(self, message_id: str) -> dict[str, Any]:
-        if not is_valid_id(message_id):
+        if not is_valid_message_id(message_id):
             raise problem_error(
                 Code.BAD_REQUEST, f"{message_id[:80]!r} is not a valid message id (see the Meshq-Message-Id header)"
             )
-        collected = await self._collect_steps(message_id)
-        dead_letters = await self._find_dead_letters(message_id, collected)
-        candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*collected.steps, *dead_letters)}
+        journal_steps = await self._collect_steps(message_id)
+        dead_letters = await self._find_dead_letters(message_id, journal_steps)
+        candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*journal_steps.steps, *dead_letters)}
         if not candidate_ids:
-            raise NotFoundError(_format_not_found(message_id, collected.unresponsive))
+            raise NotFoundError(_format_not_found(message_id, journal_steps.unresponsive_instances))
         if message_id not in candidate_ids and len(candidate_ids) > 1:
             raise problem_error(
                 Code.BAD_REQUEST, f"the id prefix {message_id} matches several messages: use a longer prefix"
             )
         full_id = message_id if message_id in candidate_ids else candidate_ids.pop()
         if full_id != message_id:  # the result store can only be queried by full id
-            collected = await self._collect_steps(full_id)
-        steps = [step for step in collected.steps if _strip_callback_suffix(step["id"]) == full_id]
+            journal_steps = await self._collect_steps(full_id)
+        steps = [step for step in journal_steps.steps if _strip_callback_suffix(step["id"]) == full_id]
         dead_letters = [
             dead_letter for dead_letter in dead_letters if _strip_callback_suffix(dead_letter["id"]) == full_id
         ]
@@ -80,7 +80,7 @@ class TraceCollector:
             queues = ()
         return {
             **build_trace(full_id, steps, dead_letters, queues, self.clock.mesh_ms()),
-            "unresponsive": collected.unresponsive,
+            "unresponsive": journal_steps.unresponsive_instances,
         }
 
     async def _collect_steps(self, message_id: str) -> JournalSteps:
@@ -88,7 +88,10 @@ class TraceCollector:
         local_steps = self.journal.find_steps(message_id, self.clock.monotonic(), self.clock.mesh_ms())
         steps: list[Step] = [{**step, "by": SERVICE} for step in local_steps]
         instances = get_queryable_instances(await self.get_snapshot())
-        responses, unresponsive = await query_sidecars(self.send_request, instances, f"/trace/{message_id}"), []
+        responses, unresponsive_instances = (
+            await query_sidecars(self.send_request, instances, f"/trace/{message_id}"),
+            [],
+        )
         for instance_name in map(format_instance_name, instances):
             response = responses.get(instance_name)
             if isinstance(response, list) and all(isinstance(step, dict) for step in response):
@@ -98,16 +101,16 @@ class TraceCollector:
                     if _is_valid_step(step) and matches_id(step["id"], message_id)
                 ]
             else:
-                unresponsive.append(instance_name)
-        return JournalSteps(steps, sorted(unresponsive))
+                unresponsive_instances.append(instance_name)
+        return JournalSteps(steps, sorted(unresponsive_instances))
 
-    async def _find_dead_letters(self, message_id: str, collected: JournalSteps) -> list[dict[str, Any]]:
+    async def _find_dead_letters(self, message_id: str, journal_steps: JournalSteps) -> list[dict[str, Any]]:
         """Return the message's dead letters, searching only the topics that can have any."""
-        sent = [step for step in collected.steps if step["step"] == "sent"]
-        if sent and not any(step["durable"] for step in sent):
+        sent_steps = [step for step in journal_steps.steps if step["step"] == "sent"]
+        if sent_steps and not any(step["durable"] for step in sent_steps):
             return []
         attempts = sorted(
-            (step for step in collected.steps if step["step"] in ("tried", "dead")), key=lambda step: step["at"]
+            (step for step in journal_steps.steps if step["step"] in ("tried", "dead")), key=lambda step: step["at"]
         )
         last_decisions = {step["topic"]: step.get("decision") for step in attempts}
         topics = (
@@ -122,7 +125,7 @@ class TraceCollector:
                     await self.get_dead_letters().list_details(topic, DeadLetterFilter(frozenset([message_id])), False)
                 ).rows
             except UnavailableError:
-                collected.unresponsive.append("the broker (dead letters)")
+                journal_steps.unresponsive_instances.append("the broker (dead letters)")
                 break
             except ProblemError as error:
                 if error.problem.code not in NO_DEAD_LETTER_QUEUE_CODES:
@@ -133,31 +136,48 @@ class TraceCollector:
 NO_DEAD_LETTER_QUEUE_CODES = (Code.UNKNOWN_SERVICE, Code.BAD_REQUEST)
 """The error codes that listing dead letters raises for a topic that has no dead-letter queue or is malformed."""
 
-_TEXT, _NUMBER, _FLAG = (str,), (int, float), (bool,)
-_OPTIONAL_NUMBER, _OPTIONAL_TEXT, _CODE = (*_NUMBER, NoneType), (*_TEXT, NoneType), (int, str, NoneType)
-_COMMON_FIELDS: dict[str, tuple[type, ...]] = {"id": _TEXT, "at": (int,), "topic": _TEXT}
+_TEXT_TYPES, _NUMBER_TYPES, _BOOL_TYPES = (str,), (int, float), (bool,)
+_OPTIONAL_NUMBER_TYPES, _OPTIONAL_TEXT_TYPES, _STATUS_CODE_TYPES = (
+    (*_NUMBER_TYPES, NoneType),
+    (*_TEXT_TYPES, NoneType),
+    (int, str, NoneType),
+)
+_COMMON_FIELDS: dict[str, tuple[type, ...]] = {"id": _TEXT_TYPES, "at": (int,), "topic": _TEXT_TYPES}
 _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
-    "sent": {**_COMMON_FIELDS, "seconds": _NUMBER, "code": _TEXT, "request": _TEXT, "durable": _FLAG, "dueAt": _NUMBER},
+    "sent": {
+        **_COMMON_FIELDS,
+        "seconds": _NUMBER_TYPES,
+        "code": _TEXT_TYPES,
+        "request": _TEXT_TYPES,
+        "durable": _BOOL_TYPES,
+        "dueAt": _NUMBER_TYPES,
+    },
     "tried": {
         **_COMMON_FIELDS,
-        "seconds": _NUMBER,
-        "attempt": _NUMBER,
-        "replays": _NUMBER,
-        "code": _CODE,
-        "decision": _TEXT,
-        "retryAt": _OPTIONAL_NUMBER,
-        "sentAt": _OPTIONAL_NUMBER,
-        "fetchedAt": _NUMBER,
+        "seconds": _NUMBER_TYPES,
+        "attempt": _NUMBER_TYPES,
+        "replays": _NUMBER_TYPES,
+        "code": _STATUS_CODE_TYPES,
+        "decision": _TEXT_TYPES,
+        "retryAt": _OPTIONAL_NUMBER_TYPES,
+        "sentAt": _OPTIONAL_NUMBER_TYPES,
+        "fetchedAt": _NUMBER_TYPES,
     },
     "spooled": _COMMON_FIELDS,
-    "repeated": {**_COMMON_FIELDS, "detail": _TEXT},
-    "dead": {**_COMMON_FIELDS, "detail": _TEXT},
-    "left": {**_COMMON_FIELDS, "detail": _TEXT},
-    "result": {**_COMMON_FIELDS, "detail": _TEXT},
+    "repeated": {**_COMMON_FIELDS, "detail": _TEXT_TYPES},
+    "dead": {**_COMMON_FIELDS, "detail": _TEXT_TYPES},
+    "left": {**_COMMON_FIELDS, "detail": _TEXT_TYPES},
+    "result": {**_COMMON_FIELDS, "detail": _TEXT_TYPES},
     "waited-for": _COMMON_FIELDS,
-    "at-app": {**_COMMON_FIELDS, "attempt": _NUMBER},
+    "at-app": {**_COMMON_FIELDS, "attempt": _NUMBER_TYPES},
     "fetched": _COMMON_FIELDS,
-    "record": {"id": _TEXT, "at": (int,), "status": _TEXT, "code": _CODE, "reason": _OPTIONAL_TEXT},
+    "record": {
+        "id": _TEXT_TYPES,
+        "at": (int,),
+        "status": _TEXT_TYPES,
+        "code": _STATUS_CODE_TYPES,
+        "reason": _OPTIONAL_TEXT_TYPES,
+    },
 }
 """The required fields of each kind of step. Unknown kinds, from newer versions of meshq, are ignored."""
 
@@ -172,13 +192,15 @@ def _strip_callback_suffix(message_id: str) -> str:
     return message_id.removesuffix("-callback").removesuffix("-failed")
 
 
-def _format_not_found(message_id: str, unresponsive: list[str]) -> str:
+def _format_not_found(message_id: str, unresponsive_instances: list[str]) -> str:
     length_hint = (
         f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
         if len(message_id) < MIN_ID_PREFIX_LENGTH
         else ""
     )
-    unresponsive_hint = f"; {pluralize(len(unresponsive), 'instance')} did not respond" if unresponsive else ""
+    unresponsive_hint = (
+        f"; {pluralize(len(unresponsive_instances), 'instance')} did not respond" if unresponsive_instances else ""
+    )
     return (
         f"message {message_id} not found: a sidecar keeps only its last few thousand messages, the result of a "
         f"durable call is stored for an hour, and no dead letter has this id{length_hint}{unresponsive_hint}"

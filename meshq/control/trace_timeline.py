@@ -68,11 +68,11 @@ def build_trace(
         chronological order, each with a `text`.
     """
     data = _TraceData(message_id, steps, dead_letters, queues, now_ms)
-    sent, history = data.sent_step, data.history
+    sent_step, history = data.sent_step, data.history
     outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))
     request, topic = None, next((step["topic"] for step in steps if step.get("topic")), None)
-    if sent is not None:
-        request, topic = sent["request"], sent["topic"]
+    if sent_step is not None:
+        request, topic = sent_step["request"], sent_step["topic"]
     elif dead_letters:
         request, topic = (
             f"{dead_letters[0].get('method') or ''} {dead_letters[0]['path'] or ''}".strip(),
@@ -94,16 +94,16 @@ def build_trace(
 def _step_sort_key(step: Step) -> tuple[bool, int, int]:
     """Return the key that sorts steps by time.
 
-    The `sent` step always sorts first, because the sender's clock may be ahead of the receiver's.
+    The `sent_step` step always sorts first, because the sender's clock may be ahead of the receiver's.
     """
     return step["step"] != "sent", step["at"], _HISTORY_STEPS.index(step["step"])
 
 
 def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
     seconds = step["seconds"] if has_fields(step, {"seconds": (int, float)}) else None
-    common: dict[str, Any] = {"at": format_unix_ms(step["at"]), "seconds": seconds, "step": step["step"]}
+    common_fields: dict[str, Any] = {"at": format_unix_ms(step["at"]), "seconds": seconds, "step": step["step"]}
     details: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "decision") if name in step}
-    return {**common, "by": step["by"] or None, **details, "text": _describe_step(step, message_id)}
+    return {**common_fields, "by": step["by"] or None, **details, "text": _describe_step(step, message_id)}
 
 
 def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[Step]:
@@ -111,26 +111,28 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
 
     Time spent in a dead-letter queue does not count.
     """
-    enqueued: dict[str, tuple[int, int]] = {}
+    last_enqueue_by_topic: dict[str, tuple[int, int]] = {}
     """Maps each topic to the message's replay count and the time at which it last re-entered that topic's queue."""
     for step in history:
         if step["step"] == "replayed":
-            enqueued = {topic: (replays + 1, step["at"]) for topic, (replays, _) in enqueued.items()}
+            last_enqueue_by_topic = {
+                topic: (replays + 1, step["at"]) for topic, (replays, _) in last_enqueue_by_topic.items()
+            }
         if step["step"] != "tried" or step["id"] != message_id:
             continue
         topic, replays = step["topic"], step["replays"]
         first_enqueued_ms = step["fetchedAt"] if replays else step["sentAt"] or step["fetchedAt"]
-        previous_replays, started_ms = enqueued.get(topic, (replays, first_enqueued_ms))
+        previous_replays, started_ms = last_enqueue_by_topic.get(topic, (replays, first_enqueued_ms))
         if previous_replays != replays:
             started_ms = step["fetchedAt"]
         started_ms = min(started_ms, step["at"])
         seconds = (step["at"] - started_ms) / 1000
         yield {"id": message_id, "step": "waited", "at": started_ms, "seconds": seconds, "by": "", "topic": topic}
         # An attempt may fail within its first millisecond; the next wait must still sort after it.
-        enqueued[topic] = replays, max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
+        last_enqueue_by_topic[topic] = replays, max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
 
 
-_DECISION_SUFFIXES = {
+_NEXT_ACTION_SUFFIXES = {
     "retry": "; scheduled for a retry",
     "dead": "; no further attempts",
     "requeued": "; requeued without counting against the retry limit",
@@ -175,14 +177,14 @@ def _describe_attempt(step: Step) -> str:
     code, decision = step["code"], step["decision"]
     if code is None:
         return _NOT_STARTED_TEXTS.get(decision, "not started")
-    replay = f" after replay {step['replays']}" if step["replays"] else ""
+    replay_suffix = f" after replay {step['replays']}" if step["replays"] else ""
     result = f"the app returned {code}" if isinstance(code, int) else f"no response from the app ({code})"
-    return f"attempt {step['attempt']}{replay}: {result}{_DECISION_SUFFIXES.get(decision, '')}"
+    return f"attempt {step['attempt']}{replay_suffix}: {result}{_NEXT_ACTION_SUFFIXES.get(decision, '')}"
 
 
 def _describe_callback(step: Step) -> str:
     result = f"returned {step['code']}" if isinstance(step["code"], int) else "did not respond"
-    return f"the result was posted to the app, which {result}{_DECISION_SUFFIXES.get(step['then'], '')}"
+    return f"the result was posted to the app, which {result}{_NEXT_ACTION_SUFFIXES.get(step['then'], '')}"
 
 
 def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
@@ -236,22 +238,25 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
 
 def _outcome_without_delivery(data: _TraceData) -> _Outcome:
     """Derive the outcome of a message that has no recorded delivery to any instance."""
-    record = next((step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None)
-    if record is not None:
-        reason = record["reason"] or f"returned {record['code']}"
+    result_record = next(
+        (step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None
+    )
+    if result_record is not None:
+        reason = result_record["reason"] or f"returned {result_record['code']}"
         return _Outcome(
-            "done" if record["status"] == "done" else "failed", f"the request is {record['status']}: {reason}"
+            "done" if result_record["status"] == "done" else "failed",
+            f"the request is {result_record['status']}: {reason}",
         )
-    sent = data.sent_step
-    if sent is None:
+    sent_step = data.sent_step
+    if sent_step is None:
         topic = next((step["topic"] for step in data.steps if step["step"] == "waited-for"), "")
         return _Outcome("waiting", _describe_queues(topic, data) if topic else "accepted; no delivery is recorded")
-    if not sent["durable"] or not sent["code"].isdigit():
-        succeeded = sent["code"] < "4" or sent["code"] == "no-subscriber"
-        return _Outcome("done" if succeeded else "failed", _describe_send(sent))
-    if sent["dueAt"] > data.now_ms:
-        return _Outcome("waiting", f"delayed until {format_unix_ms(sent['dueAt'])}, as requested by the sender")
-    return _Outcome("waiting", _describe_queues(sent["topic"], data))
+    if not sent_step["durable"] or not sent_step["code"].isdigit():
+        succeeded = sent_step["code"] < "4" or sent_step["code"] == "no-subscriber"
+        return _Outcome("done" if succeeded else "failed", _describe_send(sent_step))
+    if sent_step["dueAt"] > data.now_ms:
+        return _Outcome("waiting", f"delayed until {format_unix_ms(sent_step['dueAt'])}, as requested by the sender")
+    return _Outcome("waiting", _describe_queues(sent_step["topic"], data))
 
 
 def _describe_queues(topic: str, data: _TraceData) -> str:

@@ -4,6 +4,6 @@ _MAX_DOUBLINGS = 64
 """The cap on the backoff exponent. It is enough to reach any maximum delay, and prevents a float overflow."""
 
 
-def backoff_seconds(doublings: int, initial: float, maximum: float) -> float:
-    """Return `initial * 2**doublings`, but at most `maximum`. Both durations are in seconds."""
-    return min(initial * 2.0 ** min(doublings, _MAX_DOUBLINGS), maximum)
+def backoff_seconds(doublings: int, initial_seconds: float, max_seconds: float) -> float:
+    """Return `initial * 2**doublings`, but at most `max_seconds`. Both durations are in seconds."""
+    return min(initial_seconds * 2.0 ** min(doublings, _MAX_DOUBLINGS), max_seconds)

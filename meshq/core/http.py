@@ -128,7 +128,7 @@ class RequestFailure(NamedTuple):
     detail: str
     status: int | None = None
     """The HTTP status if the app's response was too large to deliver, otherwise None."""
-    possible_starts: int = 1
+    possible_start_count: int = 1
     """How many times the app may have started the request: 2 if it was resent after a keep-alive connection broke."""
 
 
@@ -187,26 +187,26 @@ MAX_METHOD_LENGTH = 32
 MAX_HEADER_NAME_BYTES = 1024
 """The maximum length of a header name. Without it, a sender could fill the name caches with huge entries."""
 
-_IS_TOKEN = bytes(re.fullmatch(TOKEN_PATTERN, bytes((byte,))) is not None for byte in range(256))
-_IS_CONTROL = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in range(256))
+_TOKEN_CHAR_TABLE = bytes(re.fullmatch(TOKEN_PATTERN, bytes((byte,))) is not None for byte in range(256))
+_CONTROL_CHAR_TABLE = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in range(256))
 """Tables for bytes.translate: 1 for a matching byte, else 0. Several times faster than a regular expression."""
-_PATH = re.compile(rb"/" + TARGET_CHAR_PATTERN + rb"*")
-_HOST = re.compile(rb"(?:(?:[\w\-.~!$&'()*+,;=]|%[0-9A-Fa-f]{2})+|\[([0-9A-Fa-f:.]+)\])(?::([0-9]{0,5}))?")
+_PATH_REGEX = re.compile(rb"/" + TARGET_CHAR_PATTERN + rb"*")
+_HOST_REGEX = re.compile(rb"(?:(?:[\w\-.~!$&'()*+,;=]|%[0-9A-Fa-f]{2})+|\[([0-9A-Fa-f:.]+)\])(?::([0-9]{0,5}))?")
 MAX_HOST_BYTES = 255 + len(":65535")
 """The maximum length of a host with its port (RFC 3986 section 3.2.2)."""
 
 
 def is_valid_method(method: bytes) -> bool:
-    return 0 < len(method) <= MAX_METHOD_LENGTH and 0 not in method.translate(_IS_TOKEN)
+    return 0 < len(method) <= MAX_METHOD_LENGTH and 0 not in method.translate(_TOKEN_CHAR_TABLE)
 
 
 def is_valid_path(path: bytes) -> bool:
-    return _PATH.fullmatch(path) is not None
+    return _PATH_REGEX.fullmatch(path) is not None
 
 
 def is_valid_target(target: bytes, method: bytes) -> bool:
     """Return whether `target` is valid in a request to an app: a path, or `*` with OPTIONS."""
-    return _PATH.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
+    return _PATH_REGEX.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
 
 
 def is_valid_host(value: bytes) -> bool:
@@ -220,7 +220,7 @@ def is_valid_host(value: bytes) -> bool:
 
 @lru_cache(maxsize=1024)  # the same few hosts come with every request
 def _matches_host(value: bytes) -> bool:
-    match = _HOST.fullmatch(value)
+    match = _HOST_REGEX.fullmatch(value)
     if match is None or int(match[2] or 0) > 65535:
         return False
     if match[1] is not None:
@@ -236,21 +236,21 @@ def to_origin_form(target: bytes) -> bytes:
     if target.startswith(b"/") or target == b"*":
         return target
     rest = target[target.find(b"://") + 3 :]
-    ends = [index for index in (rest.find(b"/"), rest.find(b"?")) if index >= 0]
-    path = rest[min(ends, default=len(rest)) :]
+    authority_end_indexes = [index for index in (rest.find(b"/"), rest.find(b"?")) if index >= 0]
+    path = rest[min(authority_end_indexes, default=len(rest)) :]
     return path if path.startswith(b"/") else b"/" + path
 
 
 def are_valid_header_names(names: list[bytes]) -> bool:
-    joined = b"".join(names)
-    if len(joined) > MAX_HEADER_NAME_BYTES and max(map(len, names)) > MAX_HEADER_NAME_BYTES:
+    joined_names = b"".join(names)
+    if len(joined_names) > MAX_HEADER_NAME_BYTES and max(map(len, names)) > MAX_HEADER_NAME_BYTES:
         return False
-    return 0 not in joined.translate(_IS_TOKEN) and all(names)
+    return 0 not in joined_names.translate(_TOKEN_CHAR_TABLE) and all(names)
 
 
 def has_control_chars(data: bytes) -> bool:
     """Return whether `data` has a control character other than a tab, which no header may contain."""
-    return 1 in data.translate(_IS_CONTROL)
+    return 1 in data.translate(_CONTROL_CHAR_TABLE)
 
 
 HOP_BY_HOP_HEADERS = frozenset(
@@ -274,12 +274,14 @@ _PROTECTED_HEADERS = frozenset(
 
 TRACE_CONTEXT_HEADERS = frozenset({b"traceparent", b"tracestate"})
 """The headers of W3C Trace Context."""
-_TRACE_FIELDS = rb"-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
+_TRACEPARENT_FIELDS_PATTERN = rb"-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
 # Version 00 ends after these fields; later versions may continue after a hyphen; ff is invalid.
-_TRACEPARENT = re.compile(rb"00" + _TRACE_FIELDS + rb"|(?!00|ff)[0-9a-f]{2}" + _TRACE_FIELDS + rb"(-.*)?")
+_TRACEPARENT_REGEX = re.compile(
+    rb"00" + _TRACEPARENT_FIELDS_PATTERN + rb"|(?!00|ff)[0-9a-f]{2}" + _TRACEPARENT_FIELDS_PATTERN + rb"(-.*)?"
+)
 
 
-_FORWARD, _INSPECT, _STRIP, _CONNECTION, _CONTROL = range(5)
+_ACTION_FORWARD, _ACTION_INSPECT, _ACTION_STRIP, _ACTION_CONNECTION, _ACTION_CONTROL = range(5)
 
 _INSPECTED_HEADERS = frozenset(
     {b"host", b"origin", b"traceparent", b"idempotency-key", b"prefer", b"x-forwarded-prefix"}
@@ -293,17 +295,17 @@ _CGI_NAME_TABLE = bytes.maketrans(b"-.", b"__")
 
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> tuple[int, bytes]:
-    """Return how `split_headers` treats a header, such as `_FORWARD` or `_STRIP`, and its lower-case name."""
-    lowered = name.lower()
-    if lowered == b"connection":
-        return _CONNECTION, lowered
-    if lowered in _STRIPPED_HEADERS:
-        return _STRIP, lowered
-    if lowered.startswith(b"meshq-"):
-        return _CONTROL, lowered
-    if lowered.translate(_CGI_NAME_TABLE).startswith(b"meshq_"):
-        return _STRIP, lowered
-    return (_INSPECT if lowered in _INSPECTED_HEADERS else _FORWARD), lowered
+    """Return how `split_headers` treats a header, such as `_ACTION_FORWARD` or `_ACTION_STRIP`, and its lower-case name."""
+    lowercase_name = name.lower()
+    if lowercase_name == b"connection":
+        return _ACTION_CONNECTION, lowercase_name
+    if lowercase_name in _STRIPPED_HEADERS:
+        return _ACTION_STRIP, lowercase_name
+    if lowercase_name.startswith(b"meshq-"):
+        return _ACTION_CONTROL, lowercase_name
+    if lowercase_name.translate(_CGI_NAME_TABLE).startswith(b"meshq_"):
+        return _ACTION_STRIP, lowercase_name
+    return (_ACTION_INSPECT if lowercase_name in _INSPECTED_HEADERS else _ACTION_FORWARD), lowercase_name
 
 
 class SplitHeaders(NamedTuple):
@@ -311,9 +313,9 @@ class SplitHeaders(NamedTuple):
 
     headers: Headers
     """The end-to-end headers."""
-    control: dict[bytes, bytes]
+    control_headers: dict[bytes, bytes]
     """The `Meshq-*` header values by lower-case name. If a header is repeated, its last value is used."""
-    inspected: dict[bytes, bytes]
+    inspected_headers: dict[bytes, bytes]
     """The values of the headers that the sidecar reads (`_INSPECTED_HEADERS`), by lower-case name.
 
     If a header is repeated, its first value is used.
@@ -322,45 +324,45 @@ class SplitHeaders(NamedTuple):
 
 def split_headers(headers: Headers) -> SplitHeaders:
     """Separate end-to-end headers from `Meshq-*` control headers, and drop hop-by-hop headers."""
-    forwarded: Headers = []
-    control: dict[bytes, bytes] = {}
-    inspected: dict[bytes, bytes] = {}
+    forwarded_headers: Headers = []
+    control_headers: dict[bytes, bytes] = {}
+    inspected_headers: dict[bytes, bytes] = {}
     connection_options: list[bytes] | None = None
     for pair in headers:
-        kind, name = _classify_header(pair[0])
-        if kind <= _INSPECT:
-            forwarded.append(pair)
-            if kind:
-                inspected.setdefault(name, pair[1])
-        elif kind == _CONTROL:
-            control[name] = pair[1]
-        elif kind == _CONNECTION:
+        action, name = _classify_header(pair[0])
+        if action <= _ACTION_INSPECT:
+            forwarded_headers.append(pair)
+            if action:
+                inspected_headers.setdefault(name, pair[1])
+        elif action == _ACTION_CONTROL:
+            control_headers[name] = pair[1]
+        elif action == _ACTION_CONNECTION:
             connection_options = (connection_options or []) + pair[1].lower().split(b",")
     if connection_options is not None:
-        forwarded = _strip_connection_options(forwarded, connection_options)
-    return SplitHeaders(forwarded, control, inspected)
+        forwarded_headers = _strip_connection_options(forwarded_headers, connection_options)
+    return SplitHeaders(forwarded_headers, control_headers, inspected_headers)
 
 
-def filter_response_headers(headers: Headers, keep_length: bool) -> Headers:
+def filter_response_headers(headers: Headers, keep_content_length: bool) -> Headers:
     """Return a response's end-to-end headers.
 
-    Set `keep_length` for a response to HEAD or a 304, whose Content-Length describes a body that is not sent.
+    Set `keep_content_length` for a response to HEAD or a 304, whose Content-Length describes a body that is not sent.
     """
-    forwarded = split_headers(headers).headers
-    if keep_length:
-        forwarded += [pair for pair in headers if pair[0].lower() == b"content-length"]
-    return forwarded
+    forwarded_headers = split_headers(headers).headers
+    if keep_content_length:
+        forwarded_headers += [pair for pair in headers if pair[0].lower() == b"content-length"]
+    return forwarded_headers
 
 
 def _strip_connection_options(headers: Headers, connection_options: list[bytes]) -> Headers:
-    stripped = {name.strip() for name in connection_options} - _PROTECTED_HEADERS - _INSPECTED_HEADERS
+    names_to_strip = {name.strip() for name in connection_options} - _PROTECTED_HEADERS - _INSPECTED_HEADERS
     return (
-        [pair for pair in headers if pair[0].lower() not in stripped]
-        if stripped - {b"close", b"keep-alive"}
+        [pair for pair in headers if pair[0].lower() not in names_to_strip]
+        if names_to_strip - {b"close", b"keep-alive"}
         else headers
     )
 
 
 def is_valid_traceparent(value: bytes | None) -> bool:
     """Return whether `value` is a valid `traceparent` (W3C Trace Context level 1, section 3.2)."""
-    return value is not None and len(value) <= 200 and _TRACEPARENT.fullmatch(value) is not None
+    return value is not None and len(value) <= 200 and _TRACEPARENT_REGEX.fullmatch(value) is not None

@@ -45,13 +45,13 @@ def get_client_id(text: str) -> str:
     return str(address if address.version == 4 else int(address) >> 64)
 
 
-def is_forbidden(address: str) -> bool:
+def is_forbidden_address(address: str) -> bool:
     """Return whether an IP literal, or an IPv4 address embedded in it, is on the SSRF deny list."""
-    parsed = ip_address(address.partition("%")[0])
-    return _is_forbidden(parsed) or any(map(_is_forbidden, _embedded_ipv4_addresses(parsed)))
+    parsed_address = ip_address(address.partition("%")[0])
+    return _is_on_deny_list(parsed_address) or any(map(_is_on_deny_list, _embedded_ipv4_addresses(parsed_address)))
 
 
-def _is_forbidden(address: IPv4Address | IPv6Address) -> bool:
+def _is_on_deny_list(address: IPv4Address | IPv6Address) -> bool:
     return (
         address.is_loopback
         or address.is_link_local

@@ -15,18 +15,18 @@ OPERATOR_NAME = "meshq-control"
 
 MAX_EVENT_NAME_LENGTH = 120
 MAX_INSTANCE_ID_LENGTH = 63
-MAX_MAJOR = 2**31 - 1
+MAX_MAJOR_VERSION = 2**31 - 1
 
 SERVICE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
 EVENT_PATTERN = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*"
 
-_SERVICE = re.compile(SERVICE_PATTERN, re.ASCII)
-_EVENT = re.compile(EVENT_PATTERN, re.ASCII)
-_MAJOR = re.compile(r"0|[1-9][0-9]{0,9}", re.ASCII)
-_HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^:@/?#\[\]\\\s]*))(?::[0-9]{0,5})?", re.ASCII)
-_POD = re.compile(r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}", re.ASCII)
+_SERVICE_REGEX = re.compile(SERVICE_PATTERN, re.ASCII)
+_EVENT_REGEX = re.compile(EVENT_PATTERN, re.ASCII)
+_MAJOR_VERSION_REGEX = re.compile(r"0|[1-9][0-9]{0,9}", re.ASCII)
+_HOST_REGEX = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^:@/?#\[\]\\\s]*))(?::[0-9]{0,5})?", re.ASCII)
+_POD_NAME_REGEX = re.compile(r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}", re.ASCII)
 """Matches the name of a Deployment's pod. Kubernetes builds its random suffixes from these characters."""
-_VERSION_LIKE = re.compile(r"v[0-9]+", re.ASCII)
+_VERSION_LABEL_REGEX = re.compile(r"v[0-9]+", re.ASCII)
 # SemVer 2.0.0, the expression that semver.org suggests (section "Is there a suggested regular expression").
 SEMVER_PATTERN = (
     r"(0|[1-9]\d*)\.(0|[1-9]\d*)\.(0|[1-9]\d*)"
@@ -64,19 +64,19 @@ def parse_version(text: str) -> Version:
     if match is None:
         raise InvalidNameError(f"{text[:128]!r} is not a SemVer version such as 2.3.1")
     major, minor, patch, prerelease, build = match.groups()
-    if max(len(major), len(minor), len(patch)) > 10 or int(major) > MAX_MAJOR:
+    if max(len(major), len(minor), len(patch)) > 10 or int(major) > MAX_MAJOR_VERSION:
         raise InvalidNameError(f"version {text!r} has a major, minor or patch number that is too large")
     return Version(int(major), int(minor), int(patch), tuple(prerelease.split(".")) if prerelease else (), build or "")
 
 
 def parse_major(text: str) -> int:
-    if _MAJOR.fullmatch(text) is None or int(text) > MAX_MAJOR:
+    if _MAJOR_VERSION_REGEX.fullmatch(text) is None or int(text) > MAX_MAJOR_VERSION:
         raise InvalidNameError(f"{text[:40]!r} is not a major version such as 2")
     return int(text)
 
 
 def validate_service_name(text: str) -> str:
-    if _SERVICE.fullmatch(text) is None:
+    if _SERVICE_REGEX.fullmatch(text) is None:
         raise InvalidNameError(
             f"{text[:80]!r} is not a service name: use up to 40 lower-case letters, digits and hyphens, "
             "starting with a letter and not ending with a hyphen"
@@ -87,7 +87,7 @@ def validate_service_name(text: str) -> str:
 
 
 def validate_event_name(text: str) -> str:
-    if len(text) > MAX_EVENT_NAME_LENGTH or _EVENT.fullmatch(text) is None:
+    if len(text) > MAX_EVENT_NAME_LENGTH or _EVENT_REGEX.fullmatch(text) is None:
         raise InvalidNameError(
             f"{text[:130]!r} is not an event name: use dotted lower-case labels, "
             f"at most {MAX_EVENT_NAME_LENGTH} characters"
@@ -107,8 +107,12 @@ def validate_instance_id(text: str) -> str:
 
 def sanitize_instance_id(text: str) -> str:
     """Turn any text into an instance id."""
-    cleaned = re.sub(r"[^a-z0-9-]", "-", text.lower(), flags=re.ASCII)[:MAX_INSTANCE_ID_LENGTH]
-    return f"i-{cleaned}"[:MAX_INSTANCE_ID_LENGTH] if not cleaned or _VERSION_LIKE.fullmatch(cleaned) else cleaned
+    sanitized_text = re.sub(r"[^a-z0-9-]", "-", text.lower(), flags=re.ASCII)[:MAX_INSTANCE_ID_LENGTH]
+    return (
+        f"i-{sanitized_text}"[:MAX_INSTANCE_ID_LENGTH]
+        if not sanitized_text or _VERSION_LABEL_REGEX.fullmatch(sanitized_text)
+        else sanitized_text
+    )
 
 
 def make_instance_id(host: str, random_base32: str) -> str:
@@ -119,7 +123,7 @@ def make_instance_id(host: str, random_base32: str) -> str:
 
 def infer_workload(pod: str) -> str:
     """Return the Deployment name in a pod name (`orders` for `orders-7d9f8c6b5d-kxm2q`), or "" if there is none."""
-    match = _POD.fullmatch(pod)
+    match = _POD_NAME_REGEX.fullmatch(pod)
     return "" if match is None else match[1]
 
 
@@ -150,7 +154,7 @@ def bare_host(host: str) -> str | None:
     Returns:
         None if the header is malformed, such as `localhost:x@evil.com`.
     """
-    match = _HOST.fullmatch(host.lower()) if host.isascii() else None
+    match = _HOST_REGEX.fullmatch(host.lower()) if host.isascii() else None
     if match is None:
         return None
     return match[1] if match[2] is None else match[2].removesuffix(".")
@@ -180,15 +184,15 @@ def parse_host(host: str, domain: str) -> HostName | None:
 
 
 def _parse_labels(name: str, host: str) -> HostName:
-    first, dot, rest = name.partition(".")
+    first_label, dot, rest = name.partition(".")
     if not dot:
         return HostName(validate_service_name(name))
     if "." in rest:
         raise InvalidNameError(f"{host[:100]!r} has too many labels for a mesh host name")
     service = validate_service_name(rest)
-    if _VERSION_LIKE.fullmatch(first):
-        return HostName(service, major=parse_major(first[1:]))
-    return HostName(service, instance=validate_instance_id(first))
+    if _VERSION_LABEL_REGEX.fullmatch(first_label):
+        return HostName(service, major=parse_major(first_label[1:]))
+    return HostName(service, instance=validate_instance_id(first_label))
 
 
 class EventAddress(NamedTuple):
@@ -208,8 +212,8 @@ class EventAddress(NamedTuple):
 
 def parse_event(text: str) -> EventAddress:
     """Parse `<event>[@<major>]`. The default major version is 1."""
-    name, at, major = text.partition("@")
-    return EventAddress(validate_event_name(name), parse_major(major) if at else 1)
+    name, at_sign, major = text.partition("@")
+    return EventAddress(validate_event_name(name), parse_major(major) if at_sign else 1)
 
 
 def parse_host_port(text: str, default_port: int) -> tuple[str, int]:

@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshq.core.names import MAX_MAJOR, InvalidNameError, Version, parse_version, validate_service_name
+from meshq.core.names import MAX_MAJOR_VERSION, InvalidNameError, Version, parse_version, validate_service_name
 
 MAX_SELECTOR_LENGTH = 100
 MAX_COMPARATORS = 8
 
-_PARTIAL = re.compile(r"(0|[1-9]\d{0,9})(?:\.(0|[1-9]\d{0,9}))?", re.ASCII)
+_PARTIAL_VERSION_REGEX = re.compile(r"(0|[1-9]\d{0,9})(?:\.(0|[1-9]\d{0,9}))?", re.ASCII)
 _COMPARATOR = re.compile(r"(\^|~|>=|<=|>|<|=)?(.+)", re.ASCII | re.DOTALL)
 
 _SortKey = tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]
@@ -29,10 +29,10 @@ class VersionBound(NamedTuple):
     inclusive: bool
 
     def matches(self, key: _SortKey) -> bool:
-        edge = self.version.sort_key()
-        if key == edge:
+        bound_key = self.version.sort_key()
+        if key == bound_key:
             return self.inclusive
-        return key > edge if self.is_lower else key < edge
+        return key > bound_key if self.is_lower else key < bound_key
 
 
 class Selector(NamedTuple):
@@ -72,9 +72,9 @@ class Address(NamedTuple):
 @lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly
 def parse_address(text: str) -> Address:
     """Parse an address such as `orders`, `orders@2` or `orders@^2.1`. Raise InvalidNameError if it is invalid."""
-    service, at, selector = text.partition("@")
+    service, at_sign, selector = text.partition("@")
     validate_service_name(service)
-    return Address(service, parse_selector(selector) if at else None)
+    return Address(service, parse_selector(selector) if at_sign else None)
 
 
 def major_selector(major: int) -> Selector:
@@ -94,9 +94,9 @@ def parse_selector(text: str) -> Selector:
     bounds: list[VersionBound] = []
     for part in parts:
         bounds += _parse_comparator(part.strip(" "), text)
-    partial = _PARTIAL.fullmatch(text)
-    if partial and partial[2] is None:
-        return major_selector(int(partial[1]))
+    partial_version_match = _PARTIAL_VERSION_REGEX.fullmatch(text)
+    if partial_version_match and partial_version_match[2] is None:
+        return major_selector(int(partial_version_match[1]))
     return Selector(text, tuple(bounds))
 
 
@@ -114,7 +114,7 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
                 else (_lower_bound(floor), VersionBound(floor, is_lower=False, inclusive=True))
             )
         case "^":
-            return _lower_bound(floor), _upper_bound(_caret_end(floor, operand))
+            return _lower_bound(floor), _upper_bound(_caret_range_end(floor, operand))
         case "~":
             return _lower_bound(floor), _upper_bound(ceiling or Version(floor.major, floor.minor + 1, 0))
         case ">=":
@@ -132,12 +132,12 @@ def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | No
 
     The upper end is None for a full version. For example, `2.1` gives (2.1.0, 2.2.0).
     """
-    partial = _PARTIAL.fullmatch(text)
+    partial_version_match = _PARTIAL_VERSION_REGEX.fullmatch(text)
     try:
-        if partial is None:
+        if partial_version_match is None:
             return parse_version(text), None
-        major, minor = int(partial[1]), partial[2]
-        if major > MAX_MAJOR:
+        major, minor = int(partial_version_match[1]), partial_version_match[2]
+        if major > MAX_MAJOR_VERSION:
             raise InvalidNameError("the major version is too large")
     except InvalidNameError:
         raise InvalidNameError(
@@ -148,11 +148,11 @@ def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | No
     return Version(major, int(minor), 0), Version(major, int(minor) + 1, 0)
 
 
-def _caret_end(floor: Version, operand: str) -> Version:
+def _caret_range_end(floor: Version, operand: str) -> Version:
     """Return the first version incompatible with `floor`. As in npm, the leftmost non-zero part must not change."""
-    if floor.major > 0 or (_PARTIAL.fullmatch(operand) and "." not in operand):
+    if floor.major > 0 or (_PARTIAL_VERSION_REGEX.fullmatch(operand) and "." not in operand):
         return Version(floor.major + 1, 0, 0)
-    if floor.minor > 0 or _PARTIAL.fullmatch(operand):
+    if floor.minor > 0 or _PARTIAL_VERSION_REGEX.fullmatch(operand):
         return Version(0, floor.minor + 1, 0)
     return Version(0, 0, floor.patch + 1)
 

@@ -21,7 +21,7 @@ _PATH_WITHOUT_QUERY = re.compile(rb"[^?#]*")
 _COOKIE_PATH = re.compile(rb"""(;[ \t]*path[ \t]*=[ \t]*"?)(/[^;"]*)""", re.IGNORECASE)
 
 
-class Mount(NamedTuple):
+class PathMount(NamedTuple):
     """The information needed to rewrite the URLs in the response to a path-based call."""
 
     prefix: bytes
@@ -40,16 +40,16 @@ def has_rewritable_headers(headers: Headers) -> bool:
     return _SET_COOKIE in names or not names.isdisjoint(_LOCATION_HEADERS)
 
 
-def add_mount_prefix(headers: Headers, mount: Mount) -> Headers:
+def add_mount_prefix(headers: Headers, mount: PathMount) -> Headers:
     """Add the mount prefix to the app's own URLs in Location and Content-Location, and to cookie paths."""
-    rewritten = []
+    rewritten_headers = []
     for name, value in headers:
         if name.lower() in _LOCATION_HEADERS:
             value = _rewrite_url(value, mount)
         elif name.lower() == _SET_COOKIE:
             value = _COOKIE_PATH.sub(lambda match: match[1] + _with_prefix(match[2], mount.prefix), value)
-        rewritten.append((name, value))
-    return rewritten
+        rewritten_headers.append((name, value))
+    return rewritten_headers
 
 
 def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
@@ -59,13 +59,14 @@ def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
     caller's Host header, or None for localhost.
     """
     authority = re.escape(host) if host else rb"localhost(?::\d+)?"
-    mounted = re.compile(rb"\A((?:(?:https?:)?//%b)?)/v1/call/[^/?#]+(?=/)" % authority)
+    prefixed_url_regex = re.compile(rb"\A((?:(?:https?:)?//%b)?)/v1/call/[^/?#]+(?=/)" % authority)
     return [
-        (name, mounted.sub(rb"\1", value) if name.lower() in _LOCATION_HEADERS else value) for name, value in headers
+        (name, prefixed_url_regex.sub(rb"\1", value) if name.lower() in _LOCATION_HEADERS else value)
+        for name, value in headers
     ]
 
 
-def _rewrite_url(url: bytes, mount: Mount) -> bytes:
+def _rewrite_url(url: bytes, mount: PathMount) -> bytes:
     origin = _URL_ORIGIN.match(url)
     assert origin is not None
     host, path = origin[1], url[origin.end() :]
@@ -87,8 +88,8 @@ def _with_prefix(path: bytes, prefix: bytes) -> bytes:
 
     The comparison ignores differences in percent-encoding.
     """
-    bare = _PATH_WITHOUT_QUERY.match(path)
-    assert bare is not None
-    if unquote_to_bytes(bare[0] + b"/").startswith(unquote_to_bytes(prefix + b"/")):
+    path_match = _PATH_WITHOUT_QUERY.match(path)
+    assert path_match is not None
+    if unquote_to_bytes(path_match[0] + b"/").startswith(unquote_to_bytes(prefix + b"/")):
         return path
     return prefix + (path if path.startswith(b"/") else b"/" + path)

@@ -18,19 +18,19 @@ class MappingReader:
     """Parses a mapping key by key and collects the errors.
 
     Args:
-        raw: The decoded YAML or JSON value.
+        raw_mapping: The decoded YAML or JSON value.
         keys: The allowed keys. Any other key is an error.
-        example: A valid mapping, shown in the error if `raw` is not a mapping.
+        example: A valid mapping, shown in the error if `raw_mapping` is not a mapping.
 
     Raises:
-        MappingValidationError: `raw` is not a mapping.
+        MappingValidationError: `raw_mapping` is not a mapping.
     """
 
-    def __init__(self, raw: object, keys: tuple[str, ...], example: str) -> None:
-        if not isinstance(raw, Mapping):
+    def __init__(self, raw_mapping: object, keys: tuple[str, ...], example: str) -> None:
+        if not isinstance(raw_mapping, Mapping):
             raise MappingValidationError([("", f"expected a map such as {example}")])
-        self._mapping = raw
-        self.errors = [(abbreviate(key), _unknown_key_message(key, keys)) for key in raw if key not in keys]
+        self._mapping = raw_mapping
+        self.errors = [(abbreviate(key), _unknown_key_message(key, keys)) for key in raw_mapping if key not in keys]
 
     def get(self, key: str, parse: Callable[[Any], _T], default: _T) -> _T:
         """Return the parsed value of `key`, or `default` if it is missing, null or invalid. Record any error."""
@@ -57,7 +57,7 @@ class MappingReader:
 def parse_each(
     items: Iterable[Any],
     parse: Callable[[Any], _T],
-    find_conflicts: Callable[[list[_T]], list[str]] = lambda found: [],
+    find_conflicts: Callable[[list[_T]], list[str]] = lambda parsed_items_so_far: [],
     error_prefix: Callable[[int, Any], str] = lambda number, item: "",
 ) -> tuple[_T, ...]:
     """Parse every item of a list.
@@ -71,22 +71,22 @@ def parse_each(
     Raises:
         ValueError: There are invalid items or conflicts. The message lists all of them.
     """
-    parsed, errors = [], []
+    parsed_items, errors = [], []
     for number, item in enumerate(items, 1):
         try:
-            parsed.append(parse(item))
+            parsed_items.append(parse(item))
         except ValueError as error:
             errors.append(f"{error_prefix(number, item)}{error}")
-    errors += find_conflicts(parsed)
+    errors += find_conflicts(parsed_items)
     if errors:
         raise ValueError("; ".join(errors))
-    return tuple(parsed)
+    return tuple(parsed_items)
 
 
 def _prefix_errors(key: str, error: ValueError) -> list[tuple[str, str]]:
     """Return the errors of the value at `key`, which may be a nested mapping, with their full key paths."""
     errors = error.errors if isinstance(error, MappingValidationError) else [("", str(error))]
-    return [(f"{key}.{inner}" if inner else key, message) for inner, message in errors]
+    return [(f"{key}.{inner_key}" if inner_key else key, message) for inner_key, message in errors]
 
 
 def abbreviate(value: object) -> str:

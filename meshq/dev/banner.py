@@ -5,16 +5,16 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from meshq.control import DEFAULT_URL
-from meshq.dev.plan import PORT_STEP, Plan, PlannedReplica
+from meshq.dev.plan import REPLICA_PORT_STEP, Plan, PlannedReplica
 
 Row = tuple[str, ...]
 
 HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "INTERCEPTS")
 
 
-def format_banner(plan: Plan, file: Path, control_url: str, bold: Callable[[str], str]) -> Iterable[str]:
+def format_banner(plan: Plan, file: Path, control_url: str, format_bold: Callable[[str], str]) -> Iterable[str]:
     display_path = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
-    yield bold(f"mesh {plan.mesh}") + f": {format_summary(plan)}, from {display_path}"
+    yield format_bold(f"mesh {plan.mesh}") + f": {format_summary(plan)}, from {display_path}"
     yield (
         f"broker {_format_server_url(plan.broker)}, registry {_format_server_url(plan.registry)}, "
         f"control API {control_url}"
@@ -23,23 +23,23 @@ def format_banner(plan: Plan, file: Path, control_url: str, bold: Callable[[str]
     yield from format_table(plan)
     yield ""
     control_option = "" if control_url == DEFAULT_URL else f" --control {control_url}"
-    serving = next((spec for spec in plan.replicas if spec.port is not None), None)
+    server_replica = next((spec for spec in plan.replicas if spec.port is not None), None)
     sidecar_port = next((spec.sidecar_port for spec in plan.replicas if spec.is_initial), None)
-    if serving is not None:
-        yield f"call one:  {_format_call_example(serving.app.service, sidecar_port, control_option)}"
-    if variables := sorted({variable for spec in plan.replicas for variable in spec.urls}):
+    if server_replica is not None:
+        yield f"call one:  {_format_call_example(server_replica.app.service, sidecar_port, control_option)}"
+    if variables := sorted({variable for spec in plan.replicas for variable in spec.service_urls}):
         yield f"from apps: ${', $'.join(variables)}"
     yield f"inspect:   {control_url}    or  meshq services{control_option}    or  meshq queues{control_option}"
     yield ""
 
 
 def format_summary(plan: Plan) -> str:
-    apps, max_replicas = len(plan.replicas_by_app), len(plan.replicas)
-    initial_replicas = sum(spec.is_initial for spec in plan.replicas)
-    text = "1 app" if apps == 1 else f"{apps} apps"
-    if initial_replicas < max_replicas:
-        return f"{text} in {initial_replicas} to {max_replicas} replicas"
-    return text if apps == max_replicas else f"{text} in {max_replicas} replicas"
+    app_count, max_replicas = len(plan.replicas_by_app), len(plan.replicas)
+    initial_replica_count = sum(spec.is_initial for spec in plan.replicas)
+    text = "1 app" if app_count == 1 else f"{app_count} apps"
+    if initial_replica_count < max_replicas:
+        return f"{text} in {initial_replica_count} to {max_replicas} replicas"
+    return text if app_count == max_replicas else f"{text} in {max_replicas} replicas"
 
 
 def format_table(plan: Plan) -> Iterable[str]:
@@ -67,27 +67,27 @@ def _format_row(spec: PlannedReplica) -> Row:
 
 
 def _format_scaled_row(specs: Sequence[PlannedReplica]) -> Row:
-    first = specs[0]
-    name = f"{first.name}, {first.app.initial_replicas}..{len(specs)} replicas"
+    first_replica = specs[0]
+    name = f"{first_replica.name}, {first_replica.app.initial_replicas}..{len(specs)} replicas"
     ports = _format_port_range([spec.port for spec in specs if spec.port is not None])
     return (
         name,
-        str(first.app.version),
+        str(first_replica.app.version),
         _format_port_range([spec.sidecar_port for spec in specs]),
         ports,
-        _format_intercepts(first),
+        _format_intercepts(first_replica),
     )
 
 
 def _format_intercepts(spec: PlannedReplica) -> str:
-    return ", ".join(f"{port} for {address}" for port, address in spec.shared_ports.items())
+    return ", ".join(f"{port} for {address}" for port, address in spec.shared_intercept_ports.items())
 
 
 def _format_port_range(ports: Sequence[int]) -> str:
-    """Format ports that are `PORT_STEP` apart as a range, such as `3600..3640`."""
+    """Format ports that are `REPLICA_PORT_STEP` apart as a range, such as `3600..3640`."""
     if len(ports) == 1:
         return str(ports[0])
-    evenly_spaced = ports == list(range(ports[0], ports[-1] + 1, PORT_STEP))
+    evenly_spaced = ports == list(range(ports[0], ports[-1] + 1, REPLICA_PORT_STEP))
     return f"{ports[0]}..{ports[-1]}" if evenly_spaced else "one per replica"
 
 

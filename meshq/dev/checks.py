@@ -17,25 +17,25 @@ from meshq.dev.plan import Plan, PlannedReplica
 from meshq.settings import SettingError
 
 SHELL = "/bin/sh"
-_ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
+_ENV_ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 MAX_LISTED_PORTS = 6
 """Maximum number of ports listed in one message."""
 
 
-class _Port(NamedTuple):
+class _RequiredPort(NamedTuple):
     host: str
     number: int
     owner: str
     setting: str
 
 
-def find_free_port(preferred: int, taken: frozenset[int]) -> int:
-    if preferred not in taken and preferred <= 65535 and _can_listen("127.0.0.1", preferred):
-        return preferred
+def find_free_port(preferred_port: int, taken_ports: frozenset[int]) -> int:
+    if preferred_port not in taken_ports and preferred_port <= 65535 and _can_listen("127.0.0.1", preferred_port):
+        return preferred_port
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as probe_socket:
-            port: int = probe_socket.getsockname()[1]
-        if port not in taken:
+        with socket.create_server(("127.0.0.1", 0)) as temporary_socket:
+            port: int = temporary_socket.getsockname()[1]
+        if port not in taken_ports:
             return port
 
 
@@ -54,18 +54,18 @@ def check_directories_and_commands(plan: Plan) -> list[SettingError]:
 
 def check_ports(specs: Iterable[PlannedReplica], control_port: int = 0) -> list[str]:
     """Return one error message per process that occupies a port needed by these replicas or the control API."""
-    ports_by_process: dict[str, list[_Port]] = {}
-    for port in _required_ports(specs, control_port):
+    ports_by_process: dict[str, list[_RequiredPort]] = {}
+    for port in _iter_required_ports(specs, control_port):
         if not _can_listen(port.host, port.number):
             ports_by_process.setdefault(_describe_port_owner(port.number), []).append(port)
     return [_format_port_conflict(process, ports) for process, ports in ports_by_process.items()]
 
 
-def _format_port_conflict(process: str, ports: list[_Port]) -> str:
+def _format_port_conflict(process_description: str, ports: list[_RequiredPort]) -> str:
     port_list = abbreviate_list((f"{port.number} ({port.owner})" for port in ports), MAX_LISTED_PORTS)
     summary = f"ports {port_list} are in use" if len(ports) > 1 else f"port {port_list} is in use"
     settings = ", ".join(dict.fromkeys(port.setting for port in ports))
-    return f"{summary} by {process or 'another process'}: stop that process, or change {settings}"
+    return f"{summary} by {process_description or 'another process'}: stop that process, or change {settings}"
 
 
 def build_command_line(command: str) -> str:
@@ -81,7 +81,7 @@ def parse_executable(command: str) -> str:
         tokens = shlex.split(command)
     except ValueError:
         return ""
-    while tokens and (_ASSIGNMENT.match(tokens[0]) or tokens[0] == "exec"):
+    while tokens and (_ENV_ASSIGNMENT.match(tokens[0]) or tokens[0] == "exec"):
         tokens.pop(0)
     return tokens[0] if tokens and not re.search(r"[$`()&;|<>{}*?\[\]]", tokens[0]) else ""
 
@@ -99,20 +99,20 @@ def _is_on_path(executable: str, spec: PlannedReplica) -> bool:
     return result.returncode == 0
 
 
-def _required_ports(specs: Iterable[PlannedReplica], control_port: int) -> Iterator[_Port]:
+def _iter_required_ports(specs: Iterable[PlannedReplica], control_port: int) -> Iterator[_RequiredPort]:
     if control_port:
-        yield _Port("127.0.0.1", control_port, "the control API", "--control-port")
+        yield _RequiredPort("127.0.0.1", control_port, "the control API", "--control-port")
     for spec in specs:
         service = spec.app.service
-        yield _Port("127.0.0.1", spec.sidecar_port, f"the sidecar of {spec.label}", f"sidecarPort of {service}")
-        yield _Port("0.0.0.0", spec.admin_port, f"the admin port of {spec.label}", f"sidecarPort of {service}")
-        yield _Port("127.0.0.1", spec.dns_port, f"the mesh DNS of {spec.label}", f"sidecarPort of {service}")
+        yield _RequiredPort("127.0.0.1", spec.sidecar_port, f"the sidecar of {spec.label}", f"sidecarPort of {service}")
+        yield _RequiredPort("0.0.0.0", spec.admin_port, f"the admin port of {spec.label}", f"sidecarPort of {service}")
+        yield _RequiredPort("127.0.0.1", spec.dns_port, f"the mesh DNS of {spec.label}", f"sidecarPort of {service}")
         for port in spec.intercept:
-            yield _Port("127.0.0.1", port, f"intercepted for {spec.label}", f"intercept of {service}")
+            yield _RequiredPort("127.0.0.1", port, f"intercepted for {spec.label}", f"intercept of {service}")
         for port in spec.settings.host_ports:
-            yield _Port("127.0.0.1", port, f"a host port of {spec.label}", f"sidecar.hostPorts of {service}")
+            yield _RequiredPort("127.0.0.1", port, f"a host port of {spec.label}", f"sidecar.hostPorts of {service}")
         if spec.port is not None:
-            yield _Port("127.0.0.1", spec.port, f"the app {spec.label}", f"port of {service}")
+            yield _RequiredPort("127.0.0.1", spec.port, f"the app {spec.label}", f"port of {service}")
 
 
 def _can_listen(host: str, port: int) -> bool:
@@ -133,16 +133,16 @@ def _describe_port_owner(port: int) -> str:
     return ""
 
 
-def get_listening_ports(session: int) -> list[int] | None:
+def get_listening_ports(session_id: int) -> list[int] | None:
     """Return the ports on which the processes of a POSIX session listen, or None on a system without /proc."""
     if not Path("/proc/net/tcp").exists():
         return None
-    listeners = _read_listening_sockets()
+    ports_by_socket = _read_listening_sockets()
     ports = {
         port
         for process in _list_processes()
-        if _read_session_id(process) == session
-        for port in map(listeners.get, _read_open_sockets(process))
+        if _read_session_id(process) == session_id
+        for port in map(ports_by_socket.get, _read_open_sockets(process))
         if port
     }
     return sorted(ports)
@@ -151,9 +151,9 @@ def get_listening_ports(session: int) -> list[int] | None:
 def _read_listening_sockets() -> dict[str, int]:
     """Return the port of every listening TCP socket on this machine, keyed by `socket:[inode]`."""
     rows: list[list[str]] = []
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+    for table_path in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError):
-            rows += map(str.split, Path(table).read_text().splitlines()[1:])
+            rows += map(str.split, Path(table_path).read_text().splitlines()[1:])
     return {f"socket:[{row[9]}]": int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == "0A"}
 
 
@@ -161,18 +161,18 @@ def _list_processes() -> Iterator[Path]:
     return (process for process in Path("/proc").iterdir() if process.name.isdigit())
 
 
-def _read_open_sockets(process: Path) -> set[str]:
+def _read_open_sockets(process_dir: Path) -> set[str]:
     """Return the targets of a process's file descriptors, skipping those that this user cannot read."""
     sockets = set()
     with suppress(OSError):
-        for descriptor in (process / "fd").iterdir():
+        for descriptor in (process_dir / "fd").iterdir():
             with suppress(OSError):  # the descriptor has been closed
                 sockets.add(os.readlink(descriptor))
     return sockets
 
 
-def _read_session_id(process: Path) -> int | None:
+def _read_session_id(process_dir: Path) -> int | None:
     try:
-        return int((process / "stat").read_text().rpartition(")")[2].split()[3])
+        return int((process_dir / "stat").read_text().rpartition(")")[2].split()[3])
     except OSError:
         return None

@@ -31,10 +31,10 @@ from meshq.dev.process import RestartPolicy
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel, did_you_mean
 from meshq.formats.scaling_policy import ScalingTargets
-from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching
+from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching_pattern
 from meshq.formats.yaml_file import YamlDocument
 from meshq.settings import InvalidSettingsError, SettingError
-from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, parse_values
+from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, SETTING_RULES, camel_case, parse_values
 
 MAX_REPLICAS = 50
 """Maximum number of replicas of one app."""
@@ -46,7 +46,7 @@ apps:
     command: python3 orders.py    # it listens on $PORT
 """
 
-APP_KEYS = {
+APP_KEYS_BY_SETTING = {
     "service": "service",
     "service_version": "version",
     "app_port": "port",
@@ -56,7 +56,7 @@ APP_KEYS = {
     "subscribe": "subscribe",
 }
 """Maps each `Settings` field that has an equivalent key in an app's entry in mesh.yaml to that key."""
-SHARED_KEYS = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry"}
+TOP_LEVEL_KEYS_BY_SETTING = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry"}
 """Maps a `Settings` field to the top-level key that sets it for all sidecars."""
 
 
@@ -124,9 +124,9 @@ def _url_validator(schemes: tuple[str, ...], example: str) -> AfterValidator:
 BrokerUrl = Annotated[str, _url_validator(BROKER_SCHEMES, "amqp://user:password@host/vhost")]
 RegistryUrl = Annotated[str, _url_validator(REGISTRY_SCHEMES, "redis://host:6379/0")]
 EnvValue = Annotated[str, BeforeValidator(_parse_env_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
-_PARSED_SEPARATELY = WithJsonSchema({})
+_UNCONSTRAINED_SCHEMA = WithJsonSchema({})
 """Marks values that the sidecar's own parsers validate. scripts/docs/schemas.py adds their schemas."""
-PodOnly = SkipJsonSchema[Annotated[Any, BeforeValidator(_reject_pod_only)]]
+PodOnlySetting = SkipJsonSchema[Annotated[Any, BeforeValidator(_reject_pod_only)]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ class SidecarBlock:
 
     values: Mapping[str, Any] = field(default_factory=dict)
     """The parsed value of each setting in the block."""
-    lines: Mapping[str, int | None] = field(default_factory=dict)
+    line_numbers: Mapping[str, int | None] = field(default_factory=dict)
     """The line number of each setting in mesh.yaml."""
 
 
@@ -166,11 +166,11 @@ class App(StrictModel):
     """
     replicas: Annotated[int, integer(1, MAX_REPLICAS)] = 1
     """The number of replicas, each with its own sidecar. Ignored if `scale` is set."""
-    health: Annotated[str, matching(r"(/\S*)?", "a path such as /healthz")] = ""
+    health: Annotated[str, matching_pattern(r"(/\S*)?", "a path such as /healthz")] = ""
     """The path of the app's HTTP health probe. By default, the probe is a TCP connect."""
     intercept: dict[Port, ServiceAddress] = Field(default_factory=dict)
     """Maps localhost ports to the services that they forward to: `{8081: billing@1}`. Ports must be unique."""
-    subscribe: Annotated[tuple[Subscription, ...], _PARSED_SEPARATELY] = ()
+    subscribe: Annotated[tuple[Subscription, ...], _UNCONSTRAINED_SCHEMA] = ()
     """Events to post to the app: `{event: orders.placed, path: /on/placed}`.
 
     The keys `name`, `mode`, `filter` and `from` work as in `/v1/subscriptions`. If `broker` is RabbitMQ, you can also
@@ -178,14 +178,14 @@ class App(StrictModel):
     """
     env: dict[Annotated[str, AfterValidator(_validate_env_name)], EnvValue] = Field(default_factory=dict)
     """Environment variables for the app, in addition to those of `meshq dev`. They do not apply to the sidecar."""
-    sidecar: Annotated[SkipValidation[SidecarBlock], _PARSED_SEPARATELY] = SidecarBlock()
+    sidecar: Annotated[SkipValidation[SidecarBlock], _UNCONSTRAINED_SCHEMA] = SidecarBlock()
     """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
     restart: RestartPolicy = RestartPolicy.ON_FAILURE
     """When to restart the command after it exits. Replicas of an app with `scale` are always restarted."""
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The autoscaling policy, used instead of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
-    host_ports: PodOnly = None
-    dns_capture: PodOnly = None
+    host_ports: PodOnlySetting = None
+    dns_capture: PodOnlySetting = None
     proxy: bool = False
     """Whether to set `HTTP_PROXY` for the app, so that it can reach `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, integer(1, 65533)] | None = None
@@ -248,13 +248,13 @@ def parse_mesh_file(text: str) -> MeshFile:
     document = YamlDocument(text, "mesh:, broker: and apps:")
     errors: list[SettingError] = []
     try:
-        mesh = document.validate(MeshFile, document.get())
+        mesh_file = document.validate(MeshFile, document.get())
     except InvalidSettingsError as error:
         errors = error.errors
     apps = tuple(_parse_apps(document, errors))
     if errors:
         raise InvalidSettingsError(sorted(errors, key=lambda error: error.line or 0))
-    return mesh.model_copy(update={"apps": apps})
+    return mesh_file.model_copy(update={"apps": apps})
 
 
 def format_location(app: App, index: int, key: str) -> str:
@@ -276,67 +276,67 @@ def _parse_apps(document: YamlDocument, errors: list[SettingError]) -> Iterator[
         except InvalidSettingsError as error:
             errors += error.errors
         else:
-            yield _merge_sidecar(app, index, written_keys, errors)
+            yield _merge_sidecar_block(app, index, written_keys, errors)
 
 
 def _parse_sidecar_block(
     block: Any, document: YamlDocument, app_index: int, errors: list[SettingError]
 ) -> SidecarBlock:
     """Parse an app's `sidecar:` block with the rules of the sidecar's own settings file."""
-    base = ("apps", app_index, "sidecar")
+    base_location = ("apps", app_index, "sidecar")
     if block is not None and not isinstance(block, dict):
-        errors.append(document.error_at(base, "must be a map such as {appTimeout: 10m, appConcurrency: 1}"))
+        errors.append(document.error_at(base_location, "must be a map such as {appTimeout: 10m, appConcurrency: 1}"))
         return SidecarBlock()
-    names_by_key = {camel_case(name): name for name in RULES}
+    names_by_key = {camel_case(name): name for name in SETTING_RULES}
     values: dict[str, Any] = {}
-    lines = {}
+    line_numbers = {}
     for key, value in (block or {}).items():
         name, key_errors = names_by_key.get(key), list[SettingError]()
         if name is None:
             hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
             key_errors.append(SettingError("", f"no such setting{hint}"))
-        elif name in SHARED_KEYS:
-            shared_key = SHARED_KEYS[name]
-            shared = document.get(shared_key) or MeshFile.model_fields[shared_key].default
-            if str(value).removesuffix(":") != str(shared).removesuffix(":"):  # `embedded` has two spellings
+        elif name in TOP_LEVEL_KEYS_BY_SETTING:
+            shared_key = TOP_LEVEL_KEYS_BY_SETTING[name]
+            shared_value = document.get(shared_key) or MeshFile.model_fields[shared_key].default
+            if str(value).removesuffix(":") != str(shared_value).removesuffix(":"):  # `embedded` has two spellings
                 message = f"differs from `{shared_key}:` at the top of the file, which all apps share: set it there"
                 key_errors.append(SettingError("", message))
         else:
             values |= parse_values({name: value}, key_errors)
-            lines[name] = document.find_line((*base, key))
+            line_numbers[name] = document.find_line((*base_location, key))
             if name in ("port", "admin_port", "dns_port") and values.get(name) == 0:
                 key_errors.append(SettingError("", "`meshq dev` needs a fixed port: use a number above 0"))
-        errors += [document.error_at((*base, key), error.message) for error in key_errors]
-    return SidecarBlock(values, lines)
+        errors += [document.error_at((*base_location, key), error.message) for error in key_errors]
+    return SidecarBlock(values, line_numbers)
 
 
-def _merge_sidecar(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
+def _merge_sidecar_block(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
     """Copy `sidecar:` settings such as `appPort` to the equivalent app keys (`port`), and report conflicts."""
-    fields = {info.alias: name for name, info in App.model_fields.items()}
-    update = {}
+    field_names_by_key = {info.alias: name for name, info in App.model_fields.items()}
+    field_updates = {}
     for name, value in app.sidecar.values.items():
-        key, message = APP_KEYS.get(name), ""
-        if key in written_keys and getattr(app, fields[key]) != value:
+        key, message = APP_KEYS_BY_SETTING.get(name), ""
+        if key in written_keys and getattr(app, field_names_by_key[key]) != value:
             message = f"conflicts with the app's `{key}:`, which sets the same thing: remove it from `sidecar:`"
         elif key is not None:
-            update[fields[key]] = value
+            field_updates[field_names_by_key[key]] = value
         elif name == "instance" and app.max_replicas > 1:
             message = "each replica needs its own instance id: remove this setting, or run one replica"
         if message:
             location = format_location(app, index, f"sidecar.{camel_case(name)}")
-            errors.append(SettingError(location, message, app.sidecar.lines[name]))
-    return app.model_copy(update=update)
+            errors.append(SettingError(location, message, app.sidecar.line_numbers[name]))
+    return app.model_copy(update=field_updates)
 
 
 def _parse_subscriptions(
     entries: Any, document: YamlDocument, app_index: int, errors: list[SettingError]
 ) -> tuple[Subscription, ...]:
     """Parse an app's `subscribe:` list with the same rules as the sidecar's settings and API."""
-    base = ("apps", app_index, "subscribe")
+    base_location = ("apps", app_index, "subscribe")
     if entries is None:
         return ()
     if not isinstance(entries, list):
-        errors.append(document.error_at(base, "must be a list"))
+        errors.append(document.error_at(base_location, "must be a list"))
         return ()
     subscriptions = []
     for index, entry in enumerate(entries):
@@ -344,6 +344,8 @@ def _parse_subscriptions(
             subscriptions.append(parse_short_form(entry) if isinstance(entry, str) else parse_subscription(entry))
         except MappingValidationError as error:
             for key, message in error.errors:
-                errors.append(document.error_at((*base, index, key) if key else (*base, index), message))
-    errors += [document.error_at(base, message) for message in find_duplicates(subscriptions)]
+                errors.append(
+                    document.error_at((*base_location, index, key) if key else (*base_location, index), message)
+                )
+    errors += [document.error_at(base_location, message) for message in find_duplicates(subscriptions)]
     return tuple(subscriptions)

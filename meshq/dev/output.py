@@ -25,11 +25,11 @@ from meshq_sidecar.api import access_log
 
 MAX_QUEUED_LINES = 10_000
 """Capacity of the queue of lines waiting to be written."""
-TAIL_LINES = 12
+MAX_RECENT_LINES = 12
 """Number of recent lines retained per app, to show if the app fails."""
 MAX_LINE_BYTES = 64 * 1024
 """Output lines longer than this many bytes are split."""
-FLUSH_SECONDS = 2.0
+FLUSH_TIMEOUT_SECONDS = 2.0
 RUNNER_LABEL = "meshq"
 
 _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
@@ -49,64 +49,66 @@ class TerminalOutput:
         on_closed: Called from the writer thread when the stream has been closed.
     """
 
-    def __init__(self, stream: TextIO, labels: Iterable[str], colour: bool, on_closed: Callable[[], object]) -> None:
+    def __init__(
+        self, stream: TextIO, labels: Iterable[str], use_colour: bool, on_closed: Callable[[], object]
+    ) -> None:
         self._stream = stream
-        self._colour = colour
+        self._use_colour = use_colour
         self._on_closed = on_closed
-        names = [*labels, RUNNER_LABEL]
-        self._width = max(map(len, names))
-        self._colours = {label: _COLOURS[i % len(_COLOURS)] for i, label in enumerate(names[:-1])}
-        self._app_bar, self._mesh_bar = ("│", "┆") if _can_encode_box_chars(stream) else ("|", ":")
-        self._tails: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=TAIL_LINES))
-        self._lines: queue.Queue[str | None] = queue.Queue(MAX_QUEUED_LINES)
-        self._dropped_lines = 0
-        self._writer = threading.Thread(target=self._write_loop, name="terminal", daemon=True)
-        self._writer.start()
+        all_labels = [*labels, RUNNER_LABEL]
+        self._label_width = max(map(len, all_labels))
+        self._colours_by_label = {label: _COLOURS[i % len(_COLOURS)] for i, label in enumerate(all_labels[:-1])}
+        self._app_separator, self._mesh_separator = ("│", "┆") if _can_encode_box_chars(stream) else ("|", ":")
+        self._recent_lines_by_label: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=MAX_RECENT_LINES))
+        self._line_queue: queue.Queue[str | None] = queue.Queue(MAX_QUEUED_LINES)
+        self._dropped_line_count = 0
+        self._writer_thread = threading.Thread(target=self._write_loop, name="terminal", daemon=True)
+        self._writer_thread.start()
 
     def write_app_line(self, label: str, line: str) -> None:
-        self._tails[label].append(line)
-        self.write_line(f"{self._prefix(label, self._app_bar)} {line}")
+        self._recent_lines_by_label[label].append(line)
+        self.write_line(f"{self._format_prefix(label, self._app_separator)} {line}")
 
     def write_mesh_line(self, label: str, line: str, is_error: bool = False) -> None:
         """Write a message from a sidecar or `meshq dev` under a replica's label (`RUNNER_LABEL` if it is general)."""
-        start, end = ((_RED if is_error else _DIM), _RESET) if self._colour else ("", "")
-        self.write_line(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
+        colour_start, colour_end = ((_RED if is_error else _DIM), _RESET) if self._use_colour else ("", "")
+        self.write_line(f"{self._format_prefix(label, self._mesh_separator)} {colour_start}{line}{colour_end}")
 
     def write_line(self, line: str) -> None:
         try:
-            if self._dropped_lines:
-                self._lines.put_nowait(f"({self._dropped_lines} lines dropped: the terminal was too slow)")
-                self._dropped_lines = 0
-            self._lines.put_nowait(line)
+            if self._dropped_line_count:
+                self._line_queue.put_nowait(f"({self._dropped_line_count} lines dropped: the terminal was too slow)")
+                self._dropped_line_count = 0
+            self._line_queue.put_nowait(line)
         except queue.Full:
-            self._dropped_lines += 1
+            self._dropped_line_count += 1
 
     def bold(self, text: str) -> str:
-        return f"{_BOLD}{text}{_RESET}" if self._colour else text
+        return f"{_BOLD}{text}{_RESET}" if self._use_colour else text
 
     def tail(self, label: str) -> list[str]:
-        return list(self._tails[label])
+        return list(self._recent_lines_by_label[label])
 
     def close(self) -> None:
-        """Flush the queued lines and stop the writer thread, waiting at most twice `FLUSH_SECONDS`."""
+        """Flush the queued lines and stop the writer thread, waiting at most twice `FLUSH_TIMEOUT_SECONDS`."""
         with contextlib.suppress(queue.Full):
-            self._lines.put(None, timeout=FLUSH_SECONDS)
-            self._writer.join(FLUSH_SECONDS)
+            self._line_queue.put(None, timeout=FLUSH_TIMEOUT_SECONDS)
+            self._writer_thread.join(FLUSH_TIMEOUT_SECONDS)
 
-    def _prefix(self, label: str, bar: str) -> str:
-        text = f"{label:{self._width}} {bar}"
-        colour = self._colours.get(label, "1")
-        return f"\033[{colour}m{text}{_RESET}" if self._colour else text
+    def _format_prefix(self, label: str, separator: str) -> str:
+        text = f"{label:{self._label_width}} {separator}"
+        colour = self._colours_by_label.get(label, "1")
+        return f"\033[{colour}m{text}{_RESET}" if self._use_colour else text
 
     def _write_loop(self) -> None:
         try:
-            while (line := self._lines.get()) is not None:
+            while (line := self._line_queue.get()) is not None:
                 self._stream.write(line + "\n")
-                if self._lines.empty():
+                if self._line_queue.empty():
                     self._stream.flush()
         except (OSError, ValueError):  # the terminal was closed
             self._on_closed()
-            while self._lines.get() is not None:
+            while self._line_queue.get() is not None:
                 pass
 
 
@@ -115,20 +117,27 @@ class TerminalLogHandler(logging.Handler):
 
     Args:
         output: The terminal.
-        sidecars: The settings of each sidecar by label, for its log level and format.
+        settings_by_label: The settings of each sidecar by label, for its log level and format.
         level: The log level of the runner itself.
     """
 
-    def __init__(self, output: TerminalOutput, sidecars: Mapping[str, Settings], level: str) -> None:
+    def __init__(self, output: TerminalOutput, settings_by_label: Mapping[str, Settings], level: str) -> None:
         super().__init__()
         self._output = output
-        names = {label: settings.log_level for label, settings in sidecars.items()} | {RUNNER_LABEL: level}
-        self.levels = {label: logging.getLevelNamesMapping()[name.upper()] for label, name in names.items()}
-        self._json_labels = {label for label, settings in sidecars.items() if settings.log_format == "json"}
+        level_names = {label: settings.log_level for label, settings in settings_by_label.items()} | {
+            RUNNER_LABEL: level
+        }
+        self.levels_by_label = {
+            label: logging.getLevelNamesMapping()[name.upper()] for label, name in level_names.items()
+        }
+        self._json_labels = {label for label, settings in settings_by_label.items() if settings.log_format == "json"}
 
     def emit(self, record: logging.LogRecord) -> None:
         label = current_label.get()
-        if record.levelno < self.levels.get(label, self.levels[RUNNER_LABEL]) and record.name != access_log.logger.name:
+        if (
+            record.levelno < self.levels_by_label.get(label, self.levels_by_label[RUNNER_LABEL])
+            and record.name != access_log.logger.name
+        ):
             return
         if label in self._json_labels:
             self._output.write_mesh_line(label, JsonLinesFormatter().format(record), record.levelno >= logging.WARNING)
@@ -144,37 +153,37 @@ class TerminalLogHandler(logging.Handler):
 
 @contextlib.asynccontextmanager
 async def open_terminal(
-    sidecars: Mapping[str, Settings], on_closed: Callable[[], object]
+    settings_by_label: Mapping[str, Settings], on_closed: Callable[[], object]
 ) -> AsyncIterator[TerminalOutput]:
     """Open a `TerminalOutput` on stdout, and redirect this process's logging to it until the context exits."""
-    colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-    output = TerminalOutput(sys.stdout, sidecars, colour, on_closed)
-    root = logging.getLogger()
-    saved = root.handlers[:], root.level
-    handler = TerminalLogHandler(output, sidecars, os.environ.get("MESHQ_LOG_LEVEL") or "warning")
-    root.handlers = [handler]
-    root.setLevel(min(handler.levels.values()))
+    use_colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    output = TerminalOutput(sys.stdout, settings_by_label, use_colour, on_closed)
+    root_logger = logging.getLogger()
+    saved_logging_state = root_logger.handlers[:], root_logger.level
+    handler = TerminalLogHandler(output, settings_by_label, os.environ.get("MESHQ_LOG_LEVEL") or "warning")
+    root_logger.handlers = [handler]
+    root_logger.setLevel(min(handler.levels_by_label.values()))
     logging.getLogger("pika").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     try:
         yield output
     finally:
-        root.handlers, root.level = saved
+        root_logger.handlers, root_logger.level = saved_logging_state
         await asyncio.to_thread(output.close)
 
 
 async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None]) -> None:
     """Call `on_line` for each line until end of file. Lines longer than `MAX_LINE_BYTES` are split."""
-    rest = b""
+    partial_line = b""
     while chunk := await reader.read(MAX_LINE_BYTES):
-        *lines, rest = (rest + chunk).split(b"\n")
+        *lines, partial_line = (partial_line + chunk).split(b"\n")
         for line in lines:
             on_line(_decode_line(line))
-        if len(rest) >= MAX_LINE_BYTES:
-            on_line(_decode_line(rest))
-            rest = b""
-    if rest:
-        on_line(_decode_line(rest))
+        if len(partial_line) >= MAX_LINE_BYTES:
+            on_line(_decode_line(partial_line))
+            partial_line = b""
+    if partial_line:
+        on_line(_decode_line(partial_line))
 
 
 def _decode_line(line: bytes) -> str:

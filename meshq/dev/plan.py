@@ -23,8 +23,8 @@ from meshq.dev.service_urls import FreePortFinder, assign_service_urls
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.loader import camel_case
 
-FIRST_PORT = 3600
-PORT_STEP = 10
+FIRST_SIDECAR_PORT = 3600
+REPLICA_PORT_STEP = 10
 APP_PORT_OFFSET = 5
 """Offset from a sidecar's port to the preferred port for its app, used if mesh.yaml sets no `port`.
 
@@ -56,13 +56,13 @@ class PlannedReplica:
     sidecar_port: int
     intercept: Mapping[int, Address]
     """Local port to target service, for the `intercept` ports in mesh.yaml and the ports in `urls`."""
-    urls: Mapping[str, str]
+    service_urls: Mapping[str, str]
     """The URLs of the other services, by environment variable name."""
     environment: Mapping[str, str]
     settings: Settings
 
     @property
-    def shared_ports(self) -> Mapping[int, Address]:
+    def shared_intercept_ports(self) -> Mapping[int, Address]:
         """The `intercept` ports in mesh.yaml if this is the app's first replica, which listens on them for all."""
         return self.app.intercept if self.ordinal == 0 else {}
 
@@ -80,7 +80,7 @@ class PlannedReplica:
         return self.ordinal < self.app.initial_replicas
 
     @property
-    def starts_to_subscribe(self) -> bool:
+    def starts_only_to_subscribe(self) -> bool:
         """Whether the replica runs briefly at startup so that an app with `scale.min: 0` can subscribe to events.
 
         This happens in every run, since the app's code may have changed.
@@ -108,7 +108,7 @@ class Plan:
     """The control API's port; 0 selects a free port."""
     replicas: tuple[PlannedReplica, ...]
     warnings: tuple[str, ...]
-    drain_seconds: float
+    max_drain_seconds: float
     """The longest sidecar drain timeout that the user configured, in seconds; 0 if none is configured."""
 
     @property
@@ -138,13 +138,17 @@ class Plan:
 
 
 def make_plan(
-    mesh: MeshFile, folder: Path, environment: Mapping[str, str], control_port: int, find_free_port: FreePortFinder
+    mesh_file: MeshFile,
+    config_dir: Path,
+    environment: Mapping[str, str],
+    control_port: int,
+    find_free_port: FreePortFinder,
 ) -> Plan:
     """Build the plan for a mesh file.
 
     Args:
         mesh: The parsed mesh.yaml.
-        folder: The directory that contains it, for resolving relative paths.
+        config_dir: The directory that contains it, for resolving relative paths.
         environment: The environment of `meshq dev`, from which apps and sidecars inherit.
         control_port: The control API's port; 0 selects a free port.
         find_free_port: Chooses the ports that the file does not specify.
@@ -152,47 +156,51 @@ def make_plan(
     Raises:
         InvalidSettingsError: The file or the environment has conflicting settings. The error lists all of them.
     """
-    sidecar_ports = _assign_sidecar_ports(mesh.apps)
-    claims = _collect_port_claims(mesh.apps, sidecar_ports, control_port)
-    errors = _check_ports(mesh.apps, claims)
-    inherited = sidecars.read_inherited_settings(environment, errors)
-    errors += _check_instance_ids(mesh.apps)
-    errors += _check_subscriptions(mesh)
-    errors += _check_scaling(mesh.apps)
+    sidecar_ports = _assign_sidecar_ports(mesh_file.apps)
+    port_claims = _collect_port_claims(mesh_file.apps, sidecar_ports, control_port)
+    errors = _check_ports(mesh_file.apps, port_claims)
+    inherited_settings = sidecars.read_inherited_settings(environment, errors)
+    errors += _check_instance_ids(mesh_file.apps)
+    errors += _check_subscriptions(mesh_file)
+    errors += _check_scaling(mesh_file.apps)
     if errors:
         raise InvalidSettingsError(errors)
-    taken = {port for _, port in claims}
-    labels = iter(_assign_labels(mesh.apps))
+    taken_ports = {port for _, port in port_claims}
+    labels = iter(_assign_labels(mesh_file.apps))
     specs: list[PlannedReplica] = []
-    warnings = [*map(str, sidecars.collect_environment_warnings(environment)), *_collect_warnings(mesh)]
-    for index, app in enumerate(mesh.apps):
+    warnings = [*map(str, sidecars.collect_environment_warnings(environment)), *_collect_warnings(mesh_file)]
+    for index, app in enumerate(mesh_file.apps):
         for ordinal, sidecar_port in enumerate(sidecar_ports[index]):
             fixed_port = app.port if ordinal == 0 else None
             port = (
                 None
                 if not app.is_server
-                else fixed_port or find_free_port(sidecar_port + APP_PORT_OFFSET, frozenset(taken))
+                else fixed_port or find_free_port(sidecar_port + APP_PORT_OFFSET, frozenset(taken_ports))
             )
-            taken.add(port or 0)
+            taken_ports.add(port or 0)
             # All replicas share one localhost, so the first replica's sidecar serves these ports for all.
-            intercept = dict(app.intercept) if ordinal == 0 else {}
-            urls, extra_intercepts = assign_service_urls(mesh.apps, app, sidecar_port, find_free_port, taken)
-            intercept |= extra_intercepts
-            configured = sidecars.merge_settings(app, inherited, folder, ordinal) | {"intercept": intercept}
-            settings = _build_settings(mesh, app, configured, _get_listener_ports(app, ordinal, sidecar_port), port)
+            intercepted_ports = dict(app.intercept) if ordinal == 0 else {}
+            urls, extra_intercepts = assign_service_urls(mesh_file.apps, app, sidecar_port, find_free_port, taken_ports)
+            intercepted_ports |= extra_intercepts
+            configured_settings = sidecars.merge_settings(app, inherited_settings, config_dir, ordinal) | {
+                "intercept": intercepted_ports
+            }
+            settings = _build_settings(
+                mesh_file, app, configured_settings, _get_listener_ports(app, ordinal, sidecar_port), port
+            )
             if ordinal == 0:
                 errors += sidecars.check_settings(app, index, settings)
-                warnings += map(str, sidecars.collect_app_warnings(mesh, app, index, settings))
+                warnings += map(str, sidecars.collect_app_warnings(mesh_file, app, index, settings))
             specs.append(
                 PlannedReplica(
                     *next(labels),
                     app,
                     index,
                     ordinal,
-                    (folder / app.directory).resolve(),
+                    (config_dir / app.directory).resolve(),
                     port,
                     sidecar_port,
-                    intercept,
+                    intercepted_ports,
                     urls,
                     _build_app_environment(app, environment, port, sidecar_port, urls),
                     settings,
@@ -200,9 +208,18 @@ def make_plan(
             )
     if errors:
         raise InvalidSettingsError(list(dict.fromkeys(errors)))  # deduplicate: inherited settings fail once per app
-    drain = max(values.get("drain_timeout", 0) for values in (inherited, *(app.sidecar.values for app in mesh.apps)))
+    max_drain_seconds = max(
+        values.get("drain_timeout", 0)
+        for values in (inherited_settings, *(app.sidecar.values for app in mesh_file.apps))
+    )
     return Plan(
-        mesh.mesh, mesh.broker, mesh.registry, control_port, tuple(specs), tuple(dict.fromkeys(warnings)), drain
+        mesh_file.mesh,
+        mesh_file.broker,
+        mesh_file.registry,
+        control_port,
+        tuple(specs),
+        tuple(dict.fromkeys(warnings)),
+        max_drain_seconds,
     )
 
 
@@ -210,19 +227,23 @@ def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, 
     """Return a sidecar's ports by `Settings` field. The admin and DNS ports default to `sidecar_port` + 1 and + 2."""
     ports = {"port": sidecar_port}
     for offset, name in enumerate(("admin_port", "dns_port"), 1):
-        first = app.sidecar.values.get(name)
-        ports[name] = sidecar_port + offset if first is None else first + PORT_STEP * ordinal
+        first_replica_port = app.sidecar.values.get(name)
+        ports[name] = (
+            sidecar_port + offset if first_replica_port is None else first_replica_port + REPLICA_PORT_STEP * ordinal
+        )
     return ports
 
 
 def _assign_sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
     """Return each replica's sidecar port, grouped by app: 3600, 3610 and so on, unless `sidecarPort` is set."""
     ports: list[list[int]] = []
-    assigned = 0
+    assigned_count = 0
     for app in apps:
-        first = FIRST_PORT + PORT_STEP * assigned if app.sidecar_port is None else app.sidecar_port
-        ports.append([first + PORT_STEP * ordinal for ordinal in range(app.max_replicas)])
-        assigned += app.max_replicas
+        first_port = (
+            FIRST_SIDECAR_PORT + REPLICA_PORT_STEP * assigned_count if app.sidecar_port is None else app.sidecar_port
+        )
+        ports.append([first_port + REPLICA_PORT_STEP * ordinal for ordinal in range(app.max_replicas)])
+        assigned_count += app.max_replicas
     return ports
 
 
@@ -232,21 +253,21 @@ def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
     The name is the service, plus its version if the file has several (`billing@1`). The label adds a replica number if
     the name is not unique.
     """
-    bases: list[str] = []
+    app_names: list[str] = []
     for app in apps:
         service_versions = [other.version for other in apps if other.service == app.service]
         versions, majors = set(map(str, service_versions)), {version.major for version in service_versions}
         if len(versions) == 1:
-            base = app.service
+            app_name = app.service
         elif len(majors) == len(versions):
-            base = f"{app.service}@{app.version.major}"
+            app_name = f"{app.service}@{app.version.major}"
         else:
-            base = f"{app.service}@{app.version}"
-        bases += [base] * app.max_replicas
-    total, seen = Counter(bases), Counter[str]()
-    for base in bases:
-        seen[base] += 1
-        yield f"{base}/{seen[base]}" if total[base] > 1 else base, base
+            app_name = f"{app.service}@{app.version}"
+        app_names += [app_name] * app.max_replicas
+    total_counts, seen_counts = Counter(app_names), Counter[str]()
+    for app_name in app_names:
+        seen_counts[app_name] += 1
+        yield f"{app_name}/{seen_counts[app_name]}" if total_counts[app_name] > 1 else app_name, app_name
 
 
 def _collect_port_claims(
@@ -296,28 +317,31 @@ def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[S
 
 
 def _check_instance_ids(apps: tuple[App, ...]) -> Iterable[SettingError]:
-    ids = [(app.service, app.sidecar.values.get("instance")) for app in apps]
+    instance_keys = [(app.service, app.sidecar.values.get("instance")) for app in apps]
     for index, app in enumerate(apps):
-        if ids[index][1] is not None and ids[index] in ids[:index]:
+        if instance_keys[index][1] is not None and instance_keys[index] in instance_keys[:index]:
             message = f"another app of {app.service} has this instance id: each must be unique"
-            yield SettingError(format_location(app, index, "sidecar.instance"), message, app.sidecar.lines["instance"])
+            yield SettingError(
+                format_location(app, index, "sidecar.instance"), message, app.sidecar.line_numbers["instance"]
+            )
 
 
-def _check_subscriptions(mesh: MeshFile) -> Iterable[SettingError]:
+def _check_subscriptions(mesh_file: MeshFile) -> Iterable[SettingError]:
     modes: dict[tuple[str, str, str], SubscriptionMode] = {}
-    for index, app in enumerate(mesh.apps):
+    for index, app in enumerate(mesh_file.apps):
         location = format_location(app, index, "subscribe")
         if app.subscribe and not app.is_server:
             yield SettingError(location, "events are posted to the app's port, but it has none: remove `port: 0`")
         for subscription in app.subscribe:
             if subscription.mode is not SubscriptionMode.BROADCAST:
-                first = modes.setdefault((app.service, subscription.name, subscription.source), subscription.mode)
-                if first is not subscription.mode:
+                first_mode = modes.setdefault((app.service, subscription.name, subscription.source), subscription.mode)
+                if first_mode is not subscription.mode:
                     hint = "use the same mode in all versions, or rename the subscription"
                     yield SettingError(
-                        location, f"{subscription.name} is {first.value} in another version of {app.service}: {hint}"
+                        location,
+                        f"{subscription.name} is {first_mode.value} in another version of {app.service}: {hint}",
                     )
-            if isinstance(subscription.events, ExternalSource) and mesh.broker == "embedded:":
+            if isinstance(subscription.events, ExternalSource) and mesh_file.broker == "embedded:":
                 hint = "connect to the RabbitMQ server that has it with broker: amqp://host (or --broker)"
                 yield SettingError(location, f"the embedded broker has no {subscription.events}: {hint}")
 
@@ -328,16 +352,16 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
         if app.scale is None:
             continue
         location = format_location(app, index, "scale")
-        other = next((i for i, topic in enumerate(topics) if topic == topics[index] and i != index), None)
+        other_index = next((i for i, topic in enumerate(topics) if topic == topics[index] and i != index), None)
         if not app.is_server:
             yield SettingError(
                 location,
                 "a client-only app (port: 0) receives no messages to scale by: use replicas instead",
             )
-        elif other is not None:
+        elif other_index is not None:
             yield SettingError(
                 location,
-                f"{format_location(apps[other], other, 'version')} also serves {topics[index]}: "
+                f"{format_location(apps[other_index], other_index, 'version')} also serves {topics[index]}: "
                 "only a topic with a single app can be scaled",
             )
         elif not app.scale.min and any(subscription.mode is SubscriptionMode.REPLAY for subscription in app.subscribe):
@@ -347,9 +371,9 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
             )
 
 
-def _collect_warnings(mesh: MeshFile) -> Iterable[str]:
-    services = {app.service for app in mesh.apps}
-    for app in mesh.apps:
+def _collect_warnings(mesh_file: MeshFile) -> Iterable[str]:
+    services = {app.service for app in mesh_file.apps}
+    for app in mesh_file.apps:
         if app.scale is not None and "replicas" in app.model_fields_set:
             yield f"replicas of {app.service}: has no effect, because scale determines the replica count"
         if app.scale is not None and "restart" in app.model_fields_set and app.restart is not RestartPolicy.ALWAYS:
@@ -385,26 +409,26 @@ def _build_app_environment(
 
 
 def _build_settings(
-    mesh: MeshFile, app: App, configured: dict[str, Any], listener_ports: dict[str, int], port: int | None
+    mesh_file: MeshFile, app: App, configured_settings: dict[str, Any], listener_ports: dict[str, int], port: int | None
 ) -> Settings:
     # Every sidecar declares the event logs, because a log contains only events published after its creation.
-    logged = [*_logged_events(mesh), *configured.get("log_events", ())]
-    planned = {
+    logged_events = [*_iter_logged_events(mesh_file), *configured_settings.get("log_events", ())]
+    planned_settings = {
         "service": app.service,
         "service_version": app.version,
-        "mesh": mesh.mesh,
-        "broker_url": mesh.broker,
-        "registry_url": mesh.registry,
+        "mesh": mesh_file.mesh,
+        "broker_url": mesh_file.broker,
+        "registry_url": mesh_file.registry,
         "app_port": port,
         "app_health": app.health,
         "subscribe": app.subscribe,
-        "log_events": tuple(dict.fromkeys(logged)),
+        "log_events": tuple(dict.fromkeys(logged_events)),
     }
-    return Settings(**configured | planned | listener_ports)
+    return Settings(**configured_settings | planned_settings | listener_ports)
 
 
-def _logged_events(mesh: MeshFile) -> Iterable[EventAddress]:
-    for app in mesh.apps:
+def _iter_logged_events(mesh_file: MeshFile) -> Iterable[EventAddress]:
+    for app in mesh_file.apps:
         yield from app.sidecar.values.get("log_events", ())
         for subscription in app.subscribe:
             if subscription.mode is SubscriptionMode.REPLAY and isinstance(subscription.events, EventPattern):

@@ -60,11 +60,11 @@ class ProcessReaper:
             sys.executable, "-I", "-S", reaper.__file__, stdin=asyncio.subprocess.PIPE, start_new_session=True
         )
 
-    def add_group(self, group: int) -> None:
-        self._send(f"+{group}\n")
+    def add_group(self, process_group_id: int) -> None:
+        self._send(f"+{process_group_id}\n")
 
-    def remove_group(self, group: int) -> None:
-        self._send(f"-{group}\n")
+    def remove_group(self, process_group_id: int) -> None:
+        self._send(f"-{process_group_id}\n")
 
     def _send(self, line: str) -> None:
         if self._process is not None and self._process.stdin is not None and not self._process.stdin.is_closing():
@@ -89,19 +89,19 @@ class SupervisedProcess:
     """Called with (message, is_error) when the process exits or fails to start."""
     reaper: ProcessReaper
     clock: Clock
-    restart: RestartPolicy
+    restart_policy: RestartPolicy
 
     def __post_init__(self) -> None:
         # State across all runs:
         self.start_count = 0
-        self.started = asyncio.Event()
+        self.started_event = asyncio.Event()
         """Set each time the process starts. To wait for the next start, clear the event first."""
         self.exit_code: int | None = None
         """The last exit code; None before the first exit."""
-        self.finished = False
+        self.has_finished = False
         """Whether the process exited on its own and will not be restarted."""
         self._tasks = BackgroundTasks()
-        self._stopping = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._supervisor_task: asyncio.Task[None] | None = None
         # State of the current run:
         self.pid: int | None = None
@@ -127,29 +127,29 @@ class SupervisedProcess:
         await self._tasks.close()
 
     async def _stop(self, signum: signal.Signals) -> None:
-        self._stopping.set()
+        self._stop_requested.set()
         if self.pid is not None:
-            reaper.signal_group(self.pid, signum)
+            reaper.signal_process_group(self.pid, signum)
         if self._supervisor_task is not None:
             await asyncio.wait([self._supervisor_task])
 
     async def _supervise(self) -> None:
         delay = 0.0
-        while not self._stopping.is_set():
+        while not self._stop_requested.is_set():
             uptime = await self._run_once()
-            if self._stopping.is_set():
+            if self._stop_requested.is_set():
                 return
-            if self.restart is RestartPolicy.NEVER or (
-                self.restart is RestartPolicy.ON_FAILURE and self.exit_code == 0
+            if self.restart_policy is RestartPolicy.NEVER or (
+                self.restart_policy is RestartPolicy.ON_FAILURE and self.exit_code == 0
             ):
-                self.finished = True
+                self.has_finished = True
                 self.on_status(f"exited {_describe_exit(self.exit_code)} after {uptime:.1f} s", self.exit_code != 0)
                 return
             delay = next_restart_delay(delay, uptime)
             self.on_status(
                 f"exited {_describe_exit(self.exit_code)} after {uptime:.1f} s; starting again in {delay:g} s", True
             )
-            await wait_for_event(self._stopping, delay)
+            await wait_for_event(self._stop_requested, delay)
 
     async def _run_once(self) -> float:
         """Run the command once, and return its uptime in seconds."""
@@ -171,22 +171,22 @@ class SupervisedProcess:
             return 0.0
         self.reaper.add_group(process.pid)
         self.pid = process.pid
-        self.started.set()
-        if self._stopping.is_set():  # a stop was requested during startup
-            reaper.signal_group(process.pid, signal.SIGKILL)
+        self.started_event.set()
+        if self._stop_requested.is_set():  # a stop was requested during startup
+            reaper.signal_process_group(process.pid, signal.SIGKILL)
         assert process.stdout is not None
         reader_tasks = BackgroundTasks()
-        reader = reader_tasks.start(read_lines(process.stdout, self.on_line), "read process output")
+        reader_task = reader_tasks.start(read_lines(process.stdout, self.on_line), "read process output")
         try:
             self.exit_code = await process.wait()
         finally:
             # After SIGTERM, a shell can exit before its child does, so wait until the child closes the pipe.
-            if self._stopping.is_set():
-                await asyncio.wait([reader], timeout=CHILD_EXIT_TIMEOUT_SECONDS)
-            reaper.signal_group(process.pid, signal.SIGKILL)  # kill any remaining children
+            if self._stop_requested.is_set():
+                await asyncio.wait([reader_task], timeout=CHILD_EXIT_TIMEOUT_SECONDS)
+            reaper.signal_process_group(process.pid, signal.SIGKILL)  # kill any remaining children
             self.pid = None
             self.reaper.remove_group(process.pid)
-            await asyncio.wait([reader], timeout=OUTPUT_DRAIN_SECONDS)
+            await asyncio.wait([reader_task], timeout=OUTPUT_DRAIN_SECONDS)
             await reader_tasks.close()
         return self.clock.monotonic() - self._started_at
 

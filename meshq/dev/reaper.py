@@ -14,31 +14,31 @@ import signal
 import sys
 import time
 
-GRACE_SECONDS = 1.0
+KILL_GRACE_SECONDS = 1.0
 """Seconds between SIGTERM and SIGKILL."""
 
 
 def main() -> None:
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
-    groups: set[int] = set()
+    process_group_ids: set[int] = set()
     for line in sys.stdin:
-        group = int(line[1:])
+        process_group_id = int(line[1:])
         if line[0] == "+":
-            groups.add(group)
+            process_group_ids.add(process_group_id)
         else:
-            groups.discard(group)
-    for group in groups:
-        signal_group(group, signal.SIGTERM)
-    if groups:
-        time.sleep(GRACE_SECONDS)
-    for group in groups:
-        signal_group(group, signal.SIGKILL)
+            process_group_ids.discard(process_group_id)
+    for process_group_id in process_group_ids:
+        signal_process_group(process_group_id, signal.SIGTERM)
+    if process_group_ids:
+        time.sleep(KILL_GRACE_SECONDS)
+    for process_group_id in process_group_ids:
+        signal_process_group(process_group_id, signal.SIGKILL)
 
 
-def signal_group(group: int, signum: signal.Signals) -> None:
+def signal_process_group(process_group_id: int, signum: signal.Signals) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, signum)
+        os.killpg(process_group_id, signum)
 
 
 if __name__ == "__main__":

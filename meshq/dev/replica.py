@@ -19,7 +19,7 @@ from meshq_sidecar.app import Sidecar
 PROBE_TIMEOUT_SECONDS = 2.0
 POLL_INTERVAL_SECONDS = 0.1
 """Time between readiness checks of a replica that is not ready yet."""
-MIN_UPTIME_SECONDS = 1.0
+MIN_READY_UPTIME_SECONDS = 1.0
 """An app without a port counts as ready after running for this long."""
 MAX_START_ATTEMPTS = 5
 """Startup fails if an app exits this many times without becoming ready."""
@@ -30,11 +30,11 @@ The limit is needed because the sidecar may be waiting for a response from an ap
 """
 PORT_CHECK_INTERVAL_SECONDS = 5.0
 """Interval at which an app that is not ready is inspected to see if it listens on the wrong port."""
-SUBSCRIBE_SECONDS = 0.2
+SUBSCRIPTION_QUIET_SECONDS = 0.2
 """An app is assumed to have created all its subscriptions once it is ready and changes none for this long."""
-SUBSCRIBE_SECONDS_BEFORE_STOP = 3.0
-"""A longer `SUBSCRIBE_SECONDS` for an app that is scaled to zero after startup, and cannot subscribe later."""
-MAX_SUBSCRIBE_SECONDS = 15.0
+SUBSCRIPTION_QUIET_SECONDS_BEFORE_STOP = 3.0
+"""A longer `SUBSCRIPTION_QUIET_SECONDS` for an app that is scaled to zero after startup, and cannot subscribe later."""
+MAX_SUBSCRIPTION_WAIT_SECONDS = 15.0
 """Maximum time that startup waits for an app to stop changing its subscriptions."""
 
 
@@ -70,7 +70,7 @@ class Replica:
         )
         self.ready = False
         self.not_ready_reason = "it was not started"
-        self.app_is_cause = True
+        self.is_blocked_by_app = True
         """Whether the replica is unready because of its app, and not because of the broker or the registry."""
         self._port_hint = ""
         """A hint for the user if the app does not listen on its port."""
@@ -101,15 +101,15 @@ class Replica:
 
     def start_app(self) -> None:
         self.app.start()
-        self._tasks.start(self._watch(), f"watch {self.label}")
+        self._tasks.start(self._watch_readiness(), f"watch {self.label}")
 
     async def wait_until_subscribed(self) -> None:
         """Wait until the app is ready and has had time to create its subscriptions, or the replica is being removed."""
         while not (self.ready or self.terminating):  # noqa: ASYNC110 - readiness is itself polled
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        quiet_seconds = SUBSCRIBE_SECONDS if self.spec.is_initial else SUBSCRIBE_SECONDS_BEFORE_STOP
+        quiet_seconds = SUBSCRIPTION_QUIET_SECONDS if self.spec.is_initial else SUBSCRIPTION_QUIET_SECONDS_BEFORE_STOP
         ready_since = now = self.clock.monotonic()
-        deadline = now + MAX_SUBSCRIBE_SECONDS
+        deadline = now + MAX_SUBSCRIPTION_WAIT_SECONDS
         while min(now - ready_since, self.sidecar.seconds_since_subscription_change) < quiet_seconds and now < deadline:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
             now = self.clock.monotonic()
@@ -155,14 +155,14 @@ class Replica:
             "sidecarPort": self.spec.sidecar_port,
         }
 
-    async def _watch(self) -> None:
+    async def _watch_readiness(self) -> None:
         await self._wait_until_ready()
-        port, health = self.spec.port, self.spec.app.health
+        port, health_path = self.spec.port, self.spec.app.health
         while port is not None:
-            self.app.started.clear()
-            await self.app.started.wait()
+            self.app.started_event.clear()
+            await self.app.started_event.wait()
             started_at = self.clock.monotonic()
-            await self._wait_until_healthy(port, health)
+            await self._wait_until_healthy(port, health_path)
             self.output.write_mesh_line(self.label, f"ready again after {self.clock.monotonic() - started_at:.1f} s")
 
     async def _wait_until_ready(self) -> None:
@@ -180,7 +180,7 @@ class Replica:
                     self.output.write_mesh_line(
                         self.label, f"not ready after {elapsed:.0f} s: {self._port_hint}", is_error=True
                     )
-            attempts_exhausted = self.app.finished or (
+            attempts_exhausted = self.app.has_finished or (
                 self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
             )
             if not self.startup_failed and (attempts_exhausted or elapsed >= self.ready_timeout):
@@ -194,11 +194,11 @@ class Replica:
         self.not_ready_reason = self._get_not_ready_reason()
 
     def _get_not_ready_reason(self) -> str:
-        if self.app.exit_code == 0 and (self.app.finished or self.spec.port is None):
+        if self.app.exit_code == 0 and (self.app.has_finished or self.spec.port is None):
             return ""  # it ran to completion
         if self.app.pid is None and self.app.exit_code is not None:
             return f"it exited with code {self.app.exit_code} (started {self.app.start_count} times)"
-        if self.spec.port is None and self.app.uptime < MIN_UPTIME_SECONDS:
+        if self.spec.port is None and self.app.uptime < MIN_READY_UPTIME_SECONDS:
             return "it has only just started"
         return self._get_sidecar_error()
 
@@ -206,7 +206,7 @@ class Replica:
         """Return why the sidecar is not ready, or "". Its own failures take precedence over the app's health check."""
         errors = self.sidecar.failed_checks
         app_error = errors.pop("app", "")
-        self.app_is_cause = not errors
+        self.is_blocked_by_app = not errors
         return next(
             (f"{name}: {error}" for name, error in errors.items()), app_error and (self._port_hint or app_error)
         )
@@ -214,7 +214,7 @@ class Replica:
     async def _get_port_hint(self) -> str:
         """Return a hint if the app is not listening on its port, otherwise an empty string."""
         port, pid = self.spec.port, self.app.pid
-        if port is None or pid is None or not self.app_is_cause:
+        if port is None or pid is None or not self.is_blocked_by_app:
             return ""
         ports = await asyncio.to_thread(checks.get_listening_ports, pid)
         if ports is None:
@@ -231,10 +231,12 @@ class Replica:
             f"make the app read its port from $PORT, or set port: {ports[0]} in mesh.yaml"
         )
 
-    async def _wait_until_healthy(self, port: int, health: str) -> None:
+    async def _wait_until_healthy(self, port: int, health_path: str) -> None:
         """Wait until a restarted app passes its health probe or, if it uses the SDK, has reconnected to its sidecar."""
         was_unavailable, settings = False, self.spec.settings
-        while not (await probe(port, health, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)).healthy:
+        while not (
+            await probe(port, health_path, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)
+        ).healthy:
             is_unavailable = bool(self.sidecar.failed_checks)
             if was_unavailable and not is_unavailable:
                 return
@@ -251,11 +253,11 @@ class ReplicaPool:
     """
 
     def __init__(self, factory: Callable[[PlannedReplica], Replica]) -> None:
-        self._factory = factory
+        self._replica_factory = factory
         self.all: list[Replica] = []
 
     def add(self, spec: PlannedReplica) -> Replica:
-        replica = self._factory(spec)
+        replica = self._replica_factory(spec)
         self.all.append(replica)
         return replica
 

@@ -29,7 +29,7 @@ from meshq.settings import InvalidSettingsError, SettingError
 from meshq.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.api.listeners import PortUnavailableError
 
-DRAIN_SECONDS = 25.0
+MIN_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 IDLE_WAIT_SECONDS = 5.0
 """At shutdown, how long to wait for requests between apps to finish before draining anything."""
 STOP_STAGGER_SECONDS = 2.0
@@ -64,17 +64,17 @@ class Runner:
 
     def __init__(self, plan: Plan, file: Path, run_seconds: float | None, ready_timeout: float) -> None:
         self._plan = plan
-        self._file = file
+        self._mesh_file_path = file
         self._run_seconds = run_seconds
         self._ready_timeout = ready_timeout
         self._clock = SystemClock()
         self._reaper = ProcessReaper()
         self._scaler: ReplicaScaler | None = None
-        self._starting: Sequence[Replica] = ()
+        self._starting_replicas: Sequence[Replica] = ()
         """The replicas launched at startup. Emptied once all of them are ready."""
-        self._failures: list[str] = []
+        self._failure_messages: list[str] = []
         self._stop_requested = asyncio.Event()
-        self._stop_count = 0
+        self._stop_request_count = 0
         self._shutdown_timeout: asyncio.Timeout | None = None
         self._tasks = BackgroundTasks()
 
@@ -84,22 +84,24 @@ class Runner:
         Raises:
             InvalidSettingsError: The run cannot start.
         """
-        stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
-        async with open_terminal({spec.label: spec.settings for spec in self._plan.replicas}, stop) as self._output:
+        request_stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
+        async with open_terminal(
+            {spec.label: spec.settings for spec in self._plan.replicas}, request_stop
+        ) as self._output:
             async with AsyncExitStack() as stack:
                 with _as_settings_error():
                     await self._start(stack)
                 await wait_for_event(self._stop_requested, self._run_seconds)
                 await self._shut_down()
-            for line in self._failures or ["stopped without errors"]:
-                self._output.write_mesh_line(RUNNER_LABEL, line, is_error=bool(self._failures))
-        return 1 if self._failures else 0
+            for line in self._failure_messages or ["stopped without errors"]:
+                self._output.write_mesh_line(RUNNER_LABEL, line, is_error=bool(self._failure_messages))
+        return 1 if self._failure_messages else 0
 
     def stop(self) -> None:
         """Request a graceful shutdown, as Ctrl-C does. A second call kills the apps immediately."""
-        self._stop_count += 1
+        self._stop_request_count += 1
         self._stop_requested.set()
-        if self._stop_count > 1 and self._shutdown_timeout is not None and not self._shutdown_timeout.expired():
+        if self._stop_request_count > 1 and self._shutdown_timeout is not None and not self._shutdown_timeout.expired():
             self._shutdown_timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _start(self, stack: AsyncExitStack) -> None:
@@ -110,55 +112,58 @@ class Runner:
         for signum in stop_signals:
             loop.add_signal_handler(signum, self.stop)
             stack.callback(loop.remove_signal_handler, signum)
-        folder = StateDirectory(self._file.parent)
-        stack.callback(folder.release)
-        await self._check_ports(folder.had_unclean_exit)
+        state_dir = StateDirectory(self._mesh_file_path.parent)
+        stack.callback(state_dir.release)
+        await self._check_ports(state_dir.had_unclean_exit)
         await self._reaper.start()
         stack.push_async_callback(self._reaper.close)
-        backends = servers.connect(self._plan, folder.path, self._clock, stack)
+        backends = servers.connect(self._plan, state_dir.path, self._clock, stack)
         self._replicas = ReplicaPool(lambda spec: self._create_replica(spec, backends))
-        self._starting = initial_replicas = [
-            self._replicas.add(spec) for spec in self._plan.replicas if spec.is_initial or spec.starts_to_subscribe
+        self._starting_replicas = initial_replicas = [
+            self._replicas.add(spec) for spec in self._plan.replicas if spec.is_initial or spec.starts_only_to_subscribe
         ]
-        control = ControlServer(
-            backends.mesh, self._as_json, tokens=self._build_tokens(folder), overview_interval=backends.stats_interval
+        control_server = ControlServer(
+            backends.mesh,
+            self._as_json,
+            tokens=self._build_tokens(state_dir),
+            overview_interval=backends.stats_interval,
         )
-        stack.push_async_callback(control.close)
+        stack.push_async_callback(control_server.close)
         try:
-            port = await control.start(self._plan.control_port)
+            port = await control_server.start(self._plan.control_port)
         except OSError as error:
             location = f"control API port {self._plan.control_port}"
             raise InvalidSettingsError([SettingError(location, str(error.strerror))]) from error
         stack.push_async_callback(self._replicas.close)
         # Set these before any app can call. Otherwise, unversioned calls would go to the first version that is ready.
         with suppress(RegistryUnavailableError):
-            for service, current in self._plan.current_versions.items():
-                await backends.mesh.registry_cache.registry.put_current_version(service, current)
+            for service, current_version in self._plan.current_versions.items():
+                await backends.mesh.registry_cache.registry.put_current_version(service, current_version)
         for replica in initial_replicas:
             await replica.start_sidecar()
         url = f"http://127.0.0.1:{port}"
-        folder.write_run_info(RunInfo(url, os.getpid(), str(self._file), self._plan.mesh))
-        for line in banner.format_banner(self._plan, self._file, url, self._output.bold):
+        state_dir.write_run_info(RunInfo(url, os.getpid(), str(self._mesh_file_path), self._plan.mesh))
+        for line in banner.format_banner(self._plan, self._mesh_file_path, url, self._output.bold):
             self._output.write_line(line)
         for warning in self._plan.warnings:
             self._output.write_mesh_line(RUNNER_LABEL, f"warning: {warning}", is_error=True)
         stack.push_async_callback(self._tasks.close)
         for replica in initial_replicas:
-            if replica.spec.starts_to_subscribe:
+            if replica.spec.starts_only_to_subscribe:
                 self._output.write_mesh_line(replica.label, "starting once so that it can subscribe")
             replica.start_app()
         if self._plan.autoscaled_apps:
             self._start_scaling(backends, stack)
         self._tasks.start(self._announce_ready(), "wait until all apps are ready")
 
-    def _build_tokens(self, folder: StateDirectory) -> RegistrationTokens:
+    def _build_tokens(self, state_dir: StateDirectory) -> RegistrationTokens:
         """Build the registration token verifier from MESHQ_CONTROL_SECRET and the secret stored in `.meshq/`.
 
         `meshq control token` signs tokens with the stored secret.
         """
         try:
             env_secrets = parse_secrets(os.environ.get("MESHQ_CONTROL_SECRET", ""))
-            return RegistrationTokens(self._plan.mesh, (*env_secrets, folder.get_or_create_secret()))
+            return RegistrationTokens(self._plan.mesh, (*env_secrets, state_dir.get_or_create_secret()))
         except ValueError as error:
             raise InvalidSettingsError([SettingError("MESHQ_CONTROL_SECRET", str(error))]) from error
 
@@ -177,31 +182,31 @@ class Runner:
 
     def _start_scaling(self, backends: Backends, stack: AsyncExitStack) -> None:
         stack.push_async_callback(backends.registry.close)
-        apps = {app.topic: app for app in self._plan.autoscaled_apps}
+        apps_by_topic = {app.topic: app for app in self._plan.autoscaled_apps}
         self._sampler = Sampler(
             backends.list_queues,
             backends.registry,
             self._clock,
             interval=backends.stats_interval,
-            fallback_policy=lambda topic: apps[topic.name].policy if topic.name in apps else None,
-            initially_zero={app.topic for app in apps.values() if not app.policy.min},
+            fallback_policy=lambda topic: apps_by_topic[topic.name].policy if topic.name in apps_by_topic else None,
+            initially_zero={app.topic for app in apps_by_topic.values() if not app.policy.min},
         )
         backends.mesh.scaler = OnDemandSampler(self._sampler, self._clock, already_running=True)
-        self._scaler = ReplicaScaler(tuple(apps.values()), self._replicas, self._sampler, self._output)
+        self._scaler = ReplicaScaler(tuple(apps_by_topic.values()), self._replicas, self._sampler, self._output)
         self._scaler.start()
         self._tasks.start(self._sampler.run(), "compute the scaling signals")
 
     async def _finish_startup(self, replica: Replica) -> None:
         await replica.wait_until_subscribed()
-        if self._scaler is not None and replica.spec.starts_to_subscribe:
+        if self._scaler is not None and replica.spec.starts_only_to_subscribe:
             await self._scaler.release(replica, self._sampler.activate)
 
     async def _announce_ready(self) -> None:
         """Announce that the mesh is ready, after all apps have subscribed and idle ones are scaled to zero."""
-        await asyncio.gather(*map(self._finish_startup, self._starting))
+        await asyncio.gather(*map(self._finish_startup, self._starting_replicas))
         if self._stop_requested.is_set():
             return
-        self._starting = ()
+        self._starting_replicas = ()
         count = sum(spec.is_initial for spec in self._plan.replicas)
         match count:
             case 0:
@@ -222,7 +227,7 @@ class Runner:
     def _as_json(self) -> dict[str, Any]:
         return {
             "mesh": self._plan.mesh,
-            "file": str(self._file),
+            "file": str(self._mesh_file_path),
             "apps": [replica.as_json() for replica in self._replicas.all],
             "scaled": [] if self._scaler is None else self._scaler.as_json(),
         }
@@ -237,39 +242,39 @@ class Runner:
         self._output.write_mesh_line(
             RUNNER_LABEL, "stopping, callers first; press Ctrl-C again to kill all apps immediately"
         )
-        timeout = max(DRAIN_SECONDS, IDLE_WAIT_SECONDS + self._plan.drain_seconds)
+        timeout = max(MIN_SHUTDOWN_TIMEOUT_SECONDS, IDLE_WAIT_SECONDS + self._plan.max_drain_seconds)
         try:
-            async with asyncio.timeout(timeout if self._stop_count < 2 else 0) as self._shutdown_timeout:
+            async with asyncio.timeout(timeout if self._stop_request_count < 2 else 0) as self._shutdown_timeout:
                 await self._stop_gracefully()
             self._shutdown_timeout = None  # a finished timeout cannot be rescheduled
         except TimeoutError:
-            if self._stop_count < 2:
-                running = [replica.label for replica in self._replicas.all if replica.app.pid is not None]
+            if self._stop_request_count < 2:
+                running_labels = [replica.label for replica in self._replicas.all if replica.app.pid is not None]
                 self._output.write_mesh_line(
                     RUNNER_LABEL,
-                    f"apps still running after {timeout:g} s: {', '.join(running)}; killing them",
+                    f"apps still running after {timeout:g} s: {', '.join(running_labels)}; killing them",
                     is_error=True,
                 )
         await asyncio.gather(*(replica.kill() for replica in self._replicas.all))
         self._collect_exit_failures()
 
     async def _stop_gracefully(self) -> None:
-        callers = [replica for replica in self._replicas.all if replica.spec.port is None]
-        serving = [replica for replica in self._replicas.all if replica.spec.port is not None]
-        await asyncio.gather(*(replica.terminate() for replica in callers))
-        await self._wait_until_idle(serving)
-        serving.sort(key=lambda replica: replica.spec.app_index)
+        client_only_replicas = [replica for replica in self._replicas.all if replica.spec.port is None]
+        server_replicas = [replica for replica in self._replicas.all if replica.spec.port is not None]
+        await asyncio.gather(*(replica.terminate() for replica in client_only_replicas))
+        await self._wait_until_idle(server_replicas)
+        server_replicas.sort(key=lambda replica: replica.spec.app_index)
         async with asyncio.TaskGroup() as task_group:
-            for _, app_replicas in groupby(serving, key=lambda replica: replica.spec.app_index):
+            for _, app_replicas in groupby(server_replicas, key=lambda replica: replica.spec.app_index):
                 stop_tasks = [task_group.create_task(_stop_replica(replica)) for replica in app_replicas]
                 await asyncio.wait(stop_tasks, timeout=STOP_STAGGER_SECONDS)
 
-    async def _wait_until_idle(self, serving: Sequence[Replica]) -> None:
+    async def _wait_until_idle(self, server_replicas: Sequence[Replica]) -> None:
         """Wait until no requests are in flight between apps, because draining an app would block its callers."""
         deadline = self._clock.monotonic() + IDLE_WAIT_SECONDS
         idle_polls = 0
         while idle_polls < 2 and self._clock.monotonic() < deadline:
-            idle_polls = 0 if any(replica.sidecar.in_flight for replica in serving) else idle_polls + 1
+            idle_polls = 0 if any(replica.sidecar.in_flight for replica in server_replicas) else idle_polls + 1
             await asyncio.sleep(POLL_INTERVAL_SECONDS / 2)
 
     def _collect_failures(self) -> None:
@@ -277,15 +282,17 @@ class Runner:
         for replica in self._replicas.all:
             if replica.terminating:
                 continue
-            should_be_ready = replica.startup_failed or replica in self._starting
+            should_be_ready = replica.startup_failed or replica in self._starting_replicas
             if should_be_ready and not replica.ready and replica.not_ready_reason:
-                subject = replica.label if replica.app_is_cause else f"the sidecar of {replica.label}"
-                self._failures.append(f"{subject} never became ready: {replica.not_ready_reason}")
-                last_lines = self._output.tail(replica.label) if replica.app_is_cause else []
+                subject = replica.label if replica.is_blocked_by_app else f"the sidecar of {replica.label}"
+                self._failure_messages.append(f"{subject} never became ready: {replica.not_ready_reason}")
+                last_lines = self._output.tail(replica.label) if replica.is_blocked_by_app else []
                 # An app that cannot start prints the same output on every attempt, so show each line once.
-                self._failures += [f"  {replica.label} output: {line}" for line in dict.fromkeys(last_lines)]
+                self._failure_messages += [f"  {replica.label} output: {line}" for line in dict.fromkeys(last_lines)]
             elif self._run_seconds is not None and replica.app.pid is None and replica.app.exit_code:
-                self._failures.append(f"{replica.label} is not running: it exited with code {replica.app.exit_code}")
+                self._failure_messages.append(
+                    f"{replica.label} is not running: it exited with code {replica.app.exit_code}"
+                )
 
     def _collect_exit_failures(self) -> None:
         """Record unclean exits of client-only apps, which report failed calls through their exit code."""
@@ -293,7 +300,7 @@ class Runner:
             return
         for replica in self._replicas.all:
             if replica.spec.port is None and replica.ready and replica.app.exit_code not in CLEAN_EXIT_CODES:
-                self._failures.append(f"{replica.label} exited with code {replica.app.exit_code}")
+                self._failure_messages.append(f"{replica.label} exited with code {replica.app.exit_code}")
 
 
 async def _stop_replica(replica: Replica) -> None:

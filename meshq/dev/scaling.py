@@ -29,25 +29,27 @@ class ReplicaScaler:
     def __init__(
         self, apps: Sequence[AutoscaledApp], replicas: ReplicaPool, signals: SignalSource, output: TerminalOutput
     ) -> None:
-        self._apps = {app.topic: app for app in apps}
+        self._apps_by_topic = {app.topic: app for app in apps}
         self._replicas = replicas
-        self._signals = signals
+        self._signal_source = signals
         self._output = output
         self._start_errors: dict[str, str] = {}
         """The last reported start error, by replica label."""
-        self._subscribing = {replica.spec.app_index for replica in replicas.all if replica.spec.starts_to_subscribe}
+        self._subscribing_app_indexes = {
+            replica.spec.app_index for replica in replicas.all if replica.spec.starts_only_to_subscribe
+        }
         """Indexes of the apps that must not scale to zero yet, because they are still creating their subscriptions."""
         self._tasks = BackgroundTasks()
         self._closed = False
 
     def start(self) -> None:
-        self._unsubscribe = self._signals.on_change(self._on_change)
-        for app in self._apps.values():
+        self._unsubscribe_from_signals = self._signal_source.on_change(self._on_change)
+        for app in self._apps_by_topic.values():
             self._reconcile(app)
 
     async def close(self) -> None:
         if not self._closed:
-            self._unsubscribe()
+            self._unsubscribe_from_signals()
         self._closed = True
         await self._tasks.close()
 
@@ -59,23 +61,23 @@ class ReplicaScaler:
             activate: Called with the app's topic if the replica has received messages, which the scaling signal may not
                 show yet.
         """
-        (app,) = (app for app in self._apps.values() if replica.spec in app.replicas)
-        self._subscribing.discard(replica.spec.app_index)
+        (app,) = (app for app in self._apps_by_topic.values() if replica.spec in app.replicas)
+        self._subscribing_app_indexes.discard(replica.spec.app_index)
         if replica.sidecar.has_received_messages:
             activate(app.topic)
             return
-        signal = self._signals.get_signal(app.topic)
+        signal = self._signal_source.get_signal(app.topic)
         if self._closed or replica.terminating or (signal is not None and signal.decision.desired):
             return
         replica.terminating = True
-        stop = self._remove_replica(app, replica, "stopped: scaled to zero until a message arrives")
-        await asyncio.wait([self._tasks.start(stop, f"stop {replica.label}")], timeout=STOP_WAIT_SECONDS)
+        stop_coroutine = self._remove_replica(app, replica, "stopped: scaled to zero until a message arrives")
+        await asyncio.wait([self._tasks.start(stop_coroutine, f"stop {replica.label}")], timeout=STOP_WAIT_SECONDS)
 
     def as_json(self) -> list[dict[str, Any]]:
-        return [self._app_as_json(app) for app in self._apps.values()]
+        return [self._app_as_json(app) for app in self._apps_by_topic.values()]
 
     def _app_as_json(self, app: AutoscaledApp) -> dict[str, Any]:
-        signal = self._signals.get_signal(app.topic)
+        signal = self._signal_source.get_signal(app.topic)
         replicas = self._replicas.for_app(app.replicas[0].app_index)
         return {
             "name": app.name,
@@ -89,32 +91,34 @@ class ReplicaScaler:
         }
 
     def _on_change(self, topic: str) -> None:
-        if (app := self._apps.get(topic)) is not None:
+        if (app := self._apps_by_topic.get(topic)) is not None:
             self._reconcile(app)
 
     def _reconcile(self, app: AutoscaledApp) -> None:
-        signal = self._signals.get_signal(app.topic)
+        signal = self._signal_source.get_signal(app.topic)
         if self._closed or signal is None or signal.decision.desired is None:
             return
         replicas = self._replicas.for_app(app.replicas[0].app_index)
-        active = [replica for replica in replicas if not replica.terminating]
-        minimum = 1 if app.replicas[0].app_index in self._subscribing else app.policy.min
-        desired = min(max(signal.decision.desired, minimum), app.policy.max)
-        if desired > len(active):
+        active_replicas = [replica for replica in replicas if not replica.terminating]
+        min_count = 1 if app.replicas[0].app_index in self._subscribing_app_indexes else app.policy.min
+        desired_count = min(max(signal.decision.desired, min_count), app.policy.max)
+        if desired_count > len(active_replicas):
             used_labels = {replica.label for replica in replicas}
             free_specs = [spec for spec in app.replicas if spec.label not in used_labels]
-            added = [self._add_replica(spec) for spec in free_specs[: desired - len(active)]]
-            self._log_scaling(app, len(active), len(active) + sum(added), signal.decision.reason)
-        elif desired < len(active):
-            for replica in select_replicas_to_remove(active, len(active) - desired):
+            start_results = [self._add_replica(spec) for spec in free_specs[: desired_count - len(active_replicas)]]
+            self._log_scaling(
+                app, len(active_replicas), len(active_replicas) + sum(start_results), signal.decision.reason
+            )
+        elif desired_count < len(active_replicas):
+            for replica in select_replicas_to_remove(active_replicas, len(active_replicas) - desired_count):
                 replica.terminating = True
-                stop = self._remove_replica(app, replica, "stopped: it is not needed any more")
-                self._tasks.start(stop, f"stop {replica.label}")
-            self._log_scaling(app, len(active), desired, signal.decision.reason)
+                stop_coroutine = self._remove_replica(app, replica, "stopped: it is not needed any more")
+                self._tasks.start(stop_coroutine, f"stop {replica.label}")
+            self._log_scaling(app, len(active_replicas), desired_count, signal.decision.reason)
 
-    def _log_scaling(self, app: AutoscaledApp, before: int, after: int, reason: str) -> None:
-        if before != after:
-            self._output.write_mesh_line(RUNNER_LABEL, f"{app.name}: {before} -> {after} replicas: {reason}")
+    def _log_scaling(self, app: AutoscaledApp, old_count: int, new_count: int, reason: str) -> None:
+        if old_count != new_count:
+            self._output.write_mesh_line(RUNNER_LABEL, f"{app.name}: {old_count} -> {new_count} replicas: {reason}")
 
     def _add_replica(self, spec: PlannedReplica) -> bool:
         """Start a replica, and return whether that succeeded. The next scaling decision retries a failure."""
@@ -157,12 +161,12 @@ class ReplicaScaler:
         self._reconcile(app)  # its ports are free again
 
 
-def select_replicas_to_remove(active: Sequence[Replica], count: int) -> list[Replica]:
+def select_replicas_to_remove(active_replicas: Sequence[Replica], count: int) -> list[Replica]:
     """Choose `count` replicas to stop: the least busy first, then the newest.
 
-    The replica that serves the shared ports is chosen last. `active` must be ordered oldest first.
+    The replica that serves the shared ports is chosen last. `active_replicas` must be ordered oldest first.
     """
-    youngest_first = reversed(active)
-    return sorted(youngest_first, key=lambda replica: (bool(replica.spec.shared_ports), replica.sidecar.in_flight))[
-        :count
-    ]
+    youngest_first = reversed(active_replicas)
+    return sorted(
+        youngest_first, key=lambda replica: (bool(replica.spec.shared_intercept_ports), replica.sidecar.in_flight)
+    )[:count]

@@ -39,12 +39,12 @@ class Backends(NamedTuple):
     """Time between updates of the queue statistics, in seconds."""
 
 
-def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Backends:
+def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) -> Backends:
     """Create the embedded servers, or the clients for external ones.
 
     Args:
         plan: Specifies the broker and the registry.
-        folder: The directory for the embedded servers' files.
+        state_dir: The directory for the embedded servers' files.
         clock: Source of monotonic and mesh time.
         stack: Shuts down the embedded servers when it is closed.
 
@@ -54,30 +54,32 @@ def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Ba
         OSError: A file cannot be accessed.
     """
     # If the environment specifies no certificates, the runner's own connections use those of a sidecar.
-    candidates = (tls_files(os.environ), *(_tls_files(spec.settings) for spec in plan.replicas))
-    tls = next(filter(any, candidates), candidates[0])
-    hub = embedded_registry = embedded_store = None
+    tls_file_candidates = (tls_files(os.environ), *(_get_tls_files(spec.settings) for spec in plan.replicas))
+    default_tls_files = next(filter(any, tls_file_candidates), tls_file_candidates[0])
+    embedded_hub = embedded_registry = embedded_store = None
     if plan.broker == "embedded:":
-        hub = EmbeddedHub(folder / "broker.db", clock)
-        stack.push_async_callback(hub.close)
+        embedded_hub = EmbeddedHub(state_dir / "broker.db", clock)
+        stack.push_async_callback(embedded_hub.close)
     if plan.registry == "embedded:":
-        embedded_registry = EmbeddedRegistry(clock, folder / "registry.json")
-        embedded_store = EmbeddedStore(clock, folder / "store.db")
+        embedded_registry = EmbeddedRegistry(clock, state_dir / "registry.json")
+        embedded_store = EmbeddedStore(clock, state_dir / "store.db")
         stack.push_async_callback(embedded_store.shutdown)
 
-    def make_registry(files: ClientTlsFiles = tls) -> Registry:
+    def make_registry(files: ClientTlsFiles = default_tls_files) -> Registry:
         return embedded_registry or factory.create_registry(plan.registry, plan.mesh, clock, files)
 
     def make_broker(name: str) -> Broker:
         return (
-            hub.connect(SERVICE) if hub is not None else factory.create_broker(plan.broker, name, SERVICE, clock, tls)
+            embedded_hub.connect(SERVICE)
+            if embedded_hub is not None
+            else factory.create_broker(plan.broker, name, SERVICE, clock, default_tls_files)
         )
 
     def make_sidecar(spec: PlannedReplica) -> Sidecar:
         settings = with_instance_defaults(spec.settings)
-        files = _tls_files(settings)
-        if hub is not None:
-            sidecar_broker: Broker = _LabelledBroker(hub, settings.service, spec.label)
+        files = _get_tls_files(settings)
+        if embedded_hub is not None:
+            sidecar_broker: Broker = _LabelledBroker(embedded_hub, settings.service, spec.label)
         else:
             name = f"meshq {settings.service} {settings.instance}"
             sidecar_broker = factory.create_broker(plan.broker, name, settings.service, clock, files)
@@ -86,8 +88,8 @@ def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Ba
             settings, sidecar_broker, make_registry(files), store, clock, tracer=create_tracer(settings, clock)
         )
 
-    if hub is not None:
-        list_queues, stats_interval = _make_queue_lister(hub), EMBEDDED_STATS_INTERVAL_SECONDS
+    if embedded_hub is not None:
+        list_queues, stats_interval = _make_queue_lister(embedded_hub), EMBEDDED_STATS_INTERVAL_SECONDS
     else:
         list_queues, stats_interval = (
             build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock),
@@ -97,7 +99,7 @@ def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Ba
     return Backends(mesh, make_sidecar, make_registry(), list_queues, stats_interval)
 
 
-def _tls_files(settings: Settings) -> ClientTlsFiles:
+def _get_tls_files(settings: Settings) -> ClientTlsFiles:
     return settings.tls_ca, settings.tls_cert, settings.tls_key
 
 

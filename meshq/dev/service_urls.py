@@ -19,7 +19,7 @@ URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
 
 
 def assign_service_urls(
-    apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken: set[int]
+    apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken_ports: set[int]
 ) -> tuple[dict[str, str], dict[int, Address]]:
     """Return the other services' URLs by environment variable, and the extra ports that the sidecar must open."""
     urls: dict[str, str] = {}
@@ -27,15 +27,15 @@ def assign_service_urls(
     for variable, address in _get_peer_addresses(apps, app).items():
         port = _find_intercept_port(address, app.intercept)
         if port is None:
-            port = find_free_port(_preferred_port(sidecar_port, len(extra_intercepts)), frozenset(taken))
+            port = find_free_port(_preferred_port(sidecar_port, len(extra_intercepts)), frozenset(taken_ports))
             extra_intercepts[port] = address
-            taken.add(port)
+            taken_ports.add(port)
         urls[variable] = f"http://127.0.0.1:{port}"
     return urls, extra_intercepts
 
 
-def _preferred_port(sidecar_port: int, number: int) -> int:
-    """Return the preferred port for the sidecar's `number`-th service URL, counting from 0.
+def _preferred_port(sidecar_port: int, url_index: int) -> int:
+    """Return the preferred port for the sidecar's `url_index`-th service URL, counting from 0.
 
     It is in the sidecar's own block of ten ports or, once that is full, 10,000 higher, which is still below the
     ephemeral range.
@@ -43,7 +43,7 @@ def _preferred_port(sidecar_port: int, number: int) -> int:
     >>> [_preferred_port(3600, number) for number in (0, 3, 4)]
     [3606, 3609, 13606]
     """
-    block, offset = divmod(number, URL_PORTS_PER_BLOCK)
+    block, offset = divmod(url_index, URL_PORTS_PER_BLOCK)
     return sidecar_port + URL_PORT_OFFSET + offset + URL_PORT_BLOCK_STEP * block
 
 
@@ -52,12 +52,12 @@ def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
 
     A service with several major versions gets a variable like ORDERS_V1_URL for each, in addition to ORDERS_URL.
     """
-    majors: dict[str, set[int]] = defaultdict(set)
+    majors_by_service: dict[str, set[int]] = defaultdict(set)
     for app in apps:
         if app.is_server and app.service != caller.service:
-            majors[app.service].add(app.version.major)
+            majors_by_service[app.service].add(app.version.major)
     addresses: dict[str, Address] = {}
-    for service, versions in majors.items():
+    for service, versions in majors_by_service.items():
         if len(versions) > 1:
             for major in sorted(versions):
                 addresses.setdefault(_url_variable_name(f"{service}-v{major}"), Address(service, major_selector(major)))
@@ -68,16 +68,18 @@ def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
     }
 
 
-def _find_intercept_port(address: Address, intercept: Mapping[int, Address]) -> int | None:
+def _find_intercept_port(address: Address, intercepted_ports: Mapping[int, Address]) -> int | None:
     """Return a port that mesh.yaml already intercepts for `address`, if any.
 
     A port for a specific version also matches an address without a version.
     """
-    exact = [port for port, target in intercept.items() if target == address]
-    same_service = [
-        port for port, target in intercept.items() if target.service == address.service and address.selector is None
+    exact_ports = [port for port, target in intercepted_ports.items() if target == address]
+    same_service_ports = [
+        port
+        for port, target in intercepted_ports.items()
+        if target.service == address.service and address.selector is None
     ]
-    return next(iter(exact + same_service), None)
+    return next(iter(exact_ports + same_service_ports), None)
 
 
 def _url_variable_name(service: str) -> str:

@@ -5,7 +5,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from meshq.dev.meshfile import APP_KEYS, POD_ONLY_MESSAGE, SHARED_KEYS, App, MeshFile, format_location
+from meshq.dev.meshfile import (
+    APP_KEYS_BY_SETTING,
+    POD_ONLY_MESSAGE,
+    TOP_LEVEL_KEYS_BY_SETTING,
+    App,
+    MeshFile,
+    format_location,
+)
 from meshq.settings import SettingError, Settings
 from meshq.settings.ignored import (
     TLS_FIELDS,
@@ -13,7 +20,14 @@ from meshq.settings.ignored import (
     find_misplaced_variables,
     find_unknown_variables,
 )
-from meshq.settings.loader import VARIABLES, camel_case, find_conflicts, meshq_variables, parse_values, variable_name
+from meshq.settings.loader import (
+    FIELD_BY_VARIABLE,
+    camel_case,
+    find_conflicts,
+    meshq_variables,
+    parse_values,
+    variable_name,
+)
 
 INHERITED_SETTINGS = (
     "access_log", "app_concurrency", "app_host", "app_timeout", "drain_timeout", "log_events", "log_format",
@@ -36,24 +50,24 @@ def read_inherited_settings(environment: Mapping[str, str], errors: list[Setting
     return {"origins": "local", "log_level": "warning", "log_format": "text"} | values
 
 
-def merge_settings(app: App, inherited: Mapping[str, Any], folder: Path, ordinal: int) -> dict[str, Any]:
+def merge_settings(app: App, inherited_settings: Mapping[str, Any], config_dir: Path, ordinal: int) -> dict[str, Any]:
     """Return one replica's settings: the inherited ones, overridden by the app's `sidecar:` block.
 
     Args:
         app: The replica's app.
-        inherited: The result of `read_inherited_settings`.
-        folder: The directory against which relative paths in mesh.yaml are resolved.
+        inherited_settings: The result of `read_inherited_settings`.
+        config_dir: The directory against which relative paths in mesh.yaml are resolved.
         ordinal: The zero-based index of the replica within its app.
     """
     overrides = {
-        name: folder / value if isinstance(value, Path) else value for name, value in app.sidecar.values.items()
+        name: config_dir / value if isinstance(value, Path) else value for name, value in app.sidecar.values.items()
     }
     if ordinal:
         # All replicas share one localhost and one file system.
         overrides.pop("host_ports", None)
         if "spool_dir" in overrides:
             overrides["spool_dir"] /= f"replica-{ordinal + 1}"
-    values = {**inherited, **overrides}
+    values = {**inherited_settings, **overrides}
     if app.scale is not None and "drain_timeout" not in values:
         # Let a replica that is being scaled down finish its messages, up to the full app timeout.
         values["drain_timeout"] = values.get("app_timeout", Settings.__dataclass_fields__["app_timeout"].default)
@@ -65,7 +79,7 @@ def check_settings(app: App, index: int, settings: Settings) -> Iterator[Setting
     return (_locate_in_file(app, index, error) for error in find_conflicts(settings))
 
 
-def collect_app_warnings(mesh: MeshFile, app: App, index: int, settings: Settings) -> Iterator[SettingError]:
+def collect_app_warnings(mesh_file: MeshFile, app: App, index: int, settings: Settings) -> Iterator[SettingError]:
     yield from (_locate_in_file(app, index, error) for error in find_ineffective_settings(settings))
     for variable, name in find_misplaced_variables(app.env):
         yield SettingError(
@@ -75,7 +89,7 @@ def collect_app_warnings(mesh: MeshFile, app: App, index: int, settings: Setting
     if "MESHQ_CONFIG" in app.env:
         yield SettingError(format_location(app, index, "env.MESHQ_CONFIG"), _CONFIG_IGNORED_MESSAGE)
     for name in ("publish", "call"):
-        if getattr(settings, name) and mesh.broker == "embedded:":
+        if getattr(settings, name) and mesh_file.broker == "embedded:":
             message = "the embedded broker has no external queues or exchanges: set broker: amqp://host (or --broker)"
             yield _locate_in_file(app, index, SettingError(variable_name(name), message))
 
@@ -86,27 +100,33 @@ def collect_environment_warnings(environment: Mapping[str, str]) -> Iterator[Set
     for variable, text in meshq_variables(environment).items():
         if text and variable == "MESHQ_CONFIG":
             yield SettingError(variable, _CONFIG_IGNORED_MESSAGE)
-        elif text and variable in VARIABLES and VARIABLES[variable] not in INHERITED_SETTINGS:
+        elif text and variable in FIELD_BY_VARIABLE and FIELD_BY_VARIABLE[variable] not in INHERITED_SETTINGS:
             yield SettingError(
-                variable, f"`meshq dev` ignores this environment variable: {_suggest_fix(VARIABLES[variable])}"
+                variable, f"`meshq dev` ignores this environment variable: {_suggest_fix(FIELD_BY_VARIABLE[variable])}"
             )
 
 
 _CONFIG_IGNORED_MESSAGE = "`meshq dev` does not read this file: move its settings to the app's `sidecar:` block"
 
 
-def _suggest_fix(name: str) -> str:
-    if name in SHARED_KEYS:
-        return f"set `{SHARED_KEYS[name]}:` at the top of the file; it cannot differ in an app's `sidecar:` block"
-    in_block = f"{camel_case(name)} in the app's `sidecar:` block"
-    return f"set the app's `{APP_KEYS[name]}:`, or {in_block}" if name in APP_KEYS else f"set {in_block}"
+def _suggest_fix(setting_name: str) -> str:
+    if setting_name in TOP_LEVEL_KEYS_BY_SETTING:
+        return f"set `{TOP_LEVEL_KEYS_BY_SETTING[setting_name]}:` at the top of the file; it cannot differ in an app's `sidecar:` block"
+    block_setting_text = f"{camel_case(setting_name)} in the app's `sidecar:` block"
+    return (
+        f"set the app's `{APP_KEYS_BY_SETTING[setting_name]}:`, or {block_setting_text}"
+        if setting_name in APP_KEYS_BY_SETTING
+        else f"set {block_setting_text}"
+    )
 
 
 def _locate_in_file(app: App, index: int, error: SettingError) -> SettingError:
     """Rewrite an error about a `MESHQ_*` variable to use mesh.yaml's keys, unless the value was inherited."""
-    name = VARIABLES[error.location]
-    if name not in app.sidecar.lines and name not in APP_KEYS:
+    name = FIELD_BY_VARIABLE[error.location]
+    if name not in app.sidecar.line_numbers and name not in APP_KEYS_BY_SETTING:
         return error
-    key = f"sidecar.{camel_case(name)}" if name in app.sidecar.lines else APP_KEYS[name]
+    key = f"sidecar.{camel_case(name)}" if name in app.sidecar.line_numbers else APP_KEYS_BY_SETTING[name]
     message = re.sub(r"MESHQ_([A-Z_]+)", lambda match: f"sidecar.{camel_case(match[1].lower())}", error.message)
-    return SettingError(format_location(app, index, key), message.replace("=1", ": true"), app.sidecar.lines.get(name))
+    return SettingError(
+        format_location(app, index, key), message.replace("=1", ": true"), app.sidecar.line_numbers.get(name)
+    )

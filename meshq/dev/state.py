@@ -46,23 +46,23 @@ class StateDirectory:
         self.path.chmod(0o700)  # it holds message bodies and a secret
         (self.path / ".gitignore").write_text("*\n", "utf-8")
         # The lock is released when the process exits for any reason. The file may remain.
-        self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._lock_fd = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            os.close(self._lock)
-            other = _read_run_info(self.path / RUN_INFO_FILE)
-            owner = f" (process {other.pid}, {other.control})" if other is not None else ""
+            os.close(self._lock_fd)
+            other_run = _read_run_info(self.path / RUN_INFO_FILE)
+            owner_description = f" (process {other_run.pid}, {other_run.control})" if other_run is not None else ""
             raise AlreadyRunningError(
-                f"`meshq dev` is already running in {parent}{owner}: stop it first, or use a copy of the directory"
+                f"`meshq dev` is already running in {parent}{owner_description}: stop it first, or use a copy of the directory"
             ) from error
         self.had_unclean_exit = (self.path / RUN_INFO_FILE).exists()
         """Whether the previous run was killed before it could clean up."""
 
     def write_run_info(self, run_info: RunInfo) -> None:
-        temporary = self.path / f"{RUN_INFO_FILE}.new"
-        temporary.write_text(json.dumps(asdict(run_info), indent=1) + "\n", "utf-8")
-        temporary.replace(self.path / RUN_INFO_FILE)
+        temporary_file = self.path / f"{RUN_INFO_FILE}.new"
+        temporary_file.write_text(json.dumps(asdict(run_info), indent=1) + "\n", "utf-8")
+        temporary_file.replace(self.path / RUN_INFO_FILE)
 
     def get_or_create_secret(self) -> str:
         """Return the secret that signs registration tokens. It is stored so that tokens remain valid across runs.
@@ -71,8 +71,8 @@ class StateDirectory:
             OSError: A new secret cannot be written.
         """
         file = self.path / SECRET_FILE
-        if existing := read_secret(self.path):
-            return existing
+        if existing_secret := read_secret(self.path):
+            return existing_secret
         secret = secrets.token_hex(32)
         file.unlink(missing_ok=True)
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as stream:
@@ -81,7 +81,7 @@ class StateDirectory:
 
     def release(self) -> None:
         (self.path / RUN_INFO_FILE).unlink(missing_ok=True)
-        os.close(self._lock)
+        os.close(self._lock_fd)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +94,10 @@ class DevMeshLookup:
     folder: Path | None = None
 
 
-def find_dev_mesh(start: Path) -> DevMeshLookup:
-    """Find a running `meshq dev` by searching directory `start` and then its ancestors."""
+def find_dev_mesh(start_dir: Path) -> DevMeshLookup:
+    """Find a running `meshq dev` by searching directory `start_dir` and then its ancestors."""
     hint = ""
-    for folder in (start, *start.parents):
+    for folder in (start_dir, *start_dir.parents):
         file = folder / STATE_DIR_NAME / RUN_INFO_FILE
         run_info = _read_run_info(file)
         if run_info is None:
@@ -108,10 +108,10 @@ def find_dev_mesh(start: Path) -> DevMeshLookup:
     return DevMeshLookup(None, hint)
 
 
-def read_secret(folder: Path) -> str:
+def read_secret(state_dir: Path) -> str:
     """Return the secret stored in `folder`, or an empty string if there is none."""
     with contextlib.suppress(OSError, ValueError):
-        return (folder / SECRET_FILE).read_text("utf-8").strip()
+        return (state_dir / SECRET_FILE).read_text("utf-8").strip()
     return ""
 
 

@@ -55,8 +55,8 @@ class Question(NamedTuple):
     dnssec_ok: bool = False
 
 
-MAX_ENTRIES = 4096
-MAX_BYTES = 4 * 2**20
+MAX_CACHE_ENTRIES = 4096
+MAX_CACHE_BYTES = 4 * 2**20
 ENTRY_OVERHEAD_BYTES = 400
 """Approximate memory used by a cache entry in addition to its packet."""
 MAX_TTL_SECONDS = 86_400
@@ -96,9 +96,9 @@ class ResponseCache:
     def put(self, question: Question, response: Message, now: float) -> None:
         self._pop(question)
         entry = _CacheEntry(response.wire or response.to_wire(), now, now + get_cache_ttl(response))
-        if entry.expires_at > now and entry.size <= MAX_BYTES:
+        if entry.expires_at > now and entry.size <= MAX_CACHE_BYTES:
             self._add(question, entry)
-            while self.size_bytes > MAX_BYTES or len(self._entries) > MAX_ENTRIES:
+            while self.size_bytes > MAX_CACHE_BYTES or len(self._entries) > MAX_CACHE_ENTRIES:
                 self._pop(next(iter(self._entries)))
 
     def _pop(self, question: Question) -> _CacheEntry | None:
@@ -118,11 +118,13 @@ def get_cache_ttl(response: Message) -> int:
     This is its shortest TTL, further limited by the SOA minimum for a negative response (RFC 2308 section 5). A
     negative response without an SOA record is not cached.
     """
-    soas = [rdata for rrset in response.authority for rdata in rrset if isinstance(rdata, dns.rdtypes.ANY.SOA.SOA)]
-    if not response.answer and not soas:
+    soa_records = [
+        rdata for rrset in response.authority for rdata in rrset if isinstance(rdata, dns.rdtypes.ANY.SOA.SOA)
+    ]
+    if not response.answer and not soa_records:
         return 0
     ttls = (rrset.ttl for rrset in (*response.answer, *response.authority, *response.additional))
-    return min(MAX_TTL_SECONDS, *ttls, *(soa.minimum for soa in soas))
+    return min(MAX_TTL_SECONDS, *ttls, *(soa.minimum for soa in soa_records))
 
 
 class UpstreamError(Exception):
@@ -160,16 +162,16 @@ async def _send_query(server: ServerAddress, question: Question, *, edns: bool) 
         query.use_edns(0, dns.flags.DO if question.dnssec_ok else 0, EDNS_PAYLOAD_BYTES)
     family = dns.inet.af_for_address(server[0])
     # dnspython would use an unconnected socket, on which the kernel does not report a closed port.
-    udp = await dns.asyncbackend.get_default_backend().make_socket(family, socket.SOCK_DGRAM, destination=server)
-    async with udp:
+    udp_socket = await dns.asyncbackend.get_default_backend().make_socket(family, socket.SOCK_DGRAM, destination=server)
+    async with udp_socket:
         response, _ = await dns.asyncquery.udp_with_fallback(
-            query, server[0], port=server[1], udp_sock=udp, ignore_errors=True
+            query, server[0], port=server[1], udp_sock=udp_socket, ignore_errors=True
         )
     return response
 
 
 ResponseCallback = Callable[[Message | None, str], None]
-"""Receives the response (None on failure) and the `result` metric label: `cached`, `forwarded` or `failed`."""
+"""Receives the response (None on failure) and the `result` metric label: `cached_response`, `forwarded` or `failed`."""
 
 
 class Forwarder:
@@ -184,26 +186,26 @@ class Forwarder:
         self.servers = tuple(servers)
         self._clock = clock
         self._cache = ResponseCache()
-        self._callbacks: dict[Question, list[ResponseCallback]] = {}
+        self._callbacks_by_question: dict[Question, list[ResponseCallback]] = {}
         self._callback_count = 0
-        self._preferred_index = 0
+        self._preferred_server_index = 0
         self._tasks = BackgroundTasks()
 
     def forward(self, question: Question, on_done: ResponseCallback) -> None:
         """Resolve a query, and call `on_done` exactly once, possibly before this method returns."""
-        cached = self._cache.get(question, self._clock.monotonic())
-        if cached is not None:
-            on_done(cached, "cached")
+        cached_response = self._cache.get(question, self._clock.monotonic())
+        if cached_response is not None:
+            on_done(cached_response, "cached")
         elif self._callback_count >= MAX_WAITING_CLIENTS or (
-            question not in self._callbacks and len(self._callbacks) >= MAX_IN_FLIGHT_QUERIES
+            question not in self._callbacks_by_question and len(self._callbacks_by_question) >= MAX_IN_FLIGHT_QUERIES
         ):
             on_done(None, "failed")
         else:
             self._callback_count += 1
-            if question not in self._callbacks:
-                self._callbacks[question] = []
+            if question not in self._callbacks_by_question:
+                self._callbacks_by_question[question] = []
                 self._tasks.start(self._fetch(question), "query the upstream resolvers")
-            self._callbacks[question].append(on_done)
+            self._callbacks_by_question[question].append(on_done)
 
     async def lookup(self, host: str) -> str | None:
         """Return an IP address of `host`, preferring IPv4, or None if it cannot be resolved."""
@@ -229,28 +231,30 @@ class Forwarder:
                 async with asyncio.timeout(TOTAL_TIMEOUT_SECONDS):
                     response = await self._query_servers(question)
         finally:
-            callbacks = self._callbacks.pop(question)
+            callbacks = self._callbacks_by_question.pop(question)
             self._callback_count -= len(callbacks)
             for on_done in callbacks:
                 on_done(response, "failed" if response is None else "forwarded")
 
     async def _query_servers(self, question: Question) -> Message | None:
         started_at = self._clock.monotonic()
-        order = [(self._preferred_index + step) % len(self.servers) for step in range(len(self.servers))]
+        server_indexes = [
+            (self._preferred_server_index + step) % len(self.servers) for step in range(len(self.servers))
+        ]
         for is_retry in (False, True):
-            for tried_count, index in enumerate(order):
-                remaining = TOTAL_TIMEOUT_SECONDS - (self._clock.monotonic() - started_at)
+            for tried_count, index in enumerate(server_indexes):
+                remaining_seconds = TOTAL_TIMEOUT_SECONDS - (self._clock.monotonic() - started_at)
                 timeout = (
-                    remaining / (len(order) - tried_count)
+                    remaining_seconds / (len(server_indexes) - tried_count)
                     if is_retry
-                    else min(FIRST_ATTEMPT_TIMEOUT_SECONDS, remaining)
+                    else min(FIRST_ATTEMPT_TIMEOUT_SECONDS, remaining_seconds)
                 )
                 try:
                     response = await query_server(self.servers[index], question, timeout)
                 except UpstreamError as error:
                     logger.debug("DNS query to upstream resolver %s failed: %s", self.servers[index], error)
                     continue
-                self._preferred_index = index
+                self._preferred_server_index = index
                 self._cache.put(question, response, self._clock.monotonic())
                 return response
         return None

@@ -36,15 +36,15 @@ from dns.rdatatype import AAAA, ANY, HINFO, PTR, SOA, SRV, TXT, A, RdataType
 from meshq.core.ip import parse_ip_address
 from meshq.core.names import InvalidNameError, parse_host
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
-from meshq.dns.resolv import LOOPBACK, Zone
+from meshq.dns.resolv import LOOPBACK_ADDRESSES, Zone
 
 TTL_SECONDS = 5
 """TTL of mesh DNS records. It is short so that removed instances disappear soon after the registry changes."""
 NEGATIVE_TTL_SECONDS = 1
 """TTL of negative responses. It is short because a new service is often called soon after it registers."""
-MAX_RECORDS = 200
+MAX_RECORDS_PER_ANSWER = 200
 """Maximum number of records in a DNS answer. This many TXT records (50 KiB at most) fit into a TCP message."""
-LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK
+LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK_ADDRESSES
 
 
 def empty_response(rcode: Rcode) -> Message:
@@ -53,7 +53,7 @@ def empty_response(rcode: Rcode) -> Message:
     return response
 
 
-class _Host(NamedTuple):
+class _MeshHost(NamedTuple):
     name: str
     instances: list[Instance]
     """The matching instances, excluding those that are down."""
@@ -98,12 +98,12 @@ class MeshResolver:
             case ("_tcp",):  # an empty non-terminal: it must exist because names below it do (RFC 8020)
                 return []
             case ("_http", "_tcp"):
-                return self._service_records(host, rdtype)
+                return self._dns_sd_records(host, rdtype)
             case (instance, "_http", "_tcp"):
                 return self._endpoint_records(instance, host, rdtype)
         return None
 
-    def _find_host(self, text: str) -> _Host | None:
+    def _find_host(self, text: str) -> _MeshHost | None:
         """Return the instances that a host name refers to, or None if the name does not exist."""
         try:
             name = parse_host(text, self.zone.domain)
@@ -114,23 +114,23 @@ class MeshResolver:
             return None
         instances = _exclude_down(service.instances)
         if name.instance is not None:
-            matching = [i for i in instances if i.id == name.instance]
-            return _Host(text, matching, is_instance=True) if matching else None
+            matching_instances = [i for i in instances if i.id == name.instance]
+            return _MeshHost(text, matching_instances, is_instance=True) if matching_instances else None
         if name.major is not None:
             instances = [i for i in instances if name.major in i.majors]
             if not instances and name.major not in service.majors:
                 return None
-        return _Host(text, instances, is_instance=False)
+        return _MeshHost(text, instances, is_instance=False)
 
-    def _host_records(self, host: _Host, rdtype: RdataType) -> list[Rdata]:
+    def _host_records(self, host: _MeshHost, rdtype: RdataType) -> list[Rdata]:
         if rdtype == TXT:
             return [_txt_record(instance) for instance in _select_instances(host.instances)]
         if host.is_instance:
-            ips = [ip for member in host.instances for ip in get_instance_ips(member)]
+            ips = [ip for instance in host.instances for ip in get_instance_ips(instance)]
             return [_build_rdata(rdtype, ip) for ip in ips if rdtype == (AAAA if ":" in ip else A)]
         return self._loopback_records(rdtype)
 
-    def _service_records(self, host: _Host, rdtype: RdataType) -> list[Rdata]:
+    def _dns_sd_records(self, host: _MeshHost, rdtype: RdataType) -> list[Rdata]:
         if rdtype == TXT:
             return self._host_records(host, rdtype)
         if host.is_instance:
@@ -145,7 +145,7 @@ class MeshResolver:
             ]
         return []
 
-    def _endpoint_records(self, instance_id: str, host: _Host, rdtype: RdataType) -> list[Rdata] | None:
+    def _endpoint_records(self, instance_id: str, host: _MeshHost, rdtype: RdataType) -> list[Rdata] | None:
         instance = next((i for i in host.instances if i.id == instance_id and not host.is_instance), None)
         if instance is None or get_http_port(instance) is None:
             return None
@@ -171,7 +171,7 @@ class MeshResolver:
         except dns.exception.SyntaxError:
             return None
         hostnames = [self._instance_name(instance) for instance in self._instances_by_ip.get(ip, ())]
-        if not hostnames and ip in LOOPBACK:
+        if not hostnames and ip in LOOPBACK_ADDRESSES:
             hostnames = [dns.name.from_text("localhost")]
         return (
             self._build_response(name, rdtype, [_build_rdata(PTR, hostname) for hostname in hostnames], "arpa")
@@ -186,7 +186,7 @@ class MeshResolver:
         for service in self.snapshot.services.values():
             for instance in _exclude_down(service.instances):
                 for ip in get_instance_ips(instance):
-                    if len(instances_by_ip[ip]) < MAX_RECORDS:
+                    if len(instances_by_ip[ip]) < MAX_RECORDS_PER_ANSWER:
                         instances_by_ip[ip].append(instance)
         return instances_by_ip
 
@@ -230,8 +230,8 @@ def _exclude_down(instances: Iterable[Instance]) -> list[Instance]:
 
 
 def _select_instances(instances: Iterable[Instance]) -> list[Instance]:
-    """Return up to `MAX_RECORDS` instances, ready ones first."""
-    return sorted(instances, key=lambda i: (i.state is not InstanceState.READY, i.id))[:MAX_RECORDS]
+    """Return up to `MAX_RECORDS_PER_ANSWER` instances, ready ones first."""
+    return sorted(instances, key=lambda i: (i.state is not InstanceState.READY, i.id))[:MAX_RECORDS_PER_ANSWER]
 
 
 def _txt_record(instance: Instance) -> Rdata:

@@ -12,7 +12,7 @@ MAX_NAMESERVERS = 3
 DEFAULT_CLUSTER_DOMAIN = "cluster.local"
 """The default cluster DNS domain in kubeadm and in managed Kubernetes clusters."""
 DNS_PORT = 53
-LOOPBACK = ("127.0.0.1", "::1")
+LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
 
 
 class ResolvConf(NamedTuple):
@@ -20,7 +20,7 @@ class ResolvConf(NamedTuple):
 
     servers: tuple[str, ...] = ()
     """The nameservers' IP addresses. An IPv6 address may end in `%interface`."""
-    search: tuple[str, ...] = ()
+    search_domains: tuple[str, ...] = ()
 
 
 class ClusterZone(NamedTuple):
@@ -58,9 +58,9 @@ class Zone(NamedTuple):
 
 
 def parse_resolv_conf(text: str) -> ResolvConf:
-    """Parse resolv.conf(5), skipping invalid lines. The last `search` or `domain` line takes precedence."""
+    """Parse resolv.conf(5), skipping invalid lines. The last `search_domains` or `domain` line takes precedence."""
     servers: list[str] = []
-    search: tuple[str, ...] = ()
+    search_domains: tuple[str, ...] = ()
     for line in text.splitlines():
         tokens = line.split()
         if len(tokens) < 2 or tokens[0][0] in "#;":
@@ -68,8 +68,8 @@ def parse_resolv_conf(text: str) -> ResolvConf:
         if tokens[0] == "nameserver" and is_ip_address(tokens[1]):
             servers.append(tokens[1])
         elif tokens[0] in ("search", "domain"):
-            search = tuple(token.rstrip(".").lower() for token in tokens[1:] if token.strip("."))
-    return ResolvConf(tuple(servers[:MAX_NAMESERVERS]), search)
+            search_domains = tuple(token.rstrip(".").lower() for token in tokens[1:] if token.strip("."))
+    return ResolvConf(tuple(servers[:MAX_NAMESERVERS]), search_domains)
 
 
 def filter_upstream_servers(servers: Iterable[str], own_port: int) -> tuple[str, ...]:
@@ -81,16 +81,16 @@ def filter_upstream_servers(servers: Iterable[str], own_port: int) -> tuple[str,
     return tuple(server for server in servers if own_port != DNS_PORT or not _is_local_address(server))
 
 
-def detect_cluster_zone(search: Iterable[str]) -> ClusterZone:
+def detect_cluster_zone(search_domains: Iterable[str]) -> ClusterZone:
     """Derive the namespace and cluster domain from the kubelet's search list.
 
     The list looks like `shop.svc.cluster.local svc.cluster.local cluster.local`.
     """
-    for domain in search:
+    for domain in search_domains:
         namespace, _, rest = domain.partition(".")
-        kind, _, cluster = rest.partition(".")
-        if namespace and kind == "svc" and cluster:
-            return ClusterZone(namespace, cluster)
+        kind, _, cluster_domain = rest.partition(".")
+        if namespace and kind == "svc" and cluster_domain:
+            return ClusterZone(namespace, cluster_domain)
     return ClusterZone(None)
 
 
@@ -118,4 +118,4 @@ def cluster_fqdn(service: str, cluster: ClusterZone) -> str | None:
 
 def _is_local_address(server: str) -> bool:
     address = parse_ip_address(server)
-    return str(address) in LOOPBACK or address.is_unspecified
+    return str(address) in LOOPBACK_ADDRESSES or address.is_unspecified

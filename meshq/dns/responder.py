@@ -48,8 +48,8 @@ MAX_CACHE_BYTES = 4 * 2**20
 class _CachedResponse(NamedTuple):
     packet: bytes
     """The response in wire format, without the 2-byte message ID."""
-    result: str
-    """The value of the `result` metric label."""
+    result_label: str
+    """The value of the `result_label` metric label."""
     expires_at: float
 
 
@@ -61,7 +61,7 @@ class Responder:
         get_snapshot: Returns the latest registry snapshot. It must return the same object until the snapshot changes.
         forwarder: Resolves all other names.
         clock: The time source for cache expiry.
-        counts: Query counters by `result` label, which the responder increments.
+        counts: Query counters by `result_label` label, which the responder increments.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Responder:
         self._cache: dict[tuple[bytes, bool], _CachedResponse] = {}
         """Cached responses, keyed by the query's bytes without the message ID and by whether it arrived over TCP."""
         self._cache_bytes = 0
-        self._counts = counts
+        self._query_counts = counts
 
     def handle_query(self, packet: bytes, reply: ReplyCallback, *, tcp: bool = False) -> bool:
         """Respond to one query.
@@ -95,37 +95,37 @@ class Responder:
         if self._get_snapshot() is not self._resolver.snapshot:
             self._resolver = MeshResolver(self._resolver.zone, self._get_snapshot())
             self._clear_cache()
-        cached = self._cache.get((packet[2:], tcp))
-        if cached is not None and self._clock.monotonic() < cached.expires_at:
-            self._counts[cached.result] += 1
-            reply(packet[:2] + cached.packet)
+        cached_response = self._cache.get((packet[2:], tcp))
+        if cached_response is not None and self._clock.monotonic() < cached_response.expires_at:
+            self._query_counts[cached_response.result_label] += 1
+            reply(packet[:2] + cached_response.packet)
             return True
         if len(packet) < HEADER_BYTES or packet[2] & 0x80:  # answering a response could start a loop
-            self._counts["dropped"] += 1
+            self._query_counts["dropped"] += 1
             return False
         try:
             query = _parse_query(packet)
         except DNSException:
             # Reply with only a header, because the packet is malformed or has an unsupported opcode.
             rcode = Rcode.NOTIMP if packet[2] & OPCODE_MASK else Rcode.FORMERR
-            self._counts["malformed"] += 1
+            self._query_counts["malformed"] += 1
             reply(packet[:2] + bytes([0x80 | packet[2] & (OPCODE_MASK | 1), rcode]) + bytes(HEADER_BYTES - 4))
             return True
         if query.options:
             query.use_edns(query.edns, query.ednsflags, query.payload)
             return self.handle_query(query.to_wire(max_size=MAX_TCP_BYTES), reply, tcp=tcp)
-        response, result = self._resolve_locally(query)
+        response, result_label = self._resolve_locally(query)
         if response is None:
             self._forward(packet, query, reply, tcp)
         else:
-            self._counts[result] += 1
-            packed = _to_wire(response, query, tcp)
-            self._cache_response((packet[2:], tcp), _CachedResponse(packed[2:], result, math.inf))
-            reply(packed)
+            self._query_counts[result_label] += 1
+            response_packet = _to_wire(response, query, tcp)
+            self._cache_response((packet[2:], tcp), _CachedResponse(response_packet[2:], result_label, math.inf))
+            reply(response_packet)
         return True
 
     def _resolve_locally(self, query: Message) -> tuple[Message | None, str]:
-        """Return the response (None if the query must be forwarded) and its `result` metric label."""
+        """Return the response (None if the query must be forwarded) and its `result_label` metric label."""
         question = query.question[0]
         if query.edns > 0:
             return empty_response(Rcode.BADVERS), "refused"
@@ -142,20 +142,20 @@ class Responder:
         question = query.question[0]
         flags = query.flags & (dns.flags.RD | dns.flags.AD | dns.flags.CD)
 
-        def on_done(response: Message | None, result: str) -> None:
-            self._counts[result] += 1
-            packed = _to_wire(empty_response(Rcode.SERVFAIL) if response is None else response, query, tcp)
-            if result == "cached":
+        def on_done(response: Message | None, result_label: str) -> None:
+            self._query_counts[result_label] += 1
+            response_packet = _to_wire(empty_response(Rcode.SERVFAIL) if response is None else response, query, tcp)
+            if result_label == "cached":
                 self._cache_response(
-                    (packet[2:], tcp), _CachedResponse(packed[2:], result, self._clock.monotonic() + 1)
+                    (packet[2:], tcp), _CachedResponse(response_packet[2:], result_label, self._clock.monotonic() + 1)
                 )
-            reply(packed)
+            reply(response_packet)
 
         self.forwarder.forward(Question(question.name, question.rdtype, flags, _is_dnssec_requested(query)), on_done)
 
     def _cache_response(self, key: tuple[bytes, bool], entry: _CachedResponse) -> None:
-        if (previous := self._cache.pop(key, None)) is not None:
-            self._cache_bytes -= len(key[0]) + len(previous.packet)
+        if (previous_entry := self._cache.pop(key, None)) is not None:
+            self._cache_bytes -= len(key[0]) + len(previous_entry.packet)
         size = len(key[0]) + len(entry.packet)
         if len(self._cache) >= MAX_CACHE_ENTRIES or self._cache_bytes + size > MAX_CACHE_BYTES:
             self._clear_cache()
@@ -181,19 +181,19 @@ def _is_dnssec_requested(query: Message) -> bool:
     return bool(query.ednsflags & dns.flags.DO)
 
 
-def _to_wire(source: Message, query: Message, tcp: bool) -> bytes:
-    """Serialise the records of `source` as the response to `query`.
+def _to_wire(source_message: Message, query: Message, tcp: bool) -> bytes:
+    """Serialise the records of `source_message` as the response to `query`.
 
     The response repeats the question in the client's letter case, uses EDNS only if the client did, and is truncated to
     the client's size limit.
     """
     response = dns.message.make_response(query, recursion_available=True, our_payload=MAX_UDP_BYTES)
-    response.flags |= query.flags & dns.flags.CD | source.flags & dns.flags.AA
+    response.flags |= query.flags & dns.flags.CD | source_message.flags & dns.flags.AA
     if _is_dnssec_requested(query):
         response.want_dnssec()  # echo the DO bit, although mesh records are unsigned (RFC 3225 section 3)
     if query.flags & dns.flags.AD or _is_dnssec_requested(query):  # RFC 6840 section 5.8
-        response.flags |= source.flags & dns.flags.AD
-    response.set_rcode(source.rcode())
-    response.sections[1:] = source.sections[1:]
+        response.flags |= source_message.flags & dns.flags.AD
+    response.set_rcode(source_message.rcode())
+    response.sections[1:] = source_message.sections[1:]
     max_size = MAX_TCP_BYTES if tcp else min(MAX_UDP_BYTES, max(MAX_UDP_BYTES_WITHOUT_EDNS, query.payload))
     return response.to_wire(max_size=max_size, prefer_truncation=True, want_shuffle=False)

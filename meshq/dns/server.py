@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 MAX_QUERY_BYTES = 4096
 """Maximum size of a query. A larger one is truncated (UDP) or closes the connection (TCP)."""
-MAX_PENDING_QUERIES = 32
+MAX_PENDING_QUERIES_PER_CONNECTION = 32
 """Maximum number of pending queries per TCP connection. At this limit, the server stops reading from it."""
 TCP_IDLE_TIMEOUT_SECONDS = 10.0
 """Time allowed for a TCP client to read its responses and send the next query (RFC 7766 section 6.2.3)."""
@@ -53,10 +53,10 @@ MAX_TCP_CONNECTIONS = 64
 """Maximum number of concurrent TCP connections. Further ones are closed immediately."""
 MAX_BIND_RETRIES = 5
 """How often to retry listening on port 0 if the port that the kernel picked for TCP is in use for UDP."""
-RESOLV_CONF = Path("/etc/resolv.conf")
+RESOLV_CONF_PATH = Path("/etc/resolv.conf")
 
 
-def read_system_resolv_conf(path: Path = RESOLV_CONF) -> ResolvConf:
+def read_system_resolv_conf(path: Path = RESOLV_CONF_PATH) -> ResolvConf:
     """Read and parse resolv.conf. If it cannot be read, log a warning and return an empty configuration."""
     try:
         return parse_resolv_conf(path.read_text(errors="replace"))
@@ -141,7 +141,7 @@ class DnsServer:
 
     async def _serve_tcp_client(self, reader: StreamReader, writer: StreamWriter) -> None:
         """Serve one TCP connection. Messages are length-prefixed, and responses can be out of order (RFC 7766)."""
-        query_slots = asyncio.Semaphore(MAX_PENDING_QUERIES)
+        query_slots = asyncio.Semaphore(MAX_PENDING_QUERIES_PER_CONNECTION)
 
         def reply(response: bytes) -> None:
             query_slots.release()
@@ -162,7 +162,7 @@ class DnsServer:
         except EOFError:  # a client that has half-closed still gets its responses
             with suppress(TimeoutError):
                 async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
-                    for _ in range(MAX_PENDING_QUERIES - 1):
+                    for _ in range(MAX_PENDING_QUERIES_PER_CONNECTION - 1):
                         await query_slots.acquire()
             writer.close()
         except OSError as error:

@@ -12,14 +12,14 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.subscriptions.parser import parse_external_source
 from meshq.formats.model import StrictModel
-from meshq.formats.types import MeshName, ServiceName, matching
+from meshq.formats.types import MeshName, ServiceName, matching_pattern
 from meshq.formats.yaml_file import YamlDocument
 
 WILDCARD = "*"
 
 
-def _source_schema(kind: str, **optional: dict[str, Any]) -> dict[str, Any]:
-    properties = {kind: {"type": "string", "description": f"The name of the {kind}."}, **optional}
+def _source_schema(kind: str, **optional_properties: dict[str, Any]) -> dict[str, Any]:
+    properties = {kind: {"type": "string", "description": f"The name of the {kind}."}, **optional_properties}
     return {"type": "object", "properties": properties, "required": [kind], "additionalProperties": False}
 
 
@@ -47,10 +47,10 @@ def _parse_destination(value: Any) -> ExternalSource:
     return destination
 
 
-def _check_listed(service: str, info: ValidationInfo) -> str:
-    listed = info.context or ()
-    if service not in listed:
-        suggestions = get_close_matches(service, listed, n=1)
+def _check_service_is_listed(service: str, info: ValidationInfo) -> str:
+    listed_services = info.context or ()
+    if service not in listed_services:
+        suggestions = get_close_matches(service, listed_services, n=1)
         hint = f"did you mean {suggestions[0]}?" if suggestions else "add an entry for it, which may be empty: `{}`"
         raise ValueError(f"service {service!r} is not listed in this file; {hint}")
     return service
@@ -77,11 +77,11 @@ def _server_url_validator(scheme: str) -> BeforeValidator:
 
 
 _Wildcard = Annotated[str, WithJsonSchema({"const": WILDCARD})]
-_Empty = Annotated[dict[str, Any], Field(max_length=0)]
+_EmptyMap = Annotated[dict[str, Any], Field(max_length=0)]
 _NamesOrWildcard = BeforeValidator(_parse_names_or_wildcard, json_schema_input_type=list[str] | _Wildcard | None)
 EventPattern = Annotated[str, AfterValidator(check_event_pattern)]
 Namespace = Annotated[
-    str, matching("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "a name of lower-case letters, digits and hyphens")
+    str, matching_pattern("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "a name of lower-case letters, digits and hyphens")
 ]
 Source = Annotated[
     ExternalSource,
@@ -93,14 +93,14 @@ Destination = Annotated[
 ]
 Sources = Annotated[tuple[Source, ...], BeforeValidator(_as_list, list[Source] | Source | None)]
 Destinations = Annotated[tuple[Destination, ...], BeforeValidator(_as_list, list[Destination] | Destination | None)]
-Peers = list[dict[str, Any]]
+NetworkPolicyPeers = list[dict[str, Any]]
 
 
 class ServiceAccess(StrictModel):
     """The permissions of one service. Anything that is not listed is denied."""
 
     # None in the first three fields stands for "*".
-    calls: Annotated[tuple[Annotated[str, AfterValidator(_check_listed)], ...] | None, _NamesOrWildcard] = ()
+    calls: Annotated[tuple[Annotated[str, AfterValidator(_check_service_is_listed)], ...] | None, _NamesOrWildcard] = ()
     """The services that this service may call, or `"*"` for all. Each must have an entry in `services`."""
     publishes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
     """The events that this service may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
@@ -121,11 +121,11 @@ class ServiceAccess(StrictModel):
 class Network(StrictModel):
     """The destinations that pods with a sidecar may reach, each as a list of NetworkPolicy peers."""
 
-    broker: Peers
+    broker: NetworkPolicyPeers
     """The RabbitMQ nodes: `[{podSelector: {matchLabels: {app: rabbitmq}}}]`."""
-    registry: Peers
+    registry: NetworkPolicyPeers
     """The Redis servers."""
-    dns: Peers | None = None
+    dns: NetworkPolicyPeers | None = None
     """The DNS servers. Default: the `kube-system` namespace."""
 
 
@@ -147,7 +147,7 @@ class AccessPolicy(StrictModel):
     """The permissions of each service, by service name: `{orders: {calls: [billing]}}`."""
     network: Annotated[
         Network | None,
-        BeforeValidator(lambda value: None if value == {} else value, Network | _Empty | None),
+        BeforeValidator(lambda value: None if value == {} else value, Network | _EmptyMap | None),
     ] = None
     """The servers that the generated NetworkPolicy allows pods to reach. Without this key, none is generated."""
 
@@ -166,7 +166,7 @@ class AccessPolicy(StrictModel):
                 called_by=[*callers, OPERATOR_NAME],
                 may_publish=service.publishes,
                 may_subscribe=service.subscribes,
-                logs=service.logs or (),
+                logged_events=service.logs or (),
                 external_sources=service.sources,
                 external_destinations=service.destinations,
                 replies_externally=service.answers,
@@ -180,5 +180,5 @@ def parse_access_policy(document: YamlDocument) -> AccessPolicy:
         InvalidSettingsError: Lists every error in the document.
     """
     services = document.get("services")
-    listed = [str(name) for name in services] if isinstance(services, dict) else []
-    return document.validate(AccessPolicy, document.get(), context=listed)
+    listed_services = [str(name) for name in services] if isinstance(services, dict) else []
+    return document.validate(AccessPolicy, document.get(), context=listed_services)

@@ -67,17 +67,17 @@ class StrictModel(BaseModel):
             keys = [field.alias or name for name, field in cls.model_fields.items()]
             errors = validation_error.errors()
             # pydantic also reports a list as too short if its items are invalid.
-            parents = {error["loc"][:depth] for error in errors for depth in range(len(error["loc"]))}
-            reworded = [
+            parent_locations = {error["loc"][:depth] for error in errors for depth in range(len(error["loc"]))}
+            reworded_errors = [
                 InitErrorDetails(
                     type=PydanticCustomError("invalid", _format_error(error, keys)),
                     loc=tuple(part for part in error["loc"] if part != "[key]"),
                     input=error["input"],
                 )
                 for error in errors
-                if error["type"] != "too_short" or error["loc"] not in parents
+                if error["type"] != "too_short" or error["loc"] not in parent_locations
             ]
-            raise ValidationError.from_exception_data(cls.__name__, reworded, hide_input=True) from None
+            raise ValidationError.from_exception_data(cls.__name__, reworded_errors, hide_input=True) from None
 
 
 def _format_error(error: ErrorDetails, keys: list[str]) -> str:
@@ -93,6 +93,12 @@ def _format_error(error: ErrorDetails, keys: list[str]) -> str:
 
 def did_you_mean(key: str, known_keys: list[str]) -> str:
     """Return an error message suffix that suggests the closest of `known_keys`, or else lists them all."""
-    by_lower = {name.lower(): name for name in known_keys}
-    suggestions = get_close_matches(key[:80].lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.65)
-    return f"; did you mean {by_lower[suggestions[0]]}?" if suggestions else f"; choose from {', '.join(known_keys)}"
+    keys_by_lowercase = {name.lower(): name for name in known_keys}
+    suggestions = get_close_matches(
+        key[:80].lower().replace("_", "").replace("-", ""), keys_by_lowercase, n=1, cutoff=0.65
+    )
+    return (
+        f"; did you mean {keys_by_lowercase[suggestions[0]]}?"
+        if suggestions
+        else f"; choose from {', '.join(known_keys)}"
+    )

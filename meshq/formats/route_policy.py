@@ -15,9 +15,9 @@ from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, Validat
 from meshq.core.http import HOP_BY_HOP_HEADERS
 from meshq.core.registry import route_policy as core
 from meshq.core.registry.route_policy import (
-    MAX_BACKLOG,
-    MAX_DELAYS,
-    MAX_WEIGHT,
+    MAX_BACKLOG_LIMIT,
+    MAX_RETRY_DELAYS,
+    MAX_TRAFFIC_WEIGHT,
     Policy,
     WhenAbsent,
     default_when_absent,
@@ -27,21 +27,21 @@ from meshq.formats.model import StrictModel
 from meshq.formats.scaling_policy import ServiceScaling
 from meshq.formats.types import (
     MAX_VERSIONS,
-    ByMajor,
     Major,
+    MapByMajorVersion,
     ServiceName,
     check_unique_majors,
     duration,
     duration_pattern,
     integer,
-    matching,
+    matching_pattern,
     with_schema,
 )
 
 MAX_ALLOWED_CALLERS = 1000
 MAX_LINK_LENGTH = 2000
 
-_LOCAL_HEADERS_PATTERN = re.sub(
+_UNFORWARDED_HEADERS_PATTERN = re.sub(
     "[a-z]",
     lambda match: f"[{match[0].upper()}{match[0]}]",  # JSON Schema has no flag to ignore case
     f"meshq-.*|{'|'.join(sorted(name.decode() for name in HOP_BY_HOP_HEADERS))}",
@@ -52,7 +52,7 @@ def _parse_sticky_header(text: str) -> str:
     name = text.removeprefix("header:").strip().lower()
     if name == "meshq-key":
         raise ValueError("calls with the same Meshq-Key go to the same version anyway: use an application header")
-    if re.fullmatch(_LOCAL_HEADERS_PATTERN, name):
+    if re.fullmatch(_UNFORWARDED_HEADERS_PATTERN, name):
         raise ValueError(f"{name} is not forwarded by the mesh: use an application header, such as X-User")
     return name
 
@@ -74,7 +74,7 @@ def _parse_timestamp_ms(value: Any) -> int:
     return parse_date_or_time_ms(value.isoformat() if isinstance(value, date) else str(value))
 
 
-def _expand_retry(value: Any) -> Any:
+def _expand_retry_shorthand(value: Any) -> Any:
     """Expand the short forms `5` and `5:1s,5s` to a map."""
     if isinstance(value, str):
         match = re.fullmatch(r"([1-9][0-9]{0,8})(?::(.*))?", value)
@@ -99,22 +99,22 @@ TimestampMs = Annotated[
     ),
 ]
 Weights = Annotated[
-    ByMajor[Annotated[int, integer(0, MAX_WEIGHT)]],
+    MapByMajorVersion[Annotated[int, integer(0, MAX_TRAFFIC_WEIGHT)]],
     AfterValidator(_check_weights),
     with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
 ]
-Sticky = Annotated[
+StickyHeader = Annotated[
     str,
-    matching(r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}", "of the form header:X-User"),
+    matching_pattern(r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}", "of the form header:X-User"),
     AfterValidator(_parse_sticky_header),
-    with_schema(**{"not": {"type": "string", "pattern": f"^header: ?(?:{_LOCAL_HEADERS_PATTERN})$"}}),
+    with_schema(**{"not": {"type": "string", "pattern": f"^header: ?(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}),
 ]
-Fallback = Annotated[
+FallbackVersions = Annotated[
     list[Major], Field(max_length=MAX_VERSIONS), AfterValidator(_check_fallback), with_schema(uniqueItems=True)
 ]
-Attempts = Annotated[int, integer(1, MAX_DELAYS + 1)]
+AttemptCount = Annotated[int, integer(1, MAX_RETRY_DELAYS + 1)]
 _DELAY_PATTERN = duration_pattern("12d")
-ShortRetry = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY_PATTERN}(?:, ?{_DELAY_PATTERN})*)?$")]
+RetryShorthand = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY_PATTERN}(?:, ?{_DELAY_PATTERN})*)?$")]
 
 
 class Mirror(StrictModel):
@@ -135,7 +135,9 @@ class Deprecation(StrictModel):
     """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. It must not be before `since`."""
     link: (
         Annotated[
-            str, Field(max_length=MAX_LINK_LENGTH), matching(LINK_PATTERN, "a link such as https://example.com/migrate")
+            str,
+            Field(max_length=MAX_LINK_LENGTH),
+            matching_pattern(LINK_PATTERN, "a link such as https://example.com/migrate"),
         ]
         | None
     ) = None
@@ -157,15 +159,15 @@ class Deprecation(StrictModel):
 class Retry(StrictModel):
     """The retry policy for durable calls."""
 
-    attempts: Attempts = core.RetryPolicy().attempts
+    attempts: AttemptCount = core.RetryPolicy().attempts
     """The total number of attempts."""
-    delays: list[Annotated[int, duration("12d")]] = Field(default_factory=list, max_length=MAX_DELAYS)
+    delays: list[Annotated[int, duration("12d")]] = Field(default_factory=list, max_length=MAX_RETRY_DELAYS)
     """The delay before each retry, each at most 12d.
 
     The last delay is used for all further retries. Default: `[1s, 5s, 30s, 2m]`.
     """
 
-    def to_retry(self) -> core.RetryPolicy:
+    def to_retry_policy(self) -> core.RetryPolicy:
         return core.RetryPolicy(self.attempts, tuple(ms / 1000 for ms in self.delays) or core.RetryPolicy().delays)
 
 
@@ -185,29 +187,33 @@ class RoutePolicy(StrictModel):
     """The major version that gets unversioned calls if there are no `weights`. Default: chosen by the registry."""
     weights: Weights | None = None
     """The traffic split for unversioned calls and events, by major version: `{"1": 90, "2": 10}`."""
-    sticky: Sticky | None = None
+    sticky: StickyHeader | None = None
     """Sticky routing: `header:X-User` sends all requests with the same value of that header to the same version."""
     mirror: Mirror | None = None
     """Sends a copy of some calls to another major version: `{to: "3", percent: 5}`.
 
     That version must not already receive all calls through `weights`.
     """
-    fallback: Fallback | None = None
+    fallback: FallbackVersions | None = None
     """The major versions to use, in order of preference, when the selected version has no ready instance."""
     when_absent: WhenAbsent | None = None
     """What to do when no instance is ready: queue the call (`wait`), use `fallback`, or `fail`.
 
     Default: `fallback` if that list is set, otherwise `wait`.
     """
-    deprecated: ByMajor[Deprecation | None] | None = None
+    deprecated: MapByMajorVersion[Deprecation | None] | None = None
     """The deprecated major versions: `{"1": {sunset: 2027-01-31}}`."""
     timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
     """The default timeout for calls that do not specify one. At most 24h."""
     retry: (
-        Annotated[Retry, BeforeValidator(_expand_retry, json_schema_input_type=Retry | ShortRetry | Attempts)] | None
+        Annotated[
+            Retry,
+            BeforeValidator(_expand_retry_shorthand, json_schema_input_type=Retry | RetryShorthand | AttemptCount),
+        ]
+        | None
     ) = None
     """Retries of durable calls: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
-    backlog_limit: Annotated[int, integer(0, MAX_BACKLOG)] | None = None
+    backlog_limit: Annotated[int, integer(0, MAX_BACKLOG_LIMIT)] | None = None
     """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
     allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
     """The services that may call this one. Default: all. An empty list allows none."""
@@ -220,8 +226,8 @@ class RoutePolicy(StrictModel):
     @field_validator("mirror")
     @classmethod
     def _check_mirror(cls, mirror: Mirror | None, info: ValidationInfo) -> Mirror | None:
-        weighted = [major for major, weight in (info.data.get("weights") or {}).items() if weight]
-        if mirror is not None and weighted == [mirror.to]:
+        weighted_majors = [major for major, weight in (info.data.get("weights") or {}).items() if weight]
+        if mirror is not None and weighted_majors == [mirror.to]:
             raise ValueError(
                 f"the weights send every call to version {mirror.to} already, so there is nothing to mirror"
             )
@@ -234,13 +240,13 @@ class RoutePolicy(StrictModel):
             raise ValueError('fallback needs a list of versions, as in fallback: ["1"]')
         return when_absent
 
-    def to_policy(self, service: str, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:
+    def to_policy(self, service: str, *, now_ms: int = 0, previous_policy: Policy | None = None) -> Policy:
         """Build the policy that the mesh applies.
 
         Args:
             service: The service that the policy is set for.
             now_ms: The current time in Unix milliseconds: the start of a new deprecation without `since`.
-            previous: The policy that this one replaces. Its deprecations keep their start.
+            previous_policy: The policy that this one replaces. Its deprecations keep their start.
 
         Raises:
             ValueError: The `service` key names another service.
@@ -249,9 +255,13 @@ class RoutePolicy(StrictModel):
             raise ValueError(
                 f"service: {self.service!r} does not match {service!r}, the service that the policy is for"
             )
-        since = {} if previous is None else {major: notice.since_ms for major, notice in previous.deprecated.items()}
-        deprecated = {
-            major: (notice or Deprecation()).to_deprecation(since.get(major, now_ms))
+        deprecated_since_ms = (
+            {}
+            if previous_policy is None
+            else {major: notice.since_ms for major, notice in previous_policy.deprecated.items()}
+        )
+        deprecations = {
+            major: (notice or Deprecation()).to_deprecation(deprecated_since_ms.get(major, now_ms))
             for major, notice in sorted((self.deprecated or {}).items())
         }
         return Policy(
@@ -262,12 +272,12 @@ class RoutePolicy(StrictModel):
             mirror=None if self.mirror is None else core.Mirror(self.mirror.to, self.mirror.percent),
             fallback=tuple(self.fallback or ()),
             when_absent=self.when_absent or default_when_absent(self.fallback or ()),
-            deprecated=MappingProxyType(deprecated),
+            deprecated=MappingProxyType(deprecations),
             timeout_ms=self.timeout,
-            retry=None if self.retry is None else self.retry.to_retry(),
+            retry=None if self.retry is None else self.retry.to_retry_policy(),
             backlog_limit=self.backlog_limit,
             allow=None if self.allow is None else frozenset(self.allow),
-            scale=None if self.scale is None else self.scale.to_scaling(),
+            scale=None if self.scale is None else self.scale.to_scaling_policies(),
         )
 
 

@@ -9,10 +9,10 @@ from pydantic import Field, ValidationError, ValidationInfo, field_validator
 
 from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS, DURATION_FIELDS, MAX_REPLICAS, ScalingPolicies, ScalingPolicy
 from meshq.formats.model import StrictModel
-from meshq.formats.types import ByMajor, duration, integer
+from meshq.formats.types import MapByMajorVersion, duration, integer
 
-_DEFAULTS = ScalingPolicy()
-_Period = Annotated[int, duration("24h")]
+_DEFAULT_POLICY = ScalingPolicy()
+_DurationUpToOneDay = Annotated[int, duration("24h")]
 
 
 class ScalingTargets(StrictModel):
@@ -26,14 +26,14 @@ class ScalingTargets(StrictModel):
     """The maximum number of replicas. Default: 20."""
     min: Annotated[int, integer(0, MAX_REPLICAS)] | None = None
     """The minimum number of replicas, at most `max`. Default: 0."""
-    lead: _Period | None = None
+    lead: _DurationUpToOneDay | None = None
     """The startup time of a replica, from the scale-up to its first message. Default: measured."""
-    idle: _Period | None = None
+    idle: _DurationUpToOneDay | None = None
     """How long a version must be idle before it is scaled to zero.
 
     Default: 3m, or ten times the mean service time if that is longer.
     """
-    stabilization: _Period | None = None
+    stabilization: _DurationUpToOneDay | None = None
     """The scale-down stabilization window: how long the desired replica count must stay lower before it applies.
 
     Default: 5m, or twice the startup time (`lead`) if that is longer.
@@ -48,7 +48,7 @@ class ScalingTargets(StrictModel):
             raise ValueError(f"{minimum} is above max, which is {maximum}")
         return minimum
 
-    def to_policy(self, defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
+    def to_policy(self, defaults: ScalingPolicy = _DEFAULT_POLICY) -> ScalingPolicy:
         """Return `defaults`, overridden by the keys that are set in this model."""
         values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
         return replace(defaults, **values | {key: values[key] / 1000 for key in DURATION_FIELDS if key in values})
@@ -57,7 +57,7 @@ class ScalingTargets(StrictModel):
 class ServiceScaling(ScalingTargets):
     """The autoscaling targets of a service."""
 
-    versions: ByMajor[ScalingTargets] | None = None
+    versions: MapByMajorVersion[ScalingTargets] | None = None
     """Overrides of these targets for individual major versions: `{"1": {max: 2}}`."""
 
     @field_validator("versions", mode="before")
@@ -77,13 +77,13 @@ class ServiceScaling(ScalingTargets):
             for major, overrides in versions.items()
         }
 
-    def to_scaling(self) -> ScalingPolicies:
+    def to_scaling_policies(self) -> ScalingPolicies:
         defaults = self.to_policy()
         versions = {major: overrides.to_policy(defaults) for major, overrides in sorted((self.versions or {}).items())}
         return ScalingPolicies(defaults, MappingProxyType(versions))
 
 
-def parse_text_settings(settings: Mapping[str, str], defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
+def parse_text_settings(settings: Mapping[str, str], defaults: ScalingPolicy = _DEFAULT_POLICY) -> ScalingPolicy:
     """Apply scaling settings whose values are strings, as in CLI options and trace files, on top of `defaults`.
 
     Raises:

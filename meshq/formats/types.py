@@ -25,7 +25,7 @@ def with_schema(**keywords: Any) -> GetPydanticSchema:
     return GetPydanticSchema(get_pydantic_json_schema=lambda schema, generate: generate(schema) | keywords)
 
 
-def matching(pattern: str, expected: str) -> GetPydanticSchema:
+def matching_pattern(pattern: str, expected: str) -> GetPydanticSchema:
     """Return a pydantic annotation for a string that must match `pattern`.
 
     Unlike with `Field(pattern=...)`, the error message shows the description in `expected` instead of the pattern.
@@ -78,8 +78,8 @@ def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
 
     It always rejects booleans. It rejects numeric strings unless the model is validated with `strict=False`.
     """
-    bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_reject_boolean)]
-    return GetPydanticSchema(lambda _, generate: generate(bounded))
+    bounded_int_type = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_reject_boolean)]
+    return GetPydanticSchema(lambda _, generate: generate(bounded_int_type))
 
 
 def number_range_pattern(limit: int) -> str:
@@ -87,10 +87,13 @@ def number_range_pattern(limit: int) -> str:
     digits = str(limit)
     options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
     for index, digit in enumerate(digits):
-        lowest, remaining = int(index == 0), len(digits) - index - 1
-        highest = int(digit) - bool(remaining)
-        if lowest <= highest:
-            options.append(f"{digits[:index]}[{lowest}-{highest}]" + (f"[0-9]{{{remaining}}}" if remaining else ""))
+        lowest_digit, remaining_digits = int(index == 0), len(digits) - index - 1
+        highest_digit = int(digit) - bool(remaining_digits)
+        if lowest_digit <= highest_digit:
+            options.append(
+                f"{digits[:index]}[{lowest_digit}-{highest_digit}]"
+                + (f"[0-9]{{{remaining_digits}}}" if remaining_digits else "")
+            )
     return f"(?:{'|'.join(options)})"
 
 
@@ -151,17 +154,19 @@ def _check_unique_keys(value: Any) -> Any:
     return value
 
 
-_MAJOR_TEXT = {"type": "string", "pattern": f"^{number_range_pattern(names.MAX_MAJOR)}$"}
+_MAJOR_STRING_SCHEMA = {"type": "string", "pattern": f"^{number_range_pattern(names.MAX_MAJOR_VERSION)}$"}
 Major = Annotated[
     int,
     BeforeValidator(_parse_major),
-    WithJsonSchema({"anyOf": [{"type": "integer", "minimum": 0, "maximum": names.MAX_MAJOR}, _MAJOR_TEXT]}),
+    WithJsonSchema(
+        {"anyOf": [{"type": "integer", "minimum": 0, "maximum": names.MAX_MAJOR_VERSION}, _MAJOR_STRING_SCHEMA]}
+    ),
 ]
-ByMajor = Annotated[
+MapByMajorVersion = Annotated[
     dict[Major, _T],
     Field(max_length=MAX_VERSIONS),
     BeforeValidator(_check_unique_keys),
-    with_schema(propertyNames={"pattern": _MAJOR_TEXT["pattern"]}),
+    with_schema(propertyNames={"pattern": _MAJOR_STRING_SCHEMA["pattern"]}),
 ]
 ServiceName = Annotated[
     str,
@@ -171,11 +176,11 @@ ServiceName = Annotated[
 ]
 MeshName = Annotated[
     str,
-    matching("[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "a name of up to 40 lower-case letters, digits and hyphens"),
+    matching_pattern("[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "a name of up to 40 lower-case letters, digits and hyphens"),
     BeforeValidator(as_text, json_schema_input_type=str | int),
 ]
 Text = Annotated[str, BeforeValidator(as_text), WithJsonSchema({"type": ["string", "number"]})]
 Port = Annotated[int, integer(1, 65535)]
 Size = Annotated[int, parsed_by(parse_size, "integer", examples=["64KiB", "4MiB"])]
-ADDRESS = parsed_by(parse_address, examples=["orders", "orders@2", "orders@^2.1"])
-ServiceAddress = Annotated[Address, ADDRESS]
+ADDRESS_ANNOTATION = parsed_by(parse_address, examples=["orders", "orders@2", "orders@^2.1"])
+ServiceAddress = Annotated[Address, ADDRESS_ANNOTATION]

@@ -71,13 +71,13 @@ class YamlDocument:
         """Return the whole document as JSON-compatible data, with keys and dates as strings."""
         return dict(to_jsonable_python(self.get(), fallback=str))
 
-    def validate(self, model: type[_Model], data: object, base: Location = (), **options: Any) -> _Model:
+    def validate(self, model: type[_Model], data: object, base_location: Location = (), **options: Any) -> _Model:
         """Validate part of the document against a model.
 
         Args:
             model: The pydantic model.
             data: The value to validate.
-            base: The location of `data` in the document.
+            base_location: The location of `data` in the document.
             **options: Arguments of `model_validate`. `strict=False` accepts quoted numbers, and `yes` as true.
 
         Raises:
@@ -86,11 +86,11 @@ class YamlDocument:
         try:
             return model.model_validate(data, **options)
         except ValidationError as validation_error:
-            raise InvalidSettingsError(self.convert_errors(validation_error, base)) from None
+            raise InvalidSettingsError(self.convert_errors(validation_error, base_location)) from None
 
-    def convert_errors(self, validation_error: ValidationError, base: Location = ()) -> list[SettingError]:
-        """Convert the validation errors of the value at `base` to setting errors, sorted by line."""
-        errors = [self.error_at((*base, *error["loc"]), error["msg"]) for error in validation_error.errors()]
+    def convert_errors(self, validation_error: ValidationError, base_location: Location = ()) -> list[SettingError]:
+        """Convert the validation errors of the value at `base_location` to setting errors, sorted by line."""
+        errors = [self.error_at((*base_location, *error["loc"]), error["msg"]) for error in validation_error.errors()]
         return sorted(errors, key=lambda error: error.line or 0)
 
     def _format_location(self, location: Location) -> str:

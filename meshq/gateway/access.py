@@ -48,21 +48,21 @@ class AccessGuard:
         location: str,
         config_dir: Path,
         clock: Callable[[], float],
-        keys: "JwksKeySet | None" = None,
+        key_set: "JwksKeySet | None" = None,
         identity_headers: frozenset[bytes] = frozenset(),
         name: str = "",
         shared_limits: SharedRateLimits | None = None,
     ) -> None:
-        self._name = name = name or location
+        self._display_name = name = name or location
         self._clock = clock
         self._is_allowed_address = build_network_matcher(access.networks) if access.networks else None
         self._api_keys = None if access.clients is None else read_api_keys(config_dir / access.clients)
-        self._check_token = (
-            None if keys is None or access.tokens is None else partial(keys.verify_token, rules=access.tokens)
+        self._verify_token = (
+            None if key_set is None or access.tokens is None else partial(key_set.verify_token, rules=access.tokens)
         )
         self._claim_headers = {} if access.tokens is None else access.tokens.claims
         self._identity_headers = identity_headers.union(name.lower().encode() for name in self._claim_headers.values())
-        if self._api_keys is not None or keys is not None:
+        if self._api_keys is not None or key_set is not None:
             self._identity_headers |= {b"x-forwarded-user"}
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
         self._client_limiter = self._address_limiter = self._status_url_limiter = None
@@ -79,8 +79,8 @@ class AccessGuard:
                 access.address_rate, f"{location} answers", limit_name, shared_limits
             )
             self.limiter_id = sha256(location.encode()).hexdigest()[:8]
-        issuer = access.tokens and (access.tokens.issuer, access.tokens.audiences)
-        self.auth_realm = f"{access.clients} {issuer}" if access.clients or issuer else ""
+        issuer_and_audiences = access.tokens and (access.tokens.issuer, access.tokens.audiences)
+        self.auth_realm = f"{access.clients} {issuer_and_audiences}" if access.clients or issuer_and_audiences else ""
         """The source of client identities (API key file, token issuer); empty if no authentication is required."""
 
     def get_principal(self, headers: Headers) -> str | HttpResponse:
@@ -92,11 +92,11 @@ class AccessGuard:
         identity = self._authenticate(headers, "sub") if self.auth_realm else ("", headers)
         return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm}".strip()
 
-    def check_failed_attempts(self, client: str, *, record_attempt: bool = False) -> HttpResponse | None:
+    def check_failed_attempts(self, client_id: str, *, record_attempt: bool = False) -> HttpResponse | None:
         """Rate-limit a client's failed attempts to authenticate at the status URL of an async request.
 
         Args:
-            client: The client's address, as returned by `get_client_id`.
+            client_id: The client's address, as returned by `get_client_id`.
             record_attempt: Whether to count one more failed attempt.
 
         Returns:
@@ -105,7 +105,7 @@ class AccessGuard:
         return (
             None
             if self._status_url_limiter is None
-            else self._status_url_limiter.check(client, self._clock(), consume=record_attempt)
+            else self._status_url_limiter.check(client_id, self._clock(), consume=record_attempt)
         )
 
     def admit(self, headers: Headers, address: str) -> Headers | HttpResponse:
@@ -120,23 +120,25 @@ class AccessGuard:
             replaced by the client's name, and the configured token claims are added.
         """
         if self._is_allowed_address is not None and not self._is_allowed_address(address):
-            return Problem(Code.DENIED, f"access.networks of {self._name} does not allow {address}").as_response()
+            return Problem(
+                Code.DENIED, f"access.networks of {self._display_name} does not allow {address}"
+            ).as_response()
         if self._identity_headers:
             headers = [pair for pair in headers if pair[0].lower() not in self._identity_headers]
-        client = get_client_id(address)
+        client_id = get_client_id(address)
         if self._address_limiter is not None:
-            rejection = self._address_limiter.check(client, self._clock())
+            rejection = self._address_limiter.check(client_id, self._clock())
             if rejection is not None:
                 return rejection
-        if self._api_keys is not None or self._check_token is not None:
+        if self._api_keys is not None or self._verify_token is not None:
             identity = self._authenticate(headers, self._rate_limit_claim)
             if isinstance(identity, HttpResponse):
                 return identity
-            client, headers = identity
-        rejection = None if self._client_limiter is None else self._client_limiter.check(client, self._clock())
+            client_id, headers = identity
+        rejection = None if self._client_limiter is None else self._client_limiter.check(client_id, self._clock())
         return headers if rejection is None else rejection
 
-    def _authenticate(self, headers: Headers, claim: str) -> tuple[str, Headers] | HttpResponse:
+    def _authenticate(self, headers: Headers, identity_claim: str) -> tuple[str, Headers] | HttpResponse:
         """Return the client's identity and the headers to forward, or a 401 response.
 
         `claim` is the token claim that identifies the client. `sub` is used if the token lacks that claim.
@@ -144,26 +146,29 @@ class AccessGuard:
         if self._api_keys is not None and (name := self._api_keys.authenticate(headers)) is not None:
             headers = [pair for pair in headers if pair[0].lower() not in _CREDENTIAL_HEADERS]
             return f"client {name}", [*headers, (b"X-Forwarded-User", name.encode())]
-        requirements = []
-        if self._check_token is not None:
+        unmet_requirements = []
+        if self._verify_token is not None:
             authorization = get_header(headers, b"authorization") or b""
             scheme, _, token = authorization.partition(b" ")
-            claims_or_error = self._check_token(token.strip()) if scheme.lower() == b"bearer" else "none was sent"
+            claims_or_error = self._verify_token(token.strip()) if scheme.lower() == b"bearer" else "none was sent"
             if not isinstance(claims_or_error, str):
                 # Drop any other Authorization header: the app could read one that was not checked.
                 headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
-                claim = claim if claim in claims_or_error else "sub"
-                return f"token {claim} {claims_or_error.get(claim)}", headers + self._build_claim_headers(
-                    claims_or_error
+                identity_claim = identity_claim if identity_claim in claims_or_error else "sub"
+                return (
+                    f"token {identity_claim} {claims_or_error.get(identity_claim)}",
+                    headers + self._build_claim_headers(claims_or_error),
                 )
-            requirements.append(f"access.tokens of {self._name} requires a valid bearer token ({claims_or_error})")
+            unmet_requirements.append(
+                f"access.tokens of {self._display_name} requires a valid bearer token ({claims_or_error})"
+            )
         if self._api_keys is not None:
-            requirements.append(
-                f"access.clients of {self._name} requires an API key, "
+            unmet_requirements.append(
+                f"access.clients of {self._display_name} requires an API key, "
                 "sent as a Basic password, as a bearer token or in X-API-Key"
             )
-        response = problem_response(401, "Unauthorized", "; or ".join(requirements), Code.DENIED)
-        if self._check_token is not None:
+        response = problem_response(401, "Unauthorized", "; or ".join(unmet_requirements), Code.DENIED)
+        if self._verify_token is not None:
             response.headers.append((b"WWW-Authenticate", b"Bearer"))
         if self._api_keys is not None:
             response.headers.append((b"WWW-Authenticate", b'Basic realm="gateway", charset="UTF-8"'))
@@ -215,11 +220,13 @@ class AccessGuardFactory:
         """
         if access == AccessRules() and not identity_headers:
             return None
-        keys = None if access.tokens is None else self._get_key_set(access.tokens.jwks, config_dir)
-        return AccessGuard(access, location, config_dir, self._clock, keys, identity_headers, name, self._shared_limits)
+        key_set = None if access.tokens is None else self._get_key_set(access.tokens.jwks, config_dir)
+        return AccessGuard(
+            access, location, config_dir, self._clock, key_set, identity_headers, name, self._shared_limits
+        )
 
-    def _get_key_set(self, source: str, config_dir: Path) -> "JwksKeySet":
-        """Return the key set at `source`, a JWKS file or URL.
+    def _get_key_set(self, jwks_source: str, config_dir: Path) -> "JwksKeySet":
+        """Return the key set at `jwks_source`, a JWKS file or URL.
 
         An unreadable or invalid file raises OSError or ValueError. A failed download is logged and retried later.
         """
@@ -229,13 +236,13 @@ class AccessGuardFactory:
             raise ValueError(
                 f"access.tokens requires the package {error.name}: pip install 'meshq[gateway]'"
             ) from error
-        keys = self._key_sets.get((source, config_dir)) or JwksKeySet(source, config_dir, self._clock)
-        if not keys.is_remote:
-            keys.load()
-        elif (source, config_dir) not in self._key_sets:
-            keys.refresh()
-        self._key_sets[source, config_dir] = keys
-        return keys
+        key_set = self._key_sets.get((jwks_source, config_dir)) or JwksKeySet(jwks_source, config_dir, self._clock)
+        if not key_set.is_remote:
+            key_set.load()
+        elif (jwks_source, config_dir) not in self._key_sets:
+            key_set.refresh()
+        self._key_sets[jwks_source, config_dir] = key_set
+        return key_set
 
     @property
     def stale_key_sets(self) -> "list[JwksKeySet]":

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from meshq.core.http import Headers, get_header
 
-_CLIENT_LINE = re.compile(r"([A-Za-z0-9._@-]{1,100}):[ \t]*(\S+)", re.ASCII)
+_CLIENT_LINE_PATTERN = re.compile(r"([A-Za-z0-9._@-]{1,100}):[ \t]*(\S+)", re.ASCII)
 _KEY_DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 
 
@@ -18,12 +18,12 @@ class ApiKeys:
     """Authenticates clients by API key, sent as a Basic password, as a bearer token or in `X-API-Key`.
 
     Args:
-        keys: Client name to the SHA-256 digest of the client's key.
+        key_digests: Client name to the SHA-256 digest of the client's key.
     """
 
-    def __init__(self, keys: Mapping[str, bytes]) -> None:
-        self._digests_by_name = keys
-        self._names_by_digest = {key: name for name, key in keys.items()}
+    def __init__(self, key_digests: Mapping[str, bytes]) -> None:
+        self._digests_by_name = key_digests
+        self._names_by_digest = {key: name for name, key in key_digests.items()}
 
     def authenticate(self, headers: Headers) -> str | None:
         """Return the name of the client whose key is in `headers`, or None if the key is missing or invalid."""
@@ -33,8 +33,8 @@ class ApiKeys:
                 name, _, password = b64decode(credentials, validate=True).partition(b":")
             except Base64Error:
                 return None
-            expected = self._digests_by_name.get(name.decode("latin-1"), b"")
-            return name.decode("latin-1") if compare_digest(sha256(password).digest(), expected) else None
+            expected_digest = self._digests_by_name.get(name.decode("latin-1"), b"")
+            return name.decode("latin-1") if compare_digest(sha256(password).digest(), expected_digest) else None
         key = credentials if scheme.lower() == b"bearer" else get_header(headers, b"x-api-key")
         return None if key is None else self._names_by_digest.get(sha256(key.strip()).digest())
 
@@ -46,16 +46,16 @@ def read_api_keys(file: Path) -> ApiKeys:
         OSError: The file cannot be read.
         ValueError: A line is invalid or repeats a client name. The message never contains a key.
     """
-    keys: dict[str, bytes] = {}
+    key_digests: dict[str, bytes] = {}
     for line_number, line in enumerate(file.read_text("utf-8").splitlines(), 1):
         if not line.strip() or line.startswith("#"):
             continue
-        match = _CLIENT_LINE.fullmatch(line.strip())
+        match = _CLIENT_LINE_PATTERN.fullmatch(line.strip())
         if match is None:
             raise ValueError(f"{file}, line {line_number}: expected `name: key`, without spaces in either")
         name, key = match.groups()
-        digest = _KEY_DIGEST.fullmatch(key)
-        if name in keys:
+        digest_match = _KEY_DIGEST.fullmatch(key)
+        if name in key_digests:
             raise ValueError(f"{file}, line {line_number}: duplicate client name {name}")
-        keys[name] = bytes.fromhex(digest[1]) if digest else sha256(key.encode()).digest()
-    return ApiKeys(keys)
+        key_digests[name] = bytes.fromhex(digest_match[1]) if digest_match else sha256(key.encode()).digest()
+    return ApiKeys(key_digests)

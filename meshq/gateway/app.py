@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 CONFIG_POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for changes to the configuration file and the files that it references."""
-RESULT_CONCURRENCY = 512
+ASYNC_RESULT_CONCURRENCY = 512
 """The gateway's MESHQ_APP_CONCURRENCY, which sets the prefetch count for the results of async requests."""
 MAX_REPORTED_ERROR_CHARS = 1000
 """Maximum length of the error text that the gateway reports in its instance metadata."""
@@ -57,7 +57,7 @@ class Gateway:
     """One gateway replica.
 
     Args:
-        sources: The gateway configuration.
+        loaded_config: The gateway configuration.
         addresses: IP addresses to listen on.
         settings: Sidecar settings. Those in `SIDECAR_ONLY_SETTINGS` are ignored with a warning.
         broker: The message broker.
@@ -73,7 +73,7 @@ class Gateway:
 
     def __init__(
         self,
-        sources: LoadedConfig,
+        loaded_config: LoadedConfig,
         addresses: Sequence[str],
         settings: Settings,
         broker: Broker,
@@ -84,16 +84,16 @@ class Gateway:
         tracer: Tracer | None = None,
         account: "ServiceAccount | None" = None,
     ) -> None:
-        self._sources = sources
+        self._loaded_config = loaded_config
         # Fingerprint the files now, not when `_watch_config` starts: they may change during startup, which takes
         # seconds.
-        self._file_stamps = _get_file_stamps(sources.files)
-        self._certificate_validities = read_certificate_validities(sources)
-        self._account = account
-        self._cluster: KubernetesClient | None = None
+        self._file_fingerprints = _get_file_fingerprints(loaded_config.files)
+        self._certificate_validities = read_certificate_validities(loaded_config)
+        self._service_account = account
+        self._kubernetes_client: KubernetesClient | None = None
         self._controller: KubernetesController | None = None
-        self._shared_limits = SharedRateLimits(store, settings.service, clock.monotonic)
-        self._guard_factory = AccessGuardFactory(clock.monotonic, self._shared_limits)
+        self._shared_rate_limits = SharedRateLimits(store, settings.service, clock.monotonic)
+        self._guard_factory = AccessGuardFactory(clock.monotonic, self._shared_rate_limits)
         self._clock = clock
         log_warnings(
             SettingError(variable_name(name), "is ignored, because it configures a sidecar and not a gateway")
@@ -103,34 +103,38 @@ class Gateway:
             settings,
             app_port=None,
             subscribe=(),
-            port=sources.config.listeners[0].port,
-            app_concurrency=RESULT_CONCURRENCY,
+            port=loaded_config.config.listeners[0].port,
+            app_concurrency=ASYNC_RESULT_CONCURRENCY,
         )
         self._max_pending_bytes = settings.max_memory // 2
         limits = HttpLimits(
             max_body=settings.max_body,
-            max_header=settings.max_header,
-            max_connections=2 * sources.config.limits.waiting,
+            max_header_bytes=settings.max_header,
+            max_connections=2 * loaded_config.config.limits.waiting,
             max_slow_request_bytes=settings.max_memory // 4,
         )
         self._listeners = GatewayListeners(
-            addresses, sources, limits, settings.max_memory, lambda port, peer: self._proxy.get_handler(port, peer)
+            addresses,
+            loaded_config,
+            limits,
+            settings.max_memory,
+            lambda port, peer: self._proxy.get_handler(port, peer),
         )
         self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
-        self._async_results = AsyncResults(self.sidecar.requests.get_outcome, broker.secret)
+        self._async_results = AsyncResults(self.sidecar.requests_api.get_outcome, broker.secret)
         self._proxy = GatewayProxy(
-            compile_config(sources, self._guard_factory),
+            compile_config(loaded_config, self._guard_factory),
             self.sidecar.caller,
             self._async_results,
             self._max_pending_bytes,
         )
-        self._apply_limits(sources)
+        self._apply_limits(loaded_config)
         self._tasks = BackgroundTasks()
 
-    def _apply_limits(self, sources: LoadedConfig) -> None:
-        max_pending = sources.config.limits.waiting
-        self.sidecar.caller.request_reply.set_limits(max_pending, self._max_pending_bytes)
-        self._proxy.set_max_pending(max_pending)
+    def _apply_limits(self, loaded_config: LoadedConfig) -> None:
+        max_pending_requests = loaded_config.config.limits.waiting
+        self.sidecar.caller.request_reply_client.set_limits(max_pending_requests, self._max_pending_bytes)
+        self._proxy.set_max_pending(max_pending_requests)
 
     async def start(self) -> None:
         """Load the routes from Kubernetes if configured, start serving, and watch the configuration file.
@@ -139,17 +143,17 @@ class Gateway:
             PortUnavailableError: A port cannot be opened.
             KubernetesApiError: The initial listing of Kubernetes objects failed.
         """
-        if self._account is not None:
+        if self._service_account is not None:
             from meshq.adapters.kubernetes import KubernetesClient  # lazy import: saves 6 MB outside Kubernetes
 
-            self._cluster = KubernetesClient(self._account)
+            self._kubernetes_client = KubernetesClient(self._service_account)
             self._controller = KubernetesController(
-                self._cluster, self._clock, self._sources, self._apply_config, is_valid_key_pair
+                self._kubernetes_client, self._clock, self._loaded_config, self._apply_config, is_valid_key_pair
             )
             try:
                 await self._controller.initial_sync()
             except KubernetesApiError:
-                await self._cluster.close()
+                await self._kubernetes_client.close()
                 raise
         await self.sidecar.start()
         if self._controller is not None:
@@ -163,19 +167,19 @@ class Gateway:
         await self._tasks.close()
         if self._controller is not None:
             await self._controller.close()
-        if self._cluster is not None:
-            await self._cluster.close()
+        if self._kubernetes_client is not None:
+            await self._kubernetes_client.close()
         await self.sidecar.stop()
-        await self._shared_limits.close()
+        await self._shared_rate_limits.close()
         await self._async_results.close()
 
-    async def _apply_config(self, sources: LoadedConfig) -> None:
+    async def _apply_config(self, loaded_config: LoadedConfig) -> None:
         """Apply a new configuration, running the slow steps in a thread. Raises InvalidSettingsError."""
-        tls_contexts = await asyncio.to_thread(load_tls_contexts, sources)
-        self._proxy.rules = await asyncio.to_thread(compile_config, sources, self._guard_factory)
-        self._certificate_validities = await asyncio.to_thread(read_certificate_validities, sources)
-        self._apply_limits(sources)
-        await self._listeners.reconfigure(sources, tls_contexts)
+        tls_contexts = await asyncio.to_thread(load_tls_contexts, loaded_config)
+        self._proxy.rules = await asyncio.to_thread(compile_config, loaded_config, self._guard_factory)
+        self._certificate_validities = await asyncio.to_thread(read_certificate_validities, loaded_config)
+        self._apply_limits(loaded_config)
+        await self._listeners.reconfigure(loaded_config, tls_contexts)
 
     def _get_replica_state(self) -> ReplicaState:
         """Return the state that the Kubernetes controller needs from this replica.
@@ -185,23 +189,25 @@ class Gateway:
         """
         services, settings = self.sidecar.watcher.snapshot.services, self._settings
         gateway_service = services.get(settings.service)
-        is_leader = gateway_service is not None and gateway_service.first_ready_id() == settings.instance
+        is_leader = gateway_service is not None and gateway_service.first_ready_instance_id() == settings.instance
         return ReplicaState(frozenset(services), self._listeners.port_errors, is_leader)
 
     def _format_expiry_warning(self) -> str:
         """Return a warning about certificates that are overdue for renewal, or an empty string."""
         now = datetime.fromtimestamp(self._clock.mesh_ms() / 1000, UTC)
-        overdue = [
+        overdue_certificates = [
             f"{listener} (expires {not_after:%Y-%m-%d})"
             for listener, not_before, not_after in self._certificate_validities
             if is_renewal_overdue(not_before, not_after, now)
         ]
-        return f"renew the certificates of {abbreviate_list(overdue)}" if overdue else ""
+        return f"renew the certificates of {abbreviate_list(overdue_certificates)}" if overdue_certificates else ""
 
     def _report_errors(self, *messages: str) -> None:
         """Publish this replica's errors in its instance metadata, for `meshq check` and the dashboard."""
         errors, watcher = [*messages, *self._listeners.port_errors.values()], self.sidecar.watcher
-        if watcher.has_snapshot and (unknown_services := self._proxy.rules.services - watcher.snapshot.services.keys()):
+        if watcher.has_snapshot and (
+            unknown_services := self._proxy.rules.backend_services - watcher.snapshot.services.keys()
+        ):
             errors.append(
                 f"routes refer to services that are not in the registry: {abbreviate_list(sorted(unknown_services))}"
             )
@@ -215,13 +221,18 @@ class Gateway:
         An invalid configuration is reported, and the previous one stays in effect. Each poll also refreshes stale JWKS
         key sets, retries ports that failed to open, and checks for expiring certificates.
         """
-        file, files, last_stamps, last_error = self._sources.file, self._sources.files, self._file_stamps, ""
+        file, files, last_fingerprints, last_error = (
+            self._loaded_config.file,
+            self._loaded_config.files,
+            self._file_fingerprints,
+            "",
+        )
         port_errors: Mapping[int, str] = {}
         expiry_warning = ""
         while True:
             await asyncio.sleep(CONFIG_POLL_INTERVAL_SECONDS)
-            for keys in self._guard_factory.stale_key_sets:
-                await asyncio.to_thread(keys.refresh)
+            for key_set in self._guard_factory.stale_key_sets:
+                await asyncio.to_thread(key_set.refresh)
             await self._listeners.retry_failed_ports()
             for port, reason in self._listeners.port_errors.items():
                 if port_errors.get(port) != reason:
@@ -231,22 +242,22 @@ class Gateway:
             if expiry_warning and expiry_warning != previous_warning:
                 logger.warning("%s", expiry_warning)
             self._report_errors(last_error and f"failed to reload {file}: {last_error}", expiry_warning)
-            stamps = _get_file_stamps(files)
-            if stamps == last_stamps:
+            fingerprints = _get_file_fingerprints(files)
+            if fingerprints == last_fingerprints:
                 continue
             try:
-                sources = await asyncio.to_thread(load_config, file)
-                files = sources.files
+                loaded_config = await asyncio.to_thread(load_config, file)
+                files = loaded_config.files
                 error_message = ""
-                if (sources.config.kubernetes is None) is not (self._controller is None):
+                if (loaded_config.config.kubernetes is None) is not (self._controller is None):
                     error_message = "the `kubernetes` section was added or removed, which requires a restart"
                 elif self._controller is not None:
-                    self._controller.set_base_config(sources)
+                    self._controller.set_base_config(loaded_config)
                 else:
-                    await self._apply_config(sources)
+                    await self._apply_config(loaded_config)
             except InvalidSettingsError as error:
                 error_message = "; ".join(map(str, error.errors))
-            last_stamps = {path: stamps.get(path) or get_file_fingerprint(path) for path in files}
+            last_fingerprints = {path: fingerprints.get(path) or get_file_fingerprint(path) for path in files}
             if error_message and error_message != last_error:
                 logger.error("failed to reload %s: %s; keeping the previous configuration", file, error_message)
             elif not error_message:
@@ -254,5 +265,5 @@ class Gateway:
             last_error = error_message
 
 
-def _get_file_stamps(files: Sequence[Path]) -> dict[Path, object]:
+def _get_file_fingerprints(files: Sequence[Path]) -> dict[Path, object]:
     return {file: get_file_fingerprint(file) for file in files}

@@ -40,16 +40,16 @@ UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
 ResultFetcher = Callable[[str], Awaitable[HttpResponse]]
 """Returns a durable call's response or pending status, given its message ID. Raises StoreUnavailableError."""
 
-_ALLOW_ANY_ORIGIN = CorsPolicy(
+_ALLOW_ANY_ORIGIN_POLICY = CorsPolicy(
     Cors.model_validate(
         {"allowOrigins": ["*"], "allowMethods": ["GET", "HEAD"], "allowHeaders": ["*"], "exposeHeaders": ["*"]}
     )
 )
 _PRIVACY_HEADERS = [(b"Cache-Control", b"no-store"), (b"Referrer-Policy", b"no-referrer")]
 _SANDBOX_CSP = b"sandbox allow-downloads allow-forms allow-popups allow-popups-to-escape-sandbox allow-scripts"
-_IMMEDIATE_REFRESH = '<meta http-equiv="refresh" content="0; url={url}">'
+_IMMEDIATE_REFRESH_HTML = '<meta http-equiv="refresh" content="0; url={url}">'
 """Redirects the browser to the status URL, so that reloading fetches the result instead of repeating a POST."""
-_NOSCRIPT_REFRESH = '<noscript><meta http-equiv="refresh" content="5; url={url}"></noscript>'
+_NOSCRIPT_REFRESH_HTML = '<noscript><meta http-equiv="refresh" content="5; url={url}"></noscript>'
 _PROGRESS_PAGE = Path(__file__).with_name("progress.html").read_text("utf-8")
 _INLINE_CSP_HASHES = " ".join(
     f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"
@@ -72,26 +72,26 @@ class AsyncResults:
 
     def __init__(self, fetch_result: ResultFetcher, secret: bytes) -> None:
         self._fetch_result = fetch_result
-        self._secret = secret
+        self._signing_key = secret
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
         await self._tasks.close()
 
     def build_accepted_response(
-        self, accepted: HttpResponse, status_path: bytes, principal: str, limiter_id: str, request_headers: Headers
+        self, mesh_response: HttpResponse, status_path: bytes, principal: str, limiter_id: str, request_headers: Headers
     ) -> HttpResponse:
         """Build the 202 response that gives the client its status URL.
 
         Args:
-            accepted: The mesh's response to the durable call, which carries the message ID.
+            mesh_response: The mesh's response to the durable call, which carries the message ID.
             status_path: Path prefix of status URLs.
             principal: The only client that may fetch the result, from `AccessGuard.get_principal`. If empty, the URL
                 alone grants access.
             limiter_id: The `AccessGuard.limiter_id` of the rule's guard, or an empty string.
             request_headers: The client's request headers. Browsers get a progress page, other clients get JSON.
         """
-        message_id = (get_header(accepted.headers, b"meshq-message-id") or b"").decode()
+        message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
         token = f"{message_id}.{self._sign(principal, PRINCIPAL_HASH_BYTES)}" if principal else message_id
         token += limiter_id and f"-{limiter_id}"
         url = f"{status_path.decode()}{token}{self._sign(token)}"
@@ -102,7 +102,7 @@ class AsyncResults:
             *_PRIVACY_HEADERS,
         ]
         if _accepts_html(request_headers):
-            return _render_progress_page(url, headers, _IMMEDIATE_REFRESH)
+            return _render_progress_page(url, headers, _IMMEDIATE_REFRESH_HTML)
         body = {"id": message_id, "status": "accepted", "url": url}
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
 
@@ -112,39 +112,43 @@ class AsyncResults:
         Message IDs are visible to apps and in logs, so a status URL also contains this signature, which only the client
         receives.
         """
-        return blake2b(b"status " + text.encode(), digest_size=size, key=self._secret).hexdigest()
+        return blake2b(b"status " + text.encode(), digest_size=size, key=self._signing_key).hexdigest()
 
     def handle_status_request(
-        self, exchange: HttpExchange, rules: CompiledConfig, path: bytes, client: str, reservation: object = None
+        self, exchange: HttpExchange, config: CompiledConfig, path: bytes, client_id: str, reservation: object = None
     ) -> None:
         """Respond to a request for a status URL.
 
         Args:
             exchange: The request to respond to.
-            rules: The current configuration.
+            config: The current configuration.
             path: The normalised request path, which starts with `rules.status_path`.
             client: The client's address, as returned by `get_client_id`.
             reservation: The request's capacity reservation, kept alive until the response is sent.
         """
-        request, path_suffix = exchange.request, path[len(rules.status_path) :]
+        request, path_suffix = exchange.request, path[len(config.status_path) :]
         token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
         call_ref, _, limiter_id = token.partition("-")
         message_id, _, principal_hash = call_ref.partition(".")
-        guard = rules.guards_by_limiter_id.get(limiter_id)
+        guard = config.guards_by_limiter_id.get(limiter_id)
         if request.method == b"OPTIONS" and get_header(request.headers, b"access-control-request-method"):
-            exchange.respond(_ALLOW_ANY_ORIGIN.build_preflight_response(request.headers))
+            exchange.respond(_ALLOW_ANY_ORIGIN_POLICY.build_preflight_response(request.headers))
         elif request.method not in READ_METHODS:
             _respond(exchange, method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request"))
         elif not compare_digest(signature, self._sign(token).encode()):
             _respond(exchange, not_found_response(UNKNOWN_REQUEST_MESSAGE))
-        elif principal_hash and guard is not None and (rate_limited := guard.check_failed_attempts(client)) is not None:
-            _respond(exchange, rate_limited)
         elif (
             principal_hash
-            and (rejection := self._check_principal(principal_hash, request.headers, rules.auth_guards)) is not None
+            and guard is not None
+            and (rate_limit_response := guard.check_failed_attempts(client_id)) is not None
+        ):
+            _respond(exchange, rate_limit_response)
+        elif (
+            principal_hash
+            and (rejection := self._check_principal(principal_hash, request.headers, config.auth_guards)) is not None
         ):
             if guard is not None:
-                guard.check_failed_attempts(client, record_attempt=True)
+                guard.check_failed_attempts(client_id, record_attempt=True)
             _respond(exchange, rejection)
         else:
             url = path.decode("latin-1")
@@ -159,10 +163,10 @@ class AsyncResults:
         """Return None if the request authenticates as the principal in the URL, otherwise a rejection."""
         rejection = not_found_response(UNKNOWN_REQUEST_MESSAGE)
         for guard in guards:
-            client = guard.get_principal(headers)
-            if isinstance(client, HttpResponse):
-                rejection = client
-            elif compare_digest(principal_hash, self._sign(client, PRINCIPAL_HASH_BYTES)):
+            principal = guard.get_principal(headers)
+            if isinstance(principal, HttpResponse):
+                rejection = principal
+            elif compare_digest(principal_hash, self._sign(principal, PRINCIPAL_HASH_BYTES)):
                 return None
         return rejection
 
@@ -174,16 +178,16 @@ class AsyncResults:
         except StoreUnavailableError as store_error:
             logger.warning("failed to read the result of message %s: %s; responding with 503", message_id, store_error)
             response = Problem(Code.UNAVAILABLE, "the result store is unavailable: retry later").as_response()
-            error = ""
+            error_code = ""
         else:
-            error = get_error_code(response)
+            error_code = get_error_code(response)
         response.headers.append((b"Meshq-Message-Id", message_id.encode()))
-        if error:
-            response = redact_error(response, Code(error), is_final=True)
-        pending = get_header(response.headers, b"meshq-request-status") == b"pending"
-        if pending and _accepts_html(exchange.request.headers):
-            response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH)
-        elif not pending:
+        if error_code:
+            response = redact_error(response, Code(error_code), is_final=True)
+        is_pending = get_header(response.headers, b"meshq-request-status") == b"pending"
+        if is_pending and _accepts_html(exchange.request.headers):
+            response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH_HTML)
+        elif not is_pending:
             response = response._replace(headers=_sandbox_headers(response.headers))
         _respond(exchange, response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS))
 
@@ -191,17 +195,17 @@ class AsyncResults:
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
     """Send the response with CORS headers that allow any origin."""
     exchange.respond(
-        response._replace(headers=strip_cors_headers(response.headers) + _ALLOW_ANY_ORIGIN.build_headers(None))
+        response._replace(headers=strip_cors_headers(response.headers) + _ALLOW_ANY_ORIGIN_POLICY.build_headers(None))
     )
 
 
 def _sandbox_headers(headers: Headers) -> Headers:
     """Drop cookies and add a CSP sandbox, so that an HTML response cannot attack the site that serves it."""
-    sandboxed = [pair for pair in headers if pair[0].lower() != b"set-cookie"]
-    content_types = [value.lower() for name, value in sandboxed if name.lower() == b"content-type"]
+    sandboxed_headers = [pair for pair in headers if pair[0].lower() != b"set-cookie"]
+    content_types = [value.lower() for name, value in sandboxed_headers if name.lower() == b"content-type"]
     if content_types != [b"application/pdf"]:  # PDF viewers in browsers do not run in a sandbox
-        sandboxed.append((b"Content-Security-Policy", _SANDBOX_CSP))
-    return [*sandboxed, (b"X-Content-Type-Options", b"nosniff")]
+        sandboxed_headers.append((b"Content-Security-Policy", _SANDBOX_CSP))
+    return [*sandboxed_headers, (b"X-Content-Type-Options", b"nosniff")]
 
 
 def _accepts_html(headers: Headers) -> bool:
@@ -209,8 +213,8 @@ def _accepts_html(headers: Headers) -> bool:
     return (get_header(headers, b"accept") or b"").lower().startswith(b"text/html")
 
 
-def _render_progress_page(url: str, headers: Headers, refresh: str) -> HttpResponse:
+def _render_progress_page(url: str, headers: Headers, refresh_html: str) -> HttpResponse:
     """Render the HTML progress page for a pending request whose status URL is `url`."""
     other_headers = [pair for pair in headers if pair[0].lower() != b"content-type"]
-    page = _PROGRESS_PAGE.replace("{refresh}", refresh).replace("{url}", escape(url))
+    page = _PROGRESS_PAGE.replace("{refresh}", refresh_html).replace("{url}", escape(url))
     return HttpResponse(202, [*_PROGRESS_PAGE_HEADERS, *other_headers], page.encode())

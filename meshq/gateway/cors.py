@@ -16,7 +16,7 @@ class CorsPolicy:
         self._expose_headers = ", ".join(cors.expose_headers).encode()
         self._allow_methods = ", ".join(cors.allow_methods).encode()
         self._allow_headers = ", ".join(cors.allow_headers).encode()
-        self._max_age = b"%d" % cors.max_age
+        self._max_age_seconds = b"%d" % cors.max_age
 
     def _is_allowed_origin(self, origin: bytes) -> bool:
         """Return whether `origin` is allowed. `*` does not match `null`, the origin of files and sandboxed frames."""
@@ -61,7 +61,10 @@ class CorsPolicy:
             if self._allow_headers == b"*"
             else self._allow_headers
         )
-        cors_headers += [(b"Access-Control-Allow-Methods", methods or b""), (b"Access-Control-Max-Age", self._max_age)]
+        cors_headers += [
+            (b"Access-Control-Allow-Methods", methods or b""),
+            (b"Access-Control-Max-Age", self._max_age_seconds),
+        ]
         if allowed_headers:
             cors_headers.append((b"Access-Control-Allow-Headers", allowed_headers))
         return HttpResponse(204, cors_headers)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from meshq.core.http import Headers
 from meshq.core.ip import parse_ip_address
 
-_SAFE_NAME_CHARS = b"abcdefghijklmnopqrstuvwxyz0123456789-"
+_SAFE_HEADER_NAME_CHARS = b"abcdefghijklmnopqrstuvwxyz0123456789-"
 _GENERATED_HEADERS = frozenset(
     {b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-port", b"x-forwarded-proto", b"forwarded"}
 )
@@ -62,7 +62,7 @@ class ForwardingInfo(NamedTuple):
     """A request's headers with the forwarding headers set, and the original client's address and scheme."""
 
     headers: Headers
-    client: str
+    client_address: str
     """The client's IP address: the last address in the `X-Forwarded-For` chain that is not a trusted proxy."""
     proto: bytes
     """The client's scheme, `http` or `https`."""
@@ -80,33 +80,33 @@ def set_forwarded_headers(
         is_trusted_proxy: Tests whether an IP address belongs to a trusted proxy.
     """
     new_headers: Headers = []
-    received: dict[bytes, bytes] = {}
+    received_headers: dict[bytes, bytes] = {}
     for pair in headers:
         forwarding_name = _classify_header(pair[0])
         if forwarding_name is None:
             new_headers.append(pair)
         elif forwarding_name:
-            previous = received.get(forwarding_name)
-            received[forwarding_name] = pair[1] if previous is None else previous + b", " + pair[1]
-    if not received or not is_trusted_proxy(peer.address):
+            previous_value = received_headers.get(forwarding_name)
+            received_headers[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
+    if not received_headers or not is_trusted_proxy(peer.address):
         build_headers = (
             _build_first_hop_headers if len(host) <= MAX_CACHED_HOST_BYTES else _build_first_hop_headers.__wrapped__
         )
         new_headers += build_headers(peer, host)
         return ForwardingInfo(new_headers, peer.address, b"https" if peer.is_tls else b"http")
     address = peer.address.encode()
-    proto = received.get(b"x-forwarded-proto") or (b"https" if peer.is_tls else b"http")
-    name = received.get(b"x-forwarded-host") or host
-    port = received.get(b"x-forwarded-port") or _get_port(name, proto)
-    hops = [hop.strip() for hop in received.get(b"x-forwarded-for", b"").split(b",") if hop.strip()]
+    proto = received_headers.get(b"x-forwarded-proto") or (b"https" if peer.is_tls else b"http")
+    name = received_headers.get(b"x-forwarded-host") or host
+    port = received_headers.get(b"x-forwarded-port") or _get_port(name, proto)
+    hops = [hop.strip() for hop in received_headers.get(b"x-forwarded-for", b"").split(b",") if hop.strip()]
     hops.append(address)
-    if b"forwarded" in received:
-        forwarded = received[b"forwarded"] + b", for=" + _format_node(address)
+    if b"forwarded" in received_headers:
+        forwarded_header = received_headers[b"forwarded"] + b", for=" + _format_forwarded_node(address)
     else:
-        first, *later_hops = [b"for=" + _format_node(hop) for hop in hops]
-        forwarded = b", ".join([b'%b;host="%b";proto=%b' % (first, name, proto), *later_hops])
-    new_headers += [(name, value) for name, value in received.items() if name not in _GENERATED_HEADERS]
-    new_headers += _build_forwarded_headers(b", ".join(hops), name, port, proto, forwarded)
+        first_hop, *later_hops = [b"for=" + _format_forwarded_node(hop) for hop in hops]
+        forwarded_header = b", ".join([b'%b;host="%b";proto=%b' % (first_hop, name, proto), *later_hops])
+    new_headers += [(name, value) for name, value in received_headers.items() if name not in _GENERATED_HEADERS]
+    new_headers += _build_forwarded_headers(b", ".join(hops), name, port, proto, forwarded_header)
     return ForwardingInfo(new_headers, _find_client_address(hops, is_trusted_proxy), proto)
 
 
@@ -117,20 +117,20 @@ def _build_first_hop_headers(peer: Peer, host: bytes) -> tuple[tuple[bytes, byte
     Only this path forwards the peer's certificate, because a proxy's certificate does not identify the client.
     """
     address, proto = peer.address.encode(), b"https" if peer.is_tls else b"http"
-    forwarded = b'for=%b;host="%b";proto=%b' % (_format_node(address), host, proto)
+    forwarded_header = b'for=%b;host="%b";proto=%b' % (_format_forwarded_node(address), host, proto)
     cert_headers = ((b"Client-Cert", peer.certificate),) if peer.certificate else ()
-    return (*cert_headers, *_build_forwarded_headers(address, host, _get_port(host, proto), proto, forwarded))
+    return (*cert_headers, *_build_forwarded_headers(address, host, _get_port(host, proto), proto, forwarded_header))
 
 
 def _build_forwarded_headers(
-    forwarded_for: bytes, name: bytes, port: bytes, proto: bytes, forwarded: bytes
+    forwarded_for: bytes, host: bytes, port: bytes, proto: bytes, forwarded_header: bytes
 ) -> tuple[tuple[bytes, bytes], ...]:
     return (
         (b"X-Forwarded-For", forwarded_for),
-        (b"X-Forwarded-Host", name),
+        (b"X-Forwarded-Host", host),
         (b"X-Forwarded-Port", port),
         (b"X-Forwarded-Proto", proto),
-        (b"Forwarded", forwarded),
+        (b"Forwarded", forwarded_header),
     )
 
 
@@ -149,11 +149,13 @@ def _find_client_address(hops: list[bytes], is_trusted_proxy: Callable[[str], bo
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> bytes | None:
     """Return the lower-case name for a forwarding header, b"" for a header to drop, and None otherwise."""
-    lower = name.lower()
-    if lower.translate(None, _SAFE_NAME_CHARS) or lower == b"x-real-ip":
+    lower_name = name.lower()
+    if lower_name.translate(None, _SAFE_HEADER_NAME_CHARS) or lower_name == b"x-real-ip":
         return b""
-    is_forwarding = lower.startswith(b"x-forwarded-") or lower == b"forwarded" or lower in _CLIENT_CERT_HEADERS
-    return lower if is_forwarding else None
+    is_forwarding = (
+        lower_name.startswith(b"x-forwarded-") or lower_name == b"forwarded" or lower_name in _CLIENT_CERT_HEADERS
+    )
+    return lower_name if is_forwarding else None
 
 
 def split_port(host: bytes) -> tuple[bytes, bytes]:
@@ -162,7 +164,7 @@ def split_port(host: bytes) -> tuple[bytes, bytes]:
     return (name, port) if colon and not port.endswith(b"]") else (host, b"")
 
 
-def _format_node(address: bytes) -> bytes:
+def _format_forwarded_node(address: bytes) -> bytes:
     if b":" not in address:
         return address
     return b'"[%b]"' % address.strip(b"[]")

@@ -32,23 +32,23 @@ class JwksKeySet:
     """
 
     def __init__(self, source: str, config_dir: Path, clock: Callable[[], float]) -> None:
-        self._source = source
+        self._jwks_source = source
         self._config_dir = config_dir
         self._clock = clock
-        self._keys: dict[str | None, jwt.PyJWK] = {}
+        self._keys_by_id: dict[str | None, jwt.PyJWK] = {}
         self._loaded_at = clock()
         self._saw_unknown_key = False
 
     @property
     def is_remote(self) -> bool:
         """Whether the keys are downloaded from a URL."""
-        return self._source.startswith("https://")
+        return self._jwks_source.startswith("https://")
 
     def _find_key(self, key_id: str | None) -> jwt.PyJWK | None:
         """Return the key with this ID, or None. A token may omit the ID if the set has only one key."""
-        if key_id is None and len(self._keys) == 1:
-            return next(iter(self._keys.values()))
-        key = self._keys.get(key_id)
+        if key_id is None and len(self._keys_by_id) == 1:
+            return next(iter(self._keys_by_id.values()))
+        key = self._keys_by_id.get(key_id)
         self._saw_unknown_key |= key is None
         return key
 
@@ -58,7 +58,7 @@ class JwksKeySet:
         age = self._clock() - self._loaded_at
         return self.is_remote and age >= (
             UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS
-            if self._saw_unknown_key or not self._keys
+            if self._saw_unknown_key or not self._keys_by_id
             else REFRESH_INTERVAL_SECONDS
         )
 
@@ -72,18 +72,18 @@ class JwksKeySet:
         self._loaded_at, self._saw_unknown_key = self._clock(), False
         if self.is_remote:
             try:
-                with urllib.request.urlopen(self._source, timeout=FETCH_TIMEOUT_SECONDS) as response:
+                with urllib.request.urlopen(self._jwks_source, timeout=FETCH_TIMEOUT_SECONDS) as response:
                     text = response.read(MAX_JWKS_BYTES)
             except HTTPException as error:
-                raise OSError(f"{self._source} sent a truncated or invalid HTTP response: {error!r}") from error
+                raise OSError(f"{self._jwks_source} sent a truncated or invalid HTTP response: {error!r}") from error
         else:
-            text = (self._config_dir / self._source).read_bytes()
+            text = (self._config_dir / self._jwks_source).read_bytes()
         try:
             keys = jwt.PyJWKSet.from_dict(json.loads(text)).keys
         except (jwt.PyJWTError, AttributeError) as error:
-            raise ValueError(f"{self._source} is not a valid JSON Web Key Set (JWKS): {error}") from error
+            raise ValueError(f"{self._jwks_source} is not a valid JSON Web Key Set (JWKS): {error}") from error
         # A symmetric key would let anyone who can read the set forge tokens.
-        self._keys = {key.key_id: key for key in keys if key.key_type != "oct"}
+        self._keys_by_id = {key.key_id: key for key in keys if key.key_type != "oct"}
 
     def refresh(self) -> None:
         """Reload the keys like `load`, but log a failure instead of raising it."""
@@ -91,7 +91,7 @@ class JwksKeySet:
             self.load()
         except (OSError, ValueError) as error:
             logger.warning(
-                "failed to load JWKS from %s: %s; keeping any previous keys and retrying", self._source, error
+                "failed to load JWKS from %s: %s; keeping any previous keys and retrying", self._jwks_source, error
             )
 
     def verify_token(self, token: bytes, rules: TokenRules) -> Mapping[str, Any] | str:

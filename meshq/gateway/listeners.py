@@ -44,7 +44,7 @@ class GatewayListeners:
 
     Args:
         addresses: IP addresses to bind each port to.
-        sources: The initial configuration.
+        loaded_config: The initial configuration.
         limits: Limits of the HTTP servers.
         max_memory_bytes: Memory budget for request and response bodies.
         handler_factory: Returns the request handler for a new connection, given the local port and the peer.
@@ -58,15 +58,15 @@ class GatewayListeners:
     def __init__(
         self,
         addresses: Sequence[str],
-        sources: LoadedConfig,
+        loaded_config: LoadedConfig,
         limits: HttpLimits,
         max_memory_bytes: int,
         handler_factory: HandlerFactory,
     ) -> None:
         self._addresses = addresses
-        self._desired_ports = _get_port_specs(sources)
-        self._is_trusted_proxy = build_network_matcher(sources.config.trusted_proxies)
-        self._tls_contexts = load_tls_contexts(sources)
+        self._desired_ports = _get_port_specs(loaded_config)
+        self._is_trusted_proxy = build_network_matcher(loaded_config.config.trusted_proxies)
+        self._tls_contexts = load_tls_contexts(loaded_config)
         self._limits = limits
         # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
         # and a quarter for responses.
@@ -76,7 +76,7 @@ class GatewayListeners:
         )
         self._connection_tracker = ConnectionTracker()
         self._handler_factory = handler_factory
-        self._from_kubernetes = sources.config.kubernetes is not None
+        self._is_kubernetes_managed = loaded_config.config.kubernetes is not None
         self._lock = asyncio.Lock()
         self._started = False
         self._servers: dict[PortSpec, Server] = {}
@@ -85,7 +85,7 @@ class GatewayListeners:
         self._admin_server: HttpServer = Server(ADMIN_LIMITS)
         self._tasks = BackgroundTasks()
 
-    async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
+    async def open(self, settings: Settings, outbound_proxy: OutboundProxy, admin_api: AdminApi) -> None:
         """Open the admin port and the listeners' ports.
 
         Raises:
@@ -94,21 +94,21 @@ class GatewayListeners:
         """
         try:
             # Open the admin port first, so that no listener can take it.
-            await listen_for_admin(self._admin_server, settings.admin_port, admin)
+            await listen_for_admin(self._admin_server, settings.admin_port, admin_api)
             self._started = True
             await self._open_ports()
-            if self.port_errors and not self._from_kubernetes:
+            if self.port_errors and not self._is_kubernetes_managed:
                 raise PortUnavailableError("; ".join(self.port_errors.values()))
         except PortUnavailableError:
             await self.close(0)
             raise
 
-    async def reconfigure(self, sources: LoadedConfig, tls_contexts: TlsContexts) -> None:
+    async def reconfigure(self, loaded_config: LoadedConfig, tls_contexts: TlsContexts) -> None:
         """Open and close ports to match a new configuration. Connections to unchanged ports stay open."""
         async with self._lock:
             self._desired_ports, self._is_trusted_proxy = (
-                _get_port_specs(sources),
-                build_network_matcher(sources.config.trusted_proxies),
+                _get_port_specs(loaded_config),
+                build_network_matcher(loaded_config.config.trusted_proxies),
             )
             self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
             if not self._started:
@@ -138,20 +138,22 @@ class GatewayListeners:
 
     async def _open_port(self, port_spec: PortSpec) -> None:
         """Listen on one port at every address, or raise PortUnavailableError."""
-        http2 = Http2Connection if port_spec.http2 else None
-        server = self._servers[port_spec] = Server(self._limits, self._response_budget, self._connection_tracker, http2)
+        http2_connection_class = Http2Connection if port_spec.http2 else None
+        server = self._servers[port_spec] = Server(
+            self._limits, self._response_budget, self._connection_tracker, http2_connection_class
+        )
         server.body_budget = self._body_budget
-        tls = partial(self._tls_contexts.__getitem__, port_spec.port) if port_spec.is_tls else None
+        get_tls_context = partial(self._tls_contexts.__getitem__, port_spec.port) if port_spec.is_tls else None
         listen = partial(
             server.listen_with_context,
             identify_client=partial(self._on_connection, port_spec),
-            tls=tls,
+            tls=get_tls_context,
             proxy_protocol=port_spec.proxy_protocol,
         )
-        setting = "the Service's targetPort" if self._from_kubernetes else "the listener's port"
+        setting_description = "the Service's targetPort" if self._is_kubernetes_managed else "the listener's port"
         try:
             for address in self._addresses:
-                await listen_at(listen, address, port_spec.port, setting)
+                await listen_at(listen, address, port_spec.port, setting_description)
         except PortUnavailableError:
             await self._servers.pop(port_spec).close(0)
             raise
@@ -166,14 +168,16 @@ class GatewayListeners:
         """
         peer = transport.get_extra_info("peername")  # None if the client has already reset the connection
         address = "" if peer is None else str(peer[0]).partition("%")[0]
-        trusted = self._is_trusted_proxy(address)
-        if proxied_address is not None and trusted:
+        is_trusted_proxy = self._is_trusted_proxy(address)
+        if proxied_address is not None and is_trusted_proxy:
             address = proxied_address
         # A load balancer has many clients, so the per-client connection limit does not apply to it.
-        client = "" if proxied_address is None and trusted else get_client_id(address)
-        tls = transport.get_extra_info("ssl_object")
-        tls_info = () if tls is None else (format_client_certificate(tls), tls.sni_hostname)
-        return ClientContext(self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info)), client)
+        client_id = "" if proxied_address is None and is_trusted_proxy else get_client_id(address)
+        ssl_object = transport.get_extra_info("ssl_object")
+        tls_info = () if ssl_object is None else (format_client_certificate(ssl_object), ssl_object.sni_hostname)
+        return ClientContext(
+            self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info)), client_id
+        )
 
     async def close_app_ports(self, timeout: float) -> None:
         async with self._lock:
@@ -185,8 +189,8 @@ class GatewayListeners:
         await self._tasks.close()
 
 
-def _get_port_specs(sources: LoadedConfig) -> set[PortSpec]:
+def _get_port_specs(loaded_config: LoadedConfig) -> set[PortSpec]:
     return {
         PortSpec(listener.port, listener.tls is not None, listener.proxy_protocol, listener.is_http2_enabled)
-        for listener in sources.config.listeners
+        for listener in loaded_config.config.listeners
     }

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 NameValuePairs = tuple[tuple[bytes, bytes], ...]
 
-_NEEDS_NORMALIZING = re.compile(rb"[%;\\]|//|/\.")
+_NON_CANONICAL_PATH_PATTERN = re.compile(rb"[%;\\]|//|/\.")
 _DOT_SEGMENT = re.compile(rb"[/\\]\.{1,2}(?:[/\\]|\Z)")
 _PATH_PARAMETERS = re.compile(rb";[^/\\]*")
 _PARAMETERS_OR_FRAGMENT = re.compile(rb";[^/#]*|#.*")
@@ -43,10 +43,10 @@ def normalize_path(path: bytes) -> bytes | None:
     Returns:
         The normalised path, or None if it has a `.` or `..` segment, because apps resolve those inconsistently.
     """
-    if _NEEDS_NORMALIZING.search(path) is None:
+    if _NON_CANONICAL_PATH_PATTERN.search(path) is None:
         return path
-    decoded = _PATH_PARAMETERS.sub(b"", unquote_to_bytes(path))
-    return None if _DOT_SEGMENT.search(decoded) else _SLASHES.sub(b"/", decoded)
+    decoded_path = _PATH_PARAMETERS.sub(b"", unquote_to_bytes(path))
+    return None if _DOT_SEGMENT.search(decoded_path) else _SLASHES.sub(b"/", decoded_path)
 
 
 def normalize_path_leniently(path: bytes) -> bytes | None:
@@ -55,18 +55,18 @@ def normalize_path_leniently(path: bytes) -> bytes | None:
     In addition to what `normalize_path` does, case, a trailing slash and a fragment are ignored, and path parameters
     (`;x`) are removed before percent-decoding.
     """
-    normalized = normalize_path(_PARAMETERS_OR_FRAGMENT.sub(b"", path))
-    return None if normalized is None else fold_path(normalized)
+    normalized_path = normalize_path(_PARAMETERS_OR_FRAGMENT.sub(b"", path))
+    return None if normalized_path is None else fold_path(normalized_path)
 
 
-def fold_path(normalized: bytes) -> bytes:
+def fold_path(normalized_path: bytes) -> bytes:
     """Return a normalised path in lower case and without a trailing slash."""
-    return normalized.lower().rstrip(b"/")
+    return normalized_path.lower().rstrip(b"/")
 
 
 def strip_prefix(path: bytes, prefix: bytes) -> bytes:
     """Return the rest of the raw `path` after `prefix`, a normalised prefix that matches it."""
-    if path.startswith(prefix) and _NEEDS_NORMALIZING.search(path) is None:
+    if path.startswith(prefix) and _NON_CANONICAL_PATH_PATTERN.search(path) is None:
         return path[len(prefix) :]
     slashes = islice(_RAW_SLASHES.finditer(path), prefix.count(b"/"), None)
     match = next(slashes, None)
@@ -80,14 +80,14 @@ class RegexMatch(NamedTuple):
     any value if the expression cannot be compiled.
     """
 
-    part: Literal["path", "header", "query"]
+    request_part: Literal["path", "header", "query"]
     name: bytes
     """The query parameter name, or the lower-case header name."""
     expression: str
 
 
 @lru_cache(maxsize=4096)
-def _compile(expression: str) -> Callable[[str], bool]:
+def _compile_regex(expression: str) -> Callable[[str], bool]:
     """Compile a regex with pydantic's linear-time engine, because a crafted request could stall `re` for minutes."""
     try:
         schema = core_schema.str_schema(pattern=f"(?is){expression}", regex_engine="rust-regex")
@@ -101,7 +101,7 @@ class MatchConditions(NamedTuple):
 
     path: bytes
     """The normalised path. A prefix has no trailing slash."""
-    exact: bool = False
+    is_exact: bool = False
     method: bytes = b""
     headers: NameValuePairs = ()
     """Lower-case header names and their required values."""
@@ -136,7 +136,7 @@ class RequestAttributes:
     def _matches_regex(self, pattern: RegexMatch) -> bool:
         part, name, expression = pattern
         value = self.path if part == "path" else (self.header_map if part == "header" else self.query_params).get(name)
-        return value is not None and _compile(expression)(value.decode(errors="replace"))
+        return value is not None and _compile_regex(expression)(value.decode(errors="replace"))
 
     @property
     def header_map(self) -> dict[bytes, bytes]:
@@ -144,9 +144,9 @@ class RequestAttributes:
         if self._header_map is None:
             self._header_map = {}
             for name, value in self._headers:
-                lower = name.lower()
-                previous = self._header_map.get(lower)
-                self._header_map[lower] = value if previous is None else previous + b"," + value
+                lower_name = name.lower()
+                previous_value = self._header_map.get(lower_name)
+                self._header_map[lower_name] = value if previous_value is None else previous_value + b"," + value
         return self._header_map
 
     @property
@@ -172,32 +172,34 @@ class PathTable(Generic[T]):
     """The rules of one hostname, indexed by path. `rules` must be in configuration order."""
 
     def __init__(self, rules: Iterable[tuple[MatchConditions, T]]) -> None:
-        self._exact: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
-        self._prefixes: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
-        self._patterns: list[tuple[MatchConditions, MatchedRule[T]]] = []
+        self._rules_by_exact_path: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
+        self._rules_by_prefix: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
+        self._pattern_rules: list[tuple[MatchConditions, MatchedRule[T]]] = []
         for conditions, rule in sorted(rules, key=_precedence_key):
             entry = conditions, MatchedRule(rule, conditions.path)
-            if any(pattern.part == "path" for pattern in conditions.patterns):
-                self._patterns.append(entry)
+            if any(pattern.request_part == "path" for pattern in conditions.patterns):
+                self._pattern_rules.append(entry)
             else:
-                (self._exact if conditions.exact else self._prefixes).setdefault(conditions.path, []).append(entry)
-        self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
+                (self._rules_by_exact_path if conditions.is_exact else self._rules_by_prefix).setdefault(
+                    conditions.path, []
+                ).append(entry)
+        self._prefix_lengths = sorted({len(prefix) for prefix in self._rules_by_prefix}, reverse=True)
 
     def find(self, request: RequestAttributes) -> MatchedRule[T] | None:
         """Return the matching rule with the highest precedence, or None."""
         path = request.path
-        for conditions, matched in self._exact.get(path, ()):
+        for conditions, matched_rule in self._rules_by_exact_path.get(path, ()):
             if request.matches(conditions):
-                return matched
-        for conditions, matched in self._patterns:
+                return matched_rule
+        for conditions, matched_rule in self._pattern_rules:
             if request.matches(conditions):
-                return matched
+                return matched_rule
         for length in self._prefix_lengths:
             if path[length : length + 1] not in (b"/", b"") or length > len(path):
                 continue  # a prefix must end at a segment boundary
-            for conditions, matched in self._prefixes.get(path[:length], ()):
+            for conditions, matched_rule in self._rules_by_prefix.get(path[:length], ()):
                 if request.matches(conditions):
-                    return matched
+                    return matched_rule
         return None
 
 
@@ -234,21 +236,23 @@ class RouteTable(Generic[T]):
         ports: Nested mapping: port -> listener hostname -> route hostname -> (conditions, rule) pairs.
     """
 
-    def __init__(self, ports: Mapping[int, Mapping[str, Mapping[str, Iterable[tuple[MatchConditions, T]]]]]) -> None:
-        self._ports = {
+    def __init__(
+        self, rules_by_port: Mapping[int, Mapping[str, Mapping[str, Iterable[tuple[MatchConditions, T]]]]]
+    ) -> None:
+        self._listeners_by_port = {
             port: HostnameMap(
                 {
                     name: HostnameMap({host: PathTable(rules) for host, rules in hosts.items()})
                     for name, hosts in listeners.items()
                 }
             )
-            for port, listeners in ports.items()
+            for port, listeners in rules_by_port.items()
         }
-        self._get_path_tables = lru_cache(maxsize=1024)(partial(_find_path_tables, self._ports))
+        self._get_path_tables = lru_cache(maxsize=1024)(partial(_find_path_tables, self._listeners_by_port))
 
     def is_misdirected(self, port: int, sni_hostname: str, host: str) -> bool:
         """Return whether `host` selects a different listener than `sni_hostname` did in the TLS handshake."""
-        listeners = self._ports.get(port)
+        listeners = self._listeners_by_port.get(port)
         if listeners is None or sni_hostname == host:
             return False
         host_listener = next(listeners.find(host), None)
@@ -257,15 +261,15 @@ class RouteTable(Generic[T]):
     def find(self, port: int, host: str, request: RequestAttributes) -> MatchedRule[T] | None:
         """Return the matching rule with the highest precedence, or None. `host` is lower-case, without a port."""
         for path_table in self._get_path_tables(port, host if len(host) <= MAX_HOST_CHARS else ""):
-            matched = path_table.find(request)
-            if matched is not None:
-                return matched
+            matched_rule = path_table.find(request)
+            if matched_rule is not None:
+                return matched_rule
         return None
 
 
 def _find_path_tables(
-    ports: Mapping[int, HostnameMap[HostnameMap[PathTable[T]]]], port: int, host: str
+    listeners_by_port: Mapping[int, HostnameMap[HostnameMap[PathTable[T]]]], port: int, host: str
 ) -> tuple[PathTable[T], ...]:
-    listeners = ports.get(port)  # None while a removed port is draining
+    listeners = listeners_by_port.get(port)  # None while a removed port is draining
     listener = None if listeners is None else next(listeners.find(host), None)
     return () if listener is None else tuple(listener.find(host))

@@ -63,8 +63,8 @@ class GatewayProxy:
         """The current configuration. It may be replaced at any time."""
         self._caller = caller
         self.async_results = async_results
-        self._memory = MemoryBudget(max_pending_bytes)
-        self._slots = MemoryBudget(0)  # counts requests instead of bytes
+        self._memory_budget = MemoryBudget(max_pending_bytes)
+        self._request_slots = MemoryBudget(0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
         self.get_handler: Callable[[int, Peer], HttpHandler] = lru_cache(maxsize=1024)(
@@ -72,11 +72,11 @@ class GatewayProxy:
         )
         """Returns the request handler for a port and peer. Cached, so a load balancer's connections share one."""
 
-    def set_max_pending(self, max_pending: int) -> None:
+    def set_max_pending(self, max_pending_requests: int) -> None:
         """Set the maximum number of requests that may be waiting for a response."""
-        self._slots.max_bytes = max_pending
+        self._request_slots.max_bytes = max_pending_requests
         for slots in self._slots_by_service.values():
-            slots.max_bytes = ceil(max_pending * MAX_SHARE_PER_SERVICE)
+            slots.max_bytes = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
 
     def _handle(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         try:
@@ -90,56 +90,58 @@ class GatewayProxy:
         self._caller.sender.metrics.record_call("unknown", "gateway", code, 0.0)
 
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
-        request, rules = exchange.request, self.rules
+        request, config = exchange.request, self.rules
         if request.method == b"CONNECT":
             raise problem_error(
                 Code.MISDIRECTED, "CONNECT is not supported: this is an ingress gateway, not a forward proxy"
             )
         path, separator, query = to_origin_form(request.target).partition(b"?")
-        normalized = normalize_path(path)
-        if normalized is None:
+        normalized_path = normalize_path(path)
+        if normalized_path is None:
             raise problem_error(Code.BAD_REQUEST, "the path contains a . or .. segment: send the resolved path")
-        if normalized.startswith(rules.status_path):
-            client = get_client_id(set_forwarded_headers(request.headers, peer, b"", rules.is_trusted_proxy).client)
+        if normalized_path.startswith(config.status_path):
+            client = get_client_id(
+                set_forwarded_headers(request.headers, peer, b"", config.is_trusted_proxy).client_address
+            )
             reservation = self._reserve(_measure_headers(request.headers), client, "")
-            self.async_results.handle_status_request(exchange, rules, normalized, client, reservation)
+            self.async_results.handle_status_request(exchange, config, normalized_path, client, reservation)
             return
         parsed_headers = split_headers(request.headers)
-        host = parsed_headers.inspected.get(b"host") or b"localhost"
+        host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
         hostname = bare_host(host.decode("latin-1")) or ""
         if (
             peer.sni_hostname
-            and rules.table.is_misdirected(port, peer.sni_hostname, hostname)
-            and not rules.is_trusted_proxy(peer.address)
+            and config.route_table.is_misdirected(port, peer.sni_hostname, hostname)
+            and not config.is_trusted_proxy(peer.address)
         ):
             self._count_rejection(Code.MISDIRECTED.value)
             detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
             exchange.respond(problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True))
             return
-        attributes = RequestAttributes(request.method, normalized, query, parsed_headers.headers)
+        attributes = RequestAttributes(request.method, normalized_path, query, parsed_headers.headers)
         if request.method == b"OPTIONS" and (method := attributes.header_map.get(b"access-control-request-method")):
-            preflight_match = rules.table.find(
-                port, hostname, RequestAttributes(method, normalized, query, parsed_headers.headers)
+            preflight_match = config.route_table.find(
+                port, hostname, RequestAttributes(method, normalized_path, query, parsed_headers.headers)
             )
             if preflight_match is not None and preflight_match.rule.cors is not None:
                 exchange.respond(preflight_match.rule.cors.build_preflight_response(parsed_headers.headers))
                 return
-        matched = rules.table.find(port, hostname, attributes)
-        if matched is None:
+        matched_rule = config.route_table.find(port, hostname, attributes)
+        if matched_rule is None:
             raise problem_error(Code.UNKNOWN_SERVICE, "no route matches this host, path and method")
-        if rules.lenient_table is not None:
-            lenient = normalize_path_leniently(path)
-            if lenient is None or _is_bypass(
-                matched,
-                rules.lenient_table.find(
-                    port, hostname, RequestAttributes(request.method, lenient, query, parsed_headers.headers)
+        if config.lenient_route_table is not None:
+            lenient_path = normalize_path_leniently(path)
+            if lenient_path is None or _is_access_bypass(
+                matched_rule,
+                config.lenient_route_table.find(
+                    port, hostname, RequestAttributes(request.method, lenient_path, query, parsed_headers.headers)
                 ),
             ):
                 raise problem_error(
                     Code.BAD_REQUEST, "the path is a non-canonical form of a restricted path: use the exact path"
                 )
-        rule, prefix = matched
-        headers, client, proto = set_forwarded_headers(parsed_headers.headers, peer, host, rules.is_trusted_proxy)
+        rule, prefix = matched_rule
+        headers, client, proto = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
         if rule.redirect is not None:
             redirect_url = build_redirect_url(
                 rule.redirect, host, proto, rewrite_path(rule.redirect.path, path, prefix), separator + query
@@ -148,21 +150,21 @@ class GatewayProxy:
                 exchange, rule, HttpResponse(rule.redirect.status_code, [(b"Location", redirect_url)]), request.headers
             )
             return
-        if rule.guard is not None:
-            admitted = rule.guard.admit(headers, client)
-            if isinstance(admitted, HttpResponse):
-                self._count_rejection(str(admitted.status))
-                _respond(exchange, rule, admitted, request.headers)
+        if rule.access_guard is not None:
+            headers_or_rejection = rule.access_guard.admit(headers, client)
+            if isinstance(headers_or_rejection, HttpResponse):
+                self._count_rejection(str(headers_or_rejection.status))
+                _respond(exchange, rule, headers_or_rejection, request.headers)
                 return
-            headers = admitted
+            headers = headers_or_rejection
         backend = rule.choose_backend(random.random)
         if backend is None:
-            no_backend = problem_response(
+            no_backend_response = problem_response(
                 500, "No service", "the matching route has no valid backend service", "internal"
             )
-            _respond(exchange, rule, no_backend, request.headers)
+            _respond(exchange, rule, no_backend_response, request.headers)
             return
-        parsed_headers = SplitHeaders(headers, {}, parsed_headers.inspected)
+        parsed_headers = SplitHeaders(headers, {}, parsed_headers.inspected_headers)
         self._forward(exchange, rule, backend, parsed_headers, path, prefix, separator + query, get_client_id(client))
 
     def _forward(
@@ -174,23 +176,27 @@ class GatewayProxy:
         path: bytes,
         prefix: bytes,
         query: bytes,
-        client: str,
+        client_id: str,
     ) -> None:
         request = exchange.request
         size = len(request.body or b"")
-        if rule.max_body is not None and size > rule.max_body:
-            raise problem_error(Code.TOO_LARGE, f"the body exceeds the limit of {rule.max_body} bytes")
-        principal = rule.guard.get_principal(request.headers) if rule.durable and rule.guard is not None else ""
+        if rule.max_body_bytes is not None and size > rule.max_body_bytes:
+            raise problem_error(Code.TOO_LARGE, f"the body exceeds the limit of {rule.max_body_bytes} bytes")
+        principal = (
+            rule.access_guard.get_principal(request.headers)
+            if rule.is_durable and rule.access_guard is not None
+            else ""
+        )
         if isinstance(principal, HttpResponse):  # the token expired after the request was admitted
             _respond(exchange, rule, principal, request.headers)
             return
-        reservation = self._reserve(size + _measure_headers(parsed_headers.headers), client, backend.address.service)
+        reservation = self._reserve(size + _measure_headers(parsed_headers.headers), client_id, backend.address.service)
         upstream_path, stripped_prefix = path, b""
         if rule.rewrite is not None:
             upstream_path = rewrite_path(rule.rewrite.path, path, prefix)
             stripped_prefix = get_forwarded_prefix(rule.rewrite.path, prefix)
             parsed_headers = _with_host(parsed_headers, rule.rewrite.hostname.encode())
-        headers = backend.request_change.apply(rule.request_change.apply(parsed_headers.headers))
+        headers = backend.request_header_change.apply(rule.request_header_change.apply(parsed_headers.headers))
         if headers is not parsed_headers.headers:
             parsed_headers = split_headers(headers)
         call = parse_call(
@@ -203,7 +209,7 @@ class GatewayProxy:
             transparent=True,
         )
         clock, timeout_ms = self._caller.sender.clock, rule.timeout_ms
-        if rule.durable:
+        if rule.is_durable:
             deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
             call = call._replace(durable=DurableOptions(), deadline_ms=deadline_ms)
         elif timeout_ms is not None:
@@ -211,26 +217,26 @@ class GatewayProxy:
         for mirror in rule.mirrors:
             if random.random() < mirror.ratio:
                 self._caller.mirror(call._replace(address=mirror.backend_ref.name))
-        retained_headers = request.headers if rule.durable or rule.cors is not None else []
-        pending = _PendingRequest(self, exchange, rule, backend, reservation, principal, retained_headers)
+        retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
+        pending_request = _PendingRequest(self, exchange, rule, backend, reservation, principal, retained_headers)
         exchange.release_request()
-        exchange.on_disconnect(self._caller.call(call, pending.on_response))
+        exchange.on_disconnect(self._caller.call(call, pending_request.on_response))
 
-    def _reserve(self, size: int, client: str, service: str) -> "_RequestReservation":
+    def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
         """Reserve a slot and memory for a pending request, or raise ProblemError if a limit is reached.
 
         `service` is empty for a request to a status URL.
         """
         size += REQUEST_OVERHEAD_BYTES
-        slots, service_slots = self._slots, self._slots_by_service.get(service)
+        slots, service_slots = self._request_slots, self._slots_by_service.get(service)
         if service_slots is None:
             service_slots = self._slots_by_service[service] = MemoryBudget(
                 ceil(slots.max_bytes * MAX_SHARE_PER_SERVICE)
             )
-        has_slot = slots.has_capacity(1, client) and service_slots.has_capacity(1, client)
-        if has_slot and self._memory.has_capacity(size, client):
-            return _RequestReservation(slots, service_slots, self._memory, size, client)
-        if not (slots.has_capacity(1) and service_slots.has_capacity(1) and self._memory.has_capacity(size)):
+        has_slot = slots.has_capacity(1, client_id) and service_slots.has_capacity(1, client_id)
+        if has_slot and self._memory_budget.has_capacity(size, client_id):
+            return _RequestReservation(slots, service_slots, self._memory_budget, size, client_id)
+        if not (slots.has_capacity(1) and service_slots.has_capacity(1) and self._memory_budget.has_capacity(size)):
             raise problem_error(Code.UNAVAILABLE, "too many pending requests: retry later")
         code = Code.UNAVAILABLE if has_slot else Code.OVERLOADED
         raise problem_error(code, "too many pending requests from this client: retry later")
@@ -239,22 +245,22 @@ class GatewayProxy:
 class _RequestReservation:
     """Holds a pending request's share of the request and memory limits, and releases it when garbage-collected."""
 
-    __slots__ = ("_client", "_memory", "_service_slots", "_size", "_slots")
+    __slots__ = ("_client_id", "_gateway_slots", "_memory_budget", "_service_slots", "_size_bytes")
 
     def __init__(
         self, slots: MemoryBudget, service_slots: MemoryBudget, memory: MemoryBudget, size: int, client: str
     ) -> None:
-        self._slots, self._service_slots, self._memory = slots, service_slots, memory
-        self._size = size
-        self._client = client
+        self._gateway_slots, self._service_slots, self._memory_budget = slots, service_slots, memory
+        self._size_bytes = size
+        self._client_id = client
         slots.reserve(1, client)
         service_slots.reserve(1, client)
         memory.reserve(size, client)
 
     def __del__(self) -> None:
-        self._slots.release(1, self._client)
-        self._service_slots.release(1, self._client)
-        self._memory.release(self._size, self._client)
+        self._gateway_slots.release(1, self._client_id)
+        self._service_slots.release(1, self._client_id)
+        self._memory_budget.release(self._size_bytes, self._client_id)
 
 
 @dataclass(slots=True, eq=False)
@@ -273,11 +279,11 @@ class _PendingRequest:
 
     def on_response(self, response: HttpResponse) -> None:
         proxy, rule = self.proxy, self.rule
-        error = get_error_code(response)
-        if error:
-            response = redact_error(response, Code(error))
-        elif rule.durable:
-            limiter_id = "" if rule.guard is None else rule.guard.limiter_id
+        error_code = get_error_code(response)
+        if error_code:
+            response = redact_error(response, Code(error_code))
+        elif rule.is_durable:
+            limiter_id = "" if rule.access_guard is None else rule.access_guard.limiter_id
             response = proxy.async_results.build_accepted_response(
                 response, proxy.rules.status_path, self.principal, limiter_id, self.headers
             )
@@ -285,25 +291,25 @@ class _PendingRequest:
         _respond(
             self.exchange,
             rule,
-            HttpResponse(status, self.backend.response_change.apply(strip_internal_headers(headers)), body),
+            HttpResponse(status, self.backend.response_header_change.apply(strip_internal_headers(headers)), body),
             self.headers,
         )
 
 
-def _is_bypass(matched: MatchedRule[CompiledRule], lenient: MatchedRule[CompiledRule] | None) -> bool:
+def _is_access_bypass(matched_rule: MatchedRule[CompiledRule], lenient_match: MatchedRule[CompiledRule] | None) -> bool:
     """Return whether an app that normalises paths could serve this request from a path with other access rules.
 
     For example, `/Admin` matches a public catch-all rule, but a case-insensitive app serves it as `/admin`.
     """
-    if lenient is None or lenient.rule.restriction in (None, matched.rule.restriction):
+    if lenient_match is None or lenient_match.rule.access_restriction in (None, matched_rule.rule.access_restriction):
         return False
     # If two rules have paths that differ only in case or a trailing slash, each applies as written.
-    return not matched.prefix or lenient.prefix != fold_path(matched.prefix)
+    return not matched_rule.prefix or lenient_match.prefix != fold_path(matched_rule.prefix)
 
 
 def _respond(exchange: HttpExchange, rule: CompiledRule, response: HttpResponse, request_headers: Headers) -> None:
     """Apply the rule's response header filter and CORS policy, and send the response."""
-    headers = rule.response_change.apply(response.headers)
+    headers = rule.response_header_change.apply(response.headers)
     if rule.cors is not None:
         headers = strip_cors_headers(headers) + rule.cors.build_headers(get_header(request_headers, b"origin"))
     exchange.respond(response if headers is response.headers else response._replace(headers=headers))

@@ -49,7 +49,7 @@ class RateLimiter:
         self._description = f"{name} allows {pluralize(limit.requests, 'request')} in {format_duration_ms(limit.per)}"
         self._key_prefix = f"{location} {limit}"
         self._shared_limits = shared_limits
-        self._refilled_at: dict[str, float] = {}
+        self._refill_times_by_client: dict[str, float] = {}
         """Maps each client to the time at which its token bucket is full again. Least recently seen clients come first.
         """
 
@@ -67,28 +67,34 @@ class RateLimiter:
         wait_seconds = self._consume(client, now) if consume else self._get_wait_seconds(client, now)
         if not wait_seconds:
             return None
-        seconds = math.ceil(wait_seconds)
-        return Problem(Code.OVERLOADED, f"{self._description}: retry in {seconds} s", retry_after=seconds).as_response()
+        retry_after_seconds = math.ceil(wait_seconds)
+        return Problem(
+            Code.OVERLOADED, f"{self._description}: retry in {retry_after_seconds} s", retry_after=retry_after_seconds
+        ).as_response()
 
     def _get_wait_seconds(self, client: str, now: float) -> float:
         """Return the time until the client's next request is allowed; 0 if it is allowed now."""
         wait_seconds = (
-            max(self._refilled_at.get(client, now), now) + self._seconds_per_request - now - self._period_seconds
+            max(self._refill_times_by_client.get(client, now), now)
+            + self._seconds_per_request
+            - now
+            - self._period_seconds
         )
         return wait_seconds if wait_seconds > 1e-9 else 0.0
 
     def _consume(self, client: str, now: float) -> float:
         wait_seconds = self._get_wait_seconds(client, now)
-        refilled_at = max(self._refilled_at.pop(client, now), now)
+        refilled_at = max(self._refill_times_by_client.pop(client, now), now)
         if not wait_seconds:
             refilled_at += self._seconds_per_request
             if self._shared_limits is not None:
                 self._shared_limits.record_usage(self, client, self._seconds_per_request)
-        self._refilled_at[client] = refilled_at
-        while self._refilled_at and (
-            len(self._refilled_at) > MAX_TRACKED_CLIENTS or next(iter(self._refilled_at.values())) <= now
+        self._refill_times_by_client[client] = refilled_at
+        while self._refill_times_by_client and (
+            len(self._refill_times_by_client) > MAX_TRACKED_CLIENTS
+            or next(iter(self._refill_times_by_client.values())) <= now
         ):
-            del self._refilled_at[next(iter(self._refilled_at))]
+            del self._refill_times_by_client[next(iter(self._refill_times_by_client))]
         return wait_seconds
 
     def store_key(self, client: str) -> str:
@@ -102,8 +108,8 @@ class RateLimiter:
             client: The client's identity or address.
             refilled_at: The time at which the bucket is full again, given that usage.
         """
-        if client in self._refilled_at:
-            self._refilled_at[client] = max(self._refilled_at[client], refilled_at)
+        if client in self._refill_times_by_client:
+            self._refill_times_by_client[client] = max(self._refill_times_by_client[client], refilled_at)
 
 
 class SharedRateLimits:
@@ -148,10 +154,10 @@ class SharedRateLimits:
             self._is_syncing = False
 
     async def _sync_batch(self, batch: Mapping[tuple[RateLimiter, str], float]) -> None:
-        by_store_key = {limiter.store_key(client): (limiter, client) for limiter, client in batch}
+        clients_by_store_key = {limiter.store_key(client): (limiter, client) for limiter, client in batch}
         try:
-            totals = await self._store.add_usage(
-                self._service, {store_key: batch[key] for store_key, key in by_store_key.items()}
+            usage_totals = await self._store.add_usage(
+                self._service, {store_key: batch[key] for store_key, key in clients_by_store_key.items()}
             )
         except StoreUnavailableError as error:
             if not self._last_error:
@@ -162,5 +168,7 @@ class SharedRateLimits:
             logger.info("rate limits are synchronised between replicas again")
             self._last_error = ""
         now = self._clock()
-        for store_key, (limiter, client) in by_store_key.items():
-            limiter.merge_usage(client, now + totals[store_key] + self._unsynced_usage.get((limiter, client), 0.0))
+        for store_key, (limiter, client) in clients_by_store_key.items():
+            limiter.merge_usage(
+                client, now + usage_totals[store_key] + self._unsynced_usage.get((limiter, client), 0.0)
+            )

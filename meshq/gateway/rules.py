@@ -45,13 +45,13 @@ class HeaderChange:
 
 def _compile_header_filters(filters: Sequence[BackendFilter]) -> tuple[HeaderChange, HeaderChange]:
     """Return the header changes for the request and for the response."""
-    request = next(
+    request_modifier = next(
         (rule_filter.request_header_modifier for rule_filter in filters if rule_filter.request_header_modifier), None
     )
-    response = next(
+    response_modifier = next(
         (rule_filter.response_header_modifier for rule_filter in filters if rule_filter.response_header_modifier), None
     )
-    return _compile_header_modifier(request), _compile_header_modifier(response)
+    return _compile_header_modifier(request_modifier), _compile_header_modifier(response_modifier)
 
 
 def _compile_header_modifier(modifier: HeaderModifier | None) -> HeaderChange:
@@ -67,8 +67,8 @@ class Backend:
     """The address of a backend service and its backend-specific header changes."""
 
     address: Address
-    request_change: HeaderChange
-    response_change: HeaderChange
+    request_header_change: HeaderChange
+    response_header_change: HeaderChange
 
 
 class CompiledRule:
@@ -81,32 +81,32 @@ class CompiledRule:
     """
 
     def __init__(self, route: HttpRoute, rule: Rule, guard: AccessGuard | None = None) -> None:
-        self.guard = guard
+        self.access_guard = guard
         self.name = "/".join(name for name in (route.name, rule.name) if name) or "gateway"
         """The rule's name in metrics."""
         access = route.access if rule.access is None else rule.access
-        self.restriction: AccessRules | Rule | None = None if access == AccessRules() else access
+        self.access_restriction: AccessRules | Rule | None = None if access == AccessRules() else access
         """Identifies how the rule restricts access, so that rules can be compared.
 
         It is the `AccessRules`, the `Rule` itself if it rejects every request, or None if access is unrestricted.
         """
-        self.durable = rule.mode is ResponseMode.ASYNC
+        self.is_durable = rule.mode is ResponseMode.ASYNC
         self.timeout_ms = rule.timeouts.effective_ms
-        self.max_body = rule.max_body
-        self.request_change, self.response_change = _compile_header_filters(rule.filters)
+        self.max_body_bytes = rule.max_body
+        self.request_header_change, self.response_header_change = _compile_header_filters(rule.filters)
         self.redirect = next((entry.request_redirect for entry in rule.filters if entry.request_redirect), None)
         if self.redirect is None and not rule.backend_refs:
-            self.restriction = rule
+            self.access_restriction = rule
         self.rewrite = next((entry.url_rewrite for entry in rule.filters if entry.url_rewrite), None)
         cors = next((entry.cors for entry in rule.filters if entry.cors), None)
         self.cors = None if cors is None else CorsPolicy(cors)
         self.mirrors = [entry.request_mirror for entry in rule.filters if entry.request_mirror]
-        weighted = [entry for entry in rule.backend_refs or () if entry.weight]
+        weighted_backends = [entry for entry in rule.backend_refs or () if entry.weight]
         self._backends = [
             None if entry.name is None else Backend(entry.name, *_compile_header_filters(entry.filters))
-            for entry in weighted
+            for entry in weighted_backends
         ]
-        self._cumulative_weights = list(accumulate(entry.weight for entry in weighted))
+        self._cumulative_weights = list(accumulate(entry.weight for entry in weighted_backends))
 
     def choose_backend(self, random_fraction: Callable[[], float]) -> Backend | None:
         """Choose a backend at random, by weight.
@@ -130,8 +130,8 @@ def rewrite_path(modifier: PathModifier | None, path: bytes, prefix: bytes) -> b
     if modifier.replace_full_path is not None:
         return modifier.replace_full_path.encode()
     assert modifier.replace_prefix_match is not None
-    rewritten = modifier.replace_prefix_match.rstrip("/").encode() + strip_prefix(path, prefix)
-    return rewritten if rewritten.startswith(b"/") else b"/" + rewritten
+    rewritten_path = modifier.replace_prefix_match.rstrip("/").encode() + strip_prefix(path, prefix)
+    return rewritten_path if rewritten_path.startswith(b"/") else b"/" + rewritten_path
 
 
 def get_forwarded_prefix(modifier: PathModifier | None, prefix: bytes) -> bytes:
@@ -175,7 +175,7 @@ def build_redirect_url(redirect: Redirect, host: bytes, proto: bytes, path: byte
 class CompiledConfig:
     """One version of the gateway configuration, prepared for serving requests."""
 
-    table: RouteTable[CompiledRule]
+    route_table: RouteTable[CompiledRule]
     is_trusted_proxy: Callable[[str], bool]
     """Tests whether an IP address belongs to a trusted proxy."""
     status_path: bytes
@@ -183,10 +183,10 @@ class CompiledConfig:
     """The access guards of the `mode: async` rules that set `addressRate`, by `AccessGuard.limiter_id`."""
     auth_guards: tuple[AccessGuard, ...] = ()
     """The access guards that authenticate requests for async results, one for each `AccessGuard.auth_realm`."""
-    services: frozenset[str] = frozenset()
+    backend_services: frozenset[str] = frozenset()
     """The names of all backend services."""
-    lenient_table: RouteTable[CompiledRule] | None = None
-    """A variant of `table` for paths from `normalize_path_leniently`, used to detect access control bypasses.
+    lenient_route_table: RouteTable[CompiledRule] | None = None
+    """A variant of `route_table` for paths from `normalize_path_leniently`, used to detect access control bypasses.
 
     None if all rules have the same restriction, because there is then nothing to bypass.
     """
@@ -196,27 +196,27 @@ _RulesByPort = dict[int, dict[str, dict[str, list[tuple[MatchConditions, Compile
 """Port -> listener hostname -> route hostname -> (conditions, rule) pairs."""
 
 
-def compile_config(sources: LoadedConfig, guard_factory: AccessGuardFactory) -> CompiledConfig:
+def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactory) -> CompiledConfig:
     """Build the route table and the access guards for a configuration.
 
     Raises:
         InvalidSettingsError: An `access` section references an unreadable or invalid file.
     """
-    config, identity_headers = sources.config, sources.config.identity_headers
+    config, identity_headers = loaded_config.config, loaded_config.config.identity_headers
     errors: list[SettingError] = []
 
     def create_guard(access: AccessRules, location: str, name: str) -> AccessGuard | None:
         try:
-            return guard_factory.create(access, location, sources.file.parent, identity_headers, name)
+            return guard_factory.create(access, location, loaded_config.file.parent, identity_headers, name)
         except (OSError, ValueError) as error:
             errors.append(SettingError(f"{location}.access", str(error)))
             return None
 
     guards_by_realm: dict[str, AccessGuard] = {}
     guards_by_limiter_id: dict[str, AccessGuard] = {}
-    ports: _RulesByPort = {}
-    for port, hostname in (*((item.port, item.hostname) for item in config.listeners), *sources.reserved_hosts):
-        ports.setdefault(port, {})[hostname] = {}
+    rules_by_port: _RulesByPort = {}
+    for port, hostname in (*((item.port, item.hostname) for item in config.listeners), *loaded_config.reserved_hosts):
+        rules_by_port.setdefault(port, {})[hostname] = {}
     restrictions: list[AccessRules | Rule | None] = []
     for route_index, route in enumerate(config.routes):
         location, rules = f"routes[{route_index}]", []
@@ -227,18 +227,18 @@ def compile_config(sources: LoadedConfig, guard_factory: AccessGuardFactory) -> 
                 if rule.access is None
                 else create_guard(rule.access, f"{location}.rules[{rule_index}]", rule.name)
             )
-            compiled = CompiledRule(route, rule, rule_guard)
-            if rule_guard is not None and compiled.durable:
+            compiled_rule = CompiledRule(route, rule, rule_guard)
+            if rule_guard is not None and compiled_rule.is_durable:
                 if rule_guard.auth_realm:
                     guards_by_realm[rule_guard.auth_realm] = rule_guard
                 if rule_guard.limiter_id:
                     guards_by_limiter_id[rule_guard.limiter_id] = rule_guard
-            restrictions.append(compiled.restriction)
+            restrictions.append(compiled_rule.access_restriction)
             matches = rule.conditions if isinstance(rule, RejectingRule) else map(_compile_match, rule.matches)
-            rules += [(conditions, compiled) for conditions in matches]
+            rules += [(conditions, compiled_rule) for conditions in matches]
         for listener in config.listeners:
             if not route.listeners or listener.name in route.listeners:
-                hosts = ports[listener.port][listener.hostname]
+                hosts = rules_by_port[listener.port][listener.hostname]
                 for hostname in route.hostnames or ("",):
                     hosts.setdefault(hostname, []).extend(rules)
     if errors:
@@ -247,26 +247,28 @@ def compile_config(sources: LoadedConfig, guard_factory: AccessGuardFactory) -> 
     is_trusted_proxy = build_network_matcher(config.trusted_proxies)
     backends = (item for route in config.routes for rule in route.rules for item in rule.backend_refs or ())
     services = frozenset(item.name.service for item in backends if item.name is not None)
-    lenient = _build_lenient_table(ports) if any(item != restrictions[0] for item in restrictions) else None
+    lenient_table = (
+        _build_lenient_table(rules_by_port) if any(item != restrictions[0] for item in restrictions) else None
+    )
     return CompiledConfig(
-        RouteTable(ports),
+        RouteTable(rules_by_port),
         is_trusted_proxy,
         status_path,
         guards_by_limiter_id,
         tuple(guards_by_realm.values()),
         services,
-        lenient,
+        lenient_table,
     )
 
 
-def _build_lenient_table(ports: _RulesByPort) -> RouteTable[CompiledRule]:
+def _build_lenient_table(rules_by_port: _RulesByPort) -> RouteTable[CompiledRule]:
     def fold(rules: Sequence[tuple[MatchConditions, CompiledRule]]) -> list[tuple[MatchConditions, CompiledRule]]:
         return [(conditions._replace(path=fold_path(conditions.path)), rule) for conditions, rule in rules]
 
     return RouteTable(
         {
             port: {name: {host: fold(rules) for host, rules in hosts.items()} for name, hosts in listeners.items()}
-            for port, listeners in ports.items()
+            for port, listeners in rules_by_port.items()
         }
     )
 
@@ -274,10 +276,10 @@ def _build_lenient_table(ports: _RulesByPort) -> RouteTable[CompiledRule]:
 def _compile_match(match: Match) -> MatchConditions:
     path = normalize_path(match.path.value.encode())
     assert path is not None, "the path was validated when the configuration was parsed"
-    exact = match.path.type == "Exact"
+    is_exact = match.path.type == "Exact"
     return MatchConditions(
-        path if exact else path.rstrip(b"/"),
-        exact,
+        path if is_exact else path.rstrip(b"/"),
+        is_exact,
         match.method.encode(),
         tuple((value_match.name.lower().encode(), value_match.value.encode()) for value_match in match.headers),
         tuple((value_match.name.encode(), value_match.value.encode()) for value_match in match.query_params),

@@ -11,7 +11,7 @@ logger = logging.getLogger(__name__)
 _INTERNAL_HEADERS = frozenset({b"Meshq-Served-By", b"Meshq-Attempt"})
 _OUTCOME_HEADER_PREFIXES = (b"Meshq-Message-Id", b"Meshq-Request-")
 """Name prefixes of the headers that are kept in a redacted error response."""
-_PUBLIC_CODES = {
+_PUBLIC_ERROR_CODES = {
     Code.UNKNOWN_SERVICE: Code.NO_INSTANCE,  # the client's path is valid, and the service may still start
     Code.NO_SUCH_VERSION: Code.NO_INSTANCE,
     Code.OVERLOADED: Code.UNAVAILABLE,  # 429 would imply that this client exceeded a rate limit
@@ -39,11 +39,11 @@ def redact_error(response: HttpResponse, code: Code, *, is_final: bool = False) 
     body = json.loads(response.body)
     message_id = (get_header(response.headers, b"meshq-message-id") or b"").decode()
     logger.info("request %s failed with %s: %s", message_id, code.value, body["detail"])
-    public_code = code if is_final else _PUBLIC_CODES.get(code, code)
+    public_code = code if is_final else _PUBLIC_ERROR_CODES.get(code, code)
     detail = f"the cause is in the gateway's log under the id {message_id}"
     retry_after = int(get_header(response.headers, b"retry-after") or 1)
-    redacted = Problem(
+    redacted_response = Problem(
         public_code, detail, body["retryable"] if public_code is code else None, retry_after
     ).as_response()
-    redacted.headers.extend(pair for pair in response.headers if pair[0].startswith(_OUTCOME_HEADER_PREFIXES))
-    return redacted
+    redacted_response.headers.extend(pair for pair in response.headers if pair[0].startswith(_OUTCOME_HEADER_PREFIXES))
+    return redacted_response

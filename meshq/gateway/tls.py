@@ -20,7 +20,7 @@ TlsContexts = dict[int, ssl.SSLContext]
 class CertificateValidity(NamedTuple):
     """The validity period of a listener's certificate."""
 
-    listener: str
+    listener_name: str
     not_before: datetime
     not_after: datetime
 
@@ -32,13 +32,13 @@ class _SniSslObject(ssl.SSLObject):
     """The SNI hostname, in lower case."""
 
 
-def format_client_certificate(tls: ssl.SSLObject) -> bytes:
+def format_client_certificate(ssl_object: ssl.SSLObject) -> bytes:
     """Return the client certificate as a `Client-Cert` header value (RFC 9440); empty if there is none."""
-    der_bytes = tls.getpeercert(binary_form=True)
+    der_bytes = ssl_object.getpeercert(binary_form=True)
     return b"" if der_bytes is None else b":%b:" % b64encode(der_bytes)
 
 
-def load_tls_contexts(sources: LoadedConfig) -> TlsContexts:
+def load_tls_contexts(loaded_config: LoadedConfig) -> TlsContexts:
     """Load the listeners' certificates and return one TLS context for each TLS port.
 
     Raises:
@@ -46,25 +46,25 @@ def load_tls_contexts(sources: LoadedConfig) -> TlsContexts:
     """
     contexts_by_port: dict[int, dict[str, ssl.SSLContext]] = {}
     errors = []
-    for index, listener in enumerate(sources.config.listeners):
+    for index, listener in enumerate(loaded_config.config.listeners):
         if listener.tls is not None:
-            files = ServerTlsFiles(*map(sources.resolve_path, listener.tls.files))
+            files = ServerTlsFiles(*map(loaded_config.resolve_path, listener.tls.files))
             try:
                 contexts_by_port.setdefault(listener.port, {})[listener.hostname] = load_server_files(files).context
             except OSError as error:
                 errors.append(SettingError(f"listeners[{index}].tls", str(error)))
     if errors:
         raise InvalidSettingsError(errors)
-    http2_ports = {listener.port for listener in sources.config.listeners if listener.is_http2_enabled}
+    http2_ports = {listener.port for listener in loaded_config.config.listeners if listener.is_http2_enabled}
     return {port: _create_sni_context(contexts, port in http2_ports) for port, contexts in contexts_by_port.items()}
 
 
-def read_certificate_validities(sources: LoadedConfig) -> list[CertificateValidity]:
+def read_certificate_validities(loaded_config: LoadedConfig) -> list[CertificateValidity]:
     """Return the validity period of each listener's certificate, earliest expiry first.
 
     Certificates that cannot be read or parsed are skipped.
     """
-    tls_listeners = [(item, item.tls.cert) for item in sources.config.listeners if item.tls is not None]
+    tls_listeners = [(item, item.tls.cert) for item in loaded_config.config.listeners if item.tls is not None]
     if not tls_listeners:
         return []
     from meshq.kube.certificates import parse_validity  # lazy import: saves memory on gateways without TLS
@@ -72,22 +72,22 @@ def read_certificate_validities(sources: LoadedConfig) -> list[CertificateValidi
     validities = []
     for listener, cert in tls_listeners:
         with suppress(OSError, ValueError):
-            not_before, not_after = parse_validity(sources.resolve_path(cert).read_bytes())
+            not_before, not_after = parse_validity(loaded_config.resolve_path(cert).read_bytes())
             validities.append(CertificateValidity(listener.hostname or f"port {listener.port}", not_before, not_after))
     return sorted(validities, key=lambda item: item.not_after)
 
 
 def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLContext:
     """Create a TLS context that selects one of `contexts` by SNI. With `http2`, it also offers h2 by ALPN."""
-    hosts = HostnameMap(contexts)
+    contexts_by_hostname = HostnameMap(contexts)
 
     def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
         connection.sni_hostname = (name or "").lower()
-        selected = next(hosts.find(connection.sni_hostname), None)
-        if selected is None:
+        selected_context = next(contexts_by_hostname.find(connection.sni_hostname), None)
+        if selected_context is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
-        connection.context = selected
+        connection.context = selected_context
         return None
 
     sni_context = create_server_context()

@@ -14,7 +14,7 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.declarations import shared_topology
 from meshq.formats.access_policy import AccessPolicy, Network
 from meshq.kube.pod import SETTINGS_FILE
-from meshq.kube.sidecar_config import SERVICE_KEY
+from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 
 DEFAULT_DNS_PEERS = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
 DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671, "redis": 6379, "rediss": 6379}
@@ -30,7 +30,7 @@ class PasswordDeriver:
     """
 
     def __init__(self, secrets: Sequence[str]) -> None:
-        self._secrets = secrets
+        self._root_secrets = secrets
 
     def derive(self, user: str) -> str:
         """Return the user's current password."""
@@ -38,48 +38,55 @@ class PasswordDeriver:
 
     def derive_all(self, user: str) -> list[str]:
         """Return one password for each root secret, the current one first."""
-        return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._secrets]
+        return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._root_secrets]
 
     def derive_control_settings(self) -> dict[str, str]:
         """Return the control API's settings: the operator token and the secrets that sign registration tokens."""
-        token = _derive_secret(self._secrets[0], "meshq operators")
-        return {"MESHQ_API_TOKEN": token, "MESHQ_CONTROL_SECRET": ",".join(self._secrets)}
+        token = _derive_secret(self._root_secrets[0], "meshq operators")
+        return {"MESHQ_API_TOKEN": token, "MESHQ_CONTROL_SECRET": ",".join(self._root_secrets)}
 
 
 def _derive_secret(secret: str, purpose: str) -> str:
     return hmac.new(secret.encode(), purpose.encode(), sha256).hexdigest()
 
 
-def build_broker_definitions(access: AccessPolicy, passwords: PasswordDeriver) -> Definitions:
+def build_broker_definitions(access_policy: AccessPolicy, password_deriver: PasswordDeriver) -> Definitions:
     """Build the RabbitMQ definitions (shared topology, users, permissions) needed before any sidecar starts."""
-    vhost = access.vhost
+    vhost = access_policy.vhost
     result = definitions.topology_definitions(shared_topology(), vhost) | definitions.permission_definitions(
-        access.iter_permissions(), vhost
+        access_policy.iter_permissions(), vhost
     )
     result["permissions"].append(
         {"user": OPERATOR_NAME, "vhost": vhost, "configure": ".*", "write": ".*", "read": ".*"}
     )
-    users = [definitions.user_definition(name, passwords.derive(name)) for name in access.services]
+    users = [definitions.user_definition(name, password_deriver.derive(name)) for name in access_policy.services]
     return result | {
-        "users": [*users, definitions.user_definition(OPERATOR_NAME, passwords.derive(OPERATOR_NAME), "management")]
+        "users": [
+            *users,
+            definitions.user_definition(OPERATOR_NAME, password_deriver.derive(OPERATOR_NAME), "management"),
+        ]
     }
 
 
-def redis_user(access: AccessPolicy, name: str) -> str:
+def redis_user(access_policy: AccessPolicy, name: str) -> str:
     """Return the Redis user name. It is prefixed with the mesh name, because Redis has no virtual hosts."""
-    return f"{access.mesh}.{name}"
+    return f"{access_policy.mesh}.{name}"
 
 
-def build_redis_acls(access: AccessPolicy, passwords: PasswordDeriver, *, cluster: bool) -> dict[str, tuple[str, ...]]:
+def build_redis_acls(
+    access_policy: AccessPolicy, password_deriver: PasswordDeriver, *, cluster: bool
+) -> dict[str, tuple[str, ...]]:
     """Return the arguments of `ACL SETUSER <name>` for each Redis user. They replace the user's previous ACL."""
-    rules_by_name = {name: service_acl_rules(access.mesh, name, cluster=cluster) for name in access.services}
-    rules_by_name[OPERATOR_NAME] = mesh_acl_rules(access.mesh, cluster=cluster)
-    users = {redis_user(access, name): rules for name, rules in rules_by_name.items()}
+    rules_by_name = {
+        name: service_acl_rules(access_policy.mesh, name, cluster=cluster) for name in access_policy.services
+    }
+    rules_by_name[OPERATOR_NAME] = mesh_acl_rules(access_policy.mesh, cluster=cluster)
+    users = {redis_user(access_policy, name): rules for name, rules in rules_by_name.items()}
     return {
         name: (
             "reset",
             "on",
-            *(f"#{sha256(password.encode()).hexdigest()}" for password in passwords.derive_all(name)),
+            *(f"#{sha256(password.encode()).hexdigest()}" for password in password_deriver.derive_all(name)),
             *rules,
         )
         for name, rules in users.items()
@@ -87,34 +94,44 @@ def build_redis_acls(access: AccessPolicy, passwords: PasswordDeriver, *, cluste
 
 
 def build_cluster_resources(
-    access: AccessPolicy, passwords: PasswordDeriver, control_namespace: str
+    access_policy: AccessPolicy, password_deriver: PasswordDeriver, control_namespace: str
 ) -> list[dict[str, Any]]:
     """Build a Secret for each service, a Secret for `meshq control`, and the NetworkPolicies.
 
-    `access` must specify both the broker URL and the registry URL.
+    `access_policy` must specify both the broker URL and the registry URL.
     """
     resources = []
-    for name, service in access.services.items():
-        broker, registry = _build_server_urls(access, name, passwords)
-        settings = f"mesh: {access.mesh}\nbrokerUrl: {broker}\nregistryUrl: {registry}\n"
+    for name, service in access_policy.services.items():
+        broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver)
+        settings = f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
         resources.append(
-            build_secret(f"meshq-{name}", service.namespace or access.namespace, {SETTINGS_FILE: settings})
+            build_secret(f"meshq-{name}", service.namespace or access_policy.namespace, {SETTINGS_FILE: settings})
         )
-    broker, registry = _build_server_urls(access, OPERATOR_NAME, passwords)
-    control = {"MESHQ_MESH": access.mesh, "MESHQ_BROKER_URL": broker, "MESHQ_REGISTRY_URL": registry}
-    resources.append(build_secret(OPERATOR_NAME, control_namespace, control | passwords.derive_control_settings()))
-    if access.network:
-        namespaces = dict.fromkeys(service.namespace or access.namespace for service in access.services.values())
-        resources += [_build_network_policy(access, access.network, namespace) for namespace in namespaces]
+    broker_url, registry_url = _build_server_urls(access_policy, OPERATOR_NAME, password_deriver)
+    control_settings = {
+        "MESHQ_MESH": access_policy.mesh,
+        "MESHQ_BROKER_URL": broker_url,
+        "MESHQ_REGISTRY_URL": registry_url,
+    }
+    resources.append(
+        build_secret(OPERATOR_NAME, control_namespace, control_settings | password_deriver.derive_control_settings())
+    )
+    if access_policy.network:
+        namespaces = dict.fromkeys(
+            service.namespace or access_policy.namespace for service in access_policy.services.values()
+        )
+        resources += [
+            _build_network_policy(access_policy, access_policy.network, namespace) for namespace in namespaces
+        ]
     return resources
 
 
-def _build_server_urls(access: AccessPolicy, name: str, passwords: PasswordDeriver) -> tuple[str, str]:
-    scheme, _, rest = access.broker.partition("://")
-    broker = f"{scheme}://{name}:{passwords.derive(name)}@{rest.partition('/')[0]}/{quote(access.vhost, safe='')}"
-    scheme, _, rest = access.registry.partition("://")
-    user = redis_user(access, name)
-    return broker, f"{scheme}://{user}:{passwords.derive(user)}@{rest}"
+def _build_server_urls(access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver) -> tuple[str, str]:
+    scheme, _, rest = access_policy.broker.partition("://")
+    broker_url = f"{scheme}://{name}:{password_deriver.derive(name)}@{rest.partition('/')[0]}/{quote(access_policy.vhost, safe='')}"
+    scheme, _, rest = access_policy.registry.partition("://")
+    user = redis_user(access_policy, name)
+    return broker_url, f"{scheme}://{user}:{password_deriver.derive(user)}@{rest}"
 
 
 def build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]:
@@ -126,20 +143,20 @@ def build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str,
     }
 
 
-def _build_network_policy(access: AccessPolicy, network: Network, namespace: str) -> dict[str, Any]:
+def _build_network_policy(access_policy: AccessPolicy, network: Network, namespace: str) -> dict[str, Any]:
     """Build the NetworkPolicy for all pods with a sidecar. It restricts only egress; ingress is out of scope."""
-    dns = [{"port": 53, "protocol": protocol} for protocol in ("UDP", "TCP")]
+    dns_ports = [{"port": 53, "protocol": protocol} for protocol in ("UDP", "TCP")]
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
         "metadata": {"name": "meshq", "namespace": namespace},
         "spec": {
-            "podSelector": {"matchExpressions": [{"key": SERVICE_KEY, "operator": "Exists"}]},
+            "podSelector": {"matchExpressions": [{"key": SERVICE_METADATA_KEY, "operator": "Exists"}]},
             "policyTypes": ["Egress"],
             "egress": [
-                {"to": network.broker, "ports": _build_egress_ports(access.broker)},
-                {"to": network.registry, "ports": _build_egress_ports(access.registry)},
-                {"to": DEFAULT_DNS_PEERS if network.dns is None else network.dns, "ports": dns},
+                {"to": network.broker, "ports": _build_egress_ports(access_policy.broker)},
+                {"to": network.registry, "ports": _build_egress_ports(access_policy.registry)},
+                {"to": DEFAULT_DNS_PEERS if network.dns is None else network.dns, "ports": dns_ports},
             ],
         },
     }
@@ -147,9 +164,9 @@ def _build_network_policy(access: AccessPolicy, network: Network, namespace: str
 
 def _build_egress_ports(url: str) -> list[dict[str, Any]]:
     scheme, _, rest = url.partition("://")
-    base, _, kind = scheme.partition("+")
-    default_port = SENTINEL_PORT if kind == "sentinel" else DEFAULT_PORTS[base]
+    base_scheme, _, scheme_variant = scheme.partition("+")
+    default_port = SENTINEL_PORT if scheme_variant == "sentinel" else DEFAULT_PORTS[base_scheme]
     ports = {names.parse_host_port(host, default_port)[1] for host in rest.partition("/")[0].split(",")}
-    if kind == "sentinel":
-        ports.add(DEFAULT_PORTS[base])  # for the master that Sentinel points to
+    if scheme_variant == "sentinel":
+        ports.add(DEFAULT_PORTS[base_scheme])  # for the master that Sentinel points to
     return [{"port": port, "protocol": "TCP"} for port in sorted(ports)]

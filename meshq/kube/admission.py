@@ -69,14 +69,14 @@ def admit(request: AdmissionRequest, defaults: SidecarDefaults) -> AdmissionResp
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
     try:
-        injected = inject(pod, get_workload(pod), defaults)
+        injected_pod = inject(pod, get_workload(pod), defaults)
     except InjectionError as error:
         if _has_mesh_metadata(pod["metadata"]):
             status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
         return AdmissionResponse(uid=uid, warnings=[f"meshq: sidecar not injected: {error}"])
-    patch = json.dumps(list(build_json_patch(pod, injected.template))).encode()
-    warnings = [f"meshq: {warning}" for warning in injected.warnings]
+    patch = json.dumps(list(build_json_patch(pod, injected_pod.template))).encode()
+    warnings = [f"meshq: {warning}" for warning in injected_pod.warnings]
     return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
 
 
@@ -106,19 +106,21 @@ def get_workload(pod: dict[str, Any]) -> Workload:
     template_hash = (metadata.get("labels") or {}).get("pod-template-hash")
     if kind == "ReplicaSet" and template_hash and name.endswith(f"-{template_hash}"):
         return Workload("Deployment", name.removesuffix(f"-{template_hash}"))
-    scheduled = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the suffix is minutes since 1970
-    return Workload("CronJob", scheduled[1]) if scheduled else Workload(kind, name)
+    cron_job_match = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the suffix is minutes since 1970
+    return Workload("CronJob", cron_job_match[1]) if cron_job_match else Workload(kind, name)
 
 
-def build_json_patch(old: dict[str, Any], new: dict[str, Any], path: str = "") -> Iterator[dict[str, Any]]:
-    """Yield the JSON Patch (RFC 6902) operations that turn `old` into `new`. Lists are replaced as a whole."""
-    for name in {**old, **new}:
+def build_json_patch(
+    old_object: dict[str, Any], new_object: dict[str, Any], path: str = ""
+) -> Iterator[dict[str, Any]]:
+    """Yield the JSON Patch (RFC 6902) operations that turn `old_object` into `new_object`. Lists are replaced as a whole."""
+    for name in {**old_object, **new_object}:
         pointer = f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
-        if name not in new:
+        if name not in new_object:
             yield {"op": "remove", "path": pointer}
-        elif name not in old:
-            yield {"op": "add", "path": pointer, "value": new[name]}
-        elif isinstance(old[name], dict) and isinstance(new[name], dict):
-            yield from build_json_patch(old[name], new[name], pointer)
-        elif old[name] != new[name]:
-            yield {"op": "replace", "path": pointer, "value": new[name]}
+        elif name not in old_object:
+            yield {"op": "add", "path": pointer, "value": new_object[name]}
+        elif isinstance(old_object[name], dict) and isinstance(new_object[name], dict):
+            yield from build_json_patch(old_object[name], new_object[name], pointer)
+        elif old_object[name] != new_object[name]:
+            yield {"op": "replace", "path": pointer, "value": new_object[name]}

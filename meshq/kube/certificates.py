@@ -53,10 +53,10 @@ class IssuedCertificate(NamedTuple):
 
 def rotate_authorities(authorities: Sequence[IssuedCertificate], now: datetime) -> list[IssuedCertificate]:
     """Return the unexpired CAs, oldest first, plus a new CA if none is left or the newest is due for renewal."""
-    unexpired = [authority for authority in authorities if authority.cert.not_valid_after_utc > now]
-    if not unexpired or unexpired[-1].is_due_for_renewal(now):
-        unexpired.append(_issue(f"meshq webhook {now:%Y-%m-%d}", now, CA_LIFETIME))
-    return unexpired
+    unexpired_authorities = [authority for authority in authorities if authority.cert.not_valid_after_utc > now]
+    if not unexpired_authorities or unexpired_authorities[-1].is_due_for_renewal(now):
+        unexpired_authorities.append(_issue_certificate(f"meshq webhook {now:%Y-%m-%d}", now, CA_LIFETIME))
+    return unexpired_authorities
 
 
 def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> IssuedCertificate:
@@ -69,7 +69,7 @@ def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> Is
 
 def issue_server_certificate(authority: IssuedCertificate, host: str, now: datetime) -> IssuedCertificate:
     """Issue a server certificate for `host`, signed by `authority`."""
-    return _issue(host, now, CERTIFICATE_LIFETIME, authority)
+    return _issue_certificate(host, now, CERTIFICATE_LIFETIME, authority)
 
 
 def parse_validity(cert: bytes) -> tuple[datetime, datetime]:
@@ -82,7 +82,9 @@ def parse_validity(cert: bytes) -> tuple[datetime, datetime]:
     return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
-def _issue(name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertificate | None = None) -> IssuedCertificate:
+def _issue_certificate(
+    name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertificate | None = None
+) -> IssuedCertificate:
     """Issue a certificate for `name`, or a self-signed CA if `issuer` is None."""
     key = ec.generate_private_key(ec.SECP256R1())
     signing_key = key if issuer is None else issuer.key
@@ -116,11 +118,11 @@ def to_secret(authorities: Sequence[IssuedCertificate]) -> dict[str, bytes]:
     return {CA_CERT_FIELD: b"".join(pair.cert for pair in pairs), CA_KEY_FIELD: b"".join(pair.key for pair in pairs)}
 
 
-def from_secret(values: Mapping[str, bytes]) -> list[IssuedCertificate]:
+def from_secret(secret_data: Mapping[str, bytes]) -> list[IssuedCertificate]:
     """Decode the CAs from a Secret's data. Return an empty list if the data is missing or invalid."""
-    keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", values.get(CA_KEY_FIELD, b""), re.DOTALL)
+    keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", secret_data.get(CA_KEY_FIELD, b""), re.DOTALL)
     try:
-        certs = x509.load_pem_x509_certificates(values.get(CA_CERT_FIELD, b""))
+        certs = x509.load_pem_x509_certificates(secret_data.get(CA_CERT_FIELD, b""))
         return [
             IssuedCertificate(cert, cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(key, None)))
             for cert, key in zip(certs, keys, strict=True)

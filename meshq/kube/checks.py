@@ -13,15 +13,15 @@ from meshq.core.diagnostics.findings import (
     Finding,
     abbreviate_list,
     check_expiry,
-    check_that,
+    finding_for_problem,
     parse_major_minor,
 )
 from meshq.kube.pod import is_disabled
 from meshq.kube.sidecar_config import INJECTED_ANNOTATION
 
-MIN_NATIVE_SIDECAR_VERSION = (1, 29)
+MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS = (1, 29)
 """The first Kubernetes version with native sidecar containers, which stop after the app."""
-MAX_PENDING_AGE = timedelta(minutes=2)
+MAX_POD_PENDING_AGE = timedelta(minutes=2)
 CRASH_LOOP_REASON = "CrashLoopBackOff"
 
 KubeResource = Mapping[str, Any]
@@ -70,35 +70,35 @@ def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
 def check_version(version: KubeResource) -> Finding:
     text = str(version.get("gitVersion"))
     hint = "use `meshq inject --classic`, or install the webhook with `webhook.classic: true`; Jobs cannot be injected"
-    return check_that(
-        parse_major_minor(text) < MIN_NATIVE_SIDECAR_VERSION,
+    return finding_for_problem(
+        parse_major_minor(text) < MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS,
         f"Kubernetes {text}",
         Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support native sidecars", hint),
     )
 
 
-def check_rbac(allowed: Mapping[str, bool]) -> Finding:
-    """Check that the user may install meshq. `allowed` maps each resource to whether the user may create it."""
-    missing = [resource for resource, is_allowed in allowed.items() if not is_allowed]
+def check_rbac(is_allowed_by_resource: Mapping[str, bool]) -> Finding:
+    """Check that the user may install meshq. `is_allowed_by_resource` maps each resource to whether the user may create it."""
+    forbidden_resources = [resource for resource, is_allowed in is_allowed_by_resource.items() if not is_allowed]
     hint = (
         "ask an administrator to install meshq; "
-        f"verify with `kubectl auth can-i create {missing[0] if missing else ''}`"
+        f"verify with `kubectl auth can-i create {forbidden_resources[0] if forbidden_resources else ''}`"
     )
-    return check_that(
-        missing,
+    return finding_for_problem(
+        forbidden_resources,
         "you have permission to install meshq",
-        Finding(CheckStatus.FAILED, f"you lack permission to create {abbreviate_list(missing)}", hint),
+        Finding(CheckStatus.FAILED, f"you lack permission to create {abbreviate_list(forbidden_resources)}", hint),
     )
 
 
-def check_dns(servers: list[KubeResource]) -> Finding:
-    """Check that cluster DNS runs in `kube-system`. `servers` lists the DNS Services found in that namespace."""
+def check_dns(dns_services: list[KubeResource]) -> Finding:
+    """Check that cluster DNS runs in `kube-system`. `dns_services` lists the DNS Services found in that namespace."""
     hint = (
         "select your DNS pods under `network` in the `meshq policy` file, "
         "or the generated NetworkPolicy will block DNS for your services"
     )
-    return check_that(
-        not servers,
+    return finding_for_problem(
+        not dns_services,
         "the cluster's DNS is in kube-system",
         Finding(CheckStatus.WARNING, "no DNS Service found in kube-system", hint),
     )
@@ -107,31 +107,31 @@ def check_dns(servers: list[KubeResource]) -> Finding:
 def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     yield check_version(facts.version)
     yield from _check_webhook(facts, now)
-    unready = [pod for pod in facts.component_pods if not _is_ready(pod) and not _is_terminated(pod)]
+    unready_pods = [pod for pod in facts.component_pods if not _is_ready(pod) and not _is_terminated(pod)]
     if facts.component_pods:
-        hint = f"{_format_kubectl_command(unready, 'describe pod')} shows the cause"
-        yield check_that(
-            unready,
+        hint = f"{_format_kubectl_command(unready_pods, 'describe pod')} shows the cause"
+        yield finding_for_problem(
+            unready_pods,
             "all meshq components are ready",
-            Finding(CheckStatus.FAILED, f"{_format_pod_names(unready)} is not ready", hint),
+            Finding(CheckStatus.FAILED, f"{_format_pod_names(unready_pods)} is not ready", hint),
         )
     yield from _check_injected_pods(facts.injected_pods, now)
-    missing_sidecar = [
+    pods_without_sidecar = [
         pod
         for pod in facts.uninjected_pods
         if not (_is_terminated(pod) or is_disabled(dict(pod)) or _uses_host_network(pod))
     ]
-    if facts.injection_namespaces or missing_sidecar:
+    if facts.injection_namespaces or pods_without_sidecar:
         hint = (
             "the webhook injects only new pods: "
-            f"kubectl -n {_get_first_namespace(missing_sidecar)} rollout restart deployment"
+            f"kubectl -n {_get_first_namespace(pods_without_sidecar)} rollout restart deployment"
         )
-        yield check_that(
-            missing_sidecar,
+        yield finding_for_problem(
+            pods_without_sidecar,
             "every pod that should have a sidecar has one",
             Finding(
                 CheckStatus.FAILED,
-                f"{len(missing_sidecar)} pods are missing their sidecar: {_format_pod_names(missing_sidecar)}",
+                f"{len(pods_without_sidecar)} pods are missing their sidecar: {_format_pod_names(pods_without_sidecar)}",
                 hint,
             ),
         )
@@ -151,7 +151,7 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     logs_command = (
         f"kubectl -n {service.get('namespace', 'meshq')} logs deployment/{service.get('name', 'meshq-webhook')}"
     )
-    yield check_that(
+    yield finding_for_problem(
         not facts.dry_run.sidecar_version,
         f"the webhook injects sidecar version {facts.dry_run.sidecar_version}",
         Finding(
@@ -167,17 +167,17 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
 
 
 def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Finding]:
-    versions = Counter(
+    pod_counts_by_version = Counter(
         str((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, "unknown")) for pod in pods
     )
-    version_summary = ", ".join(f"{number} of {version}" for version, number in sorted(versions.items()))
+    version_summary = ", ".join(f"{number} of {version}" for version, number in sorted(pod_counts_by_version.items()))
     if not pods:
         yield Finding(
             CheckStatus.WARNING, "no pod has a sidecar", "add one with `meshq inject app.yaml | kubectl apply -f -`"
         )
         return
-    yield check_that(
-        len(versions) > 1,
+    yield finding_for_problem(
+        len(pod_counts_by_version) > 1,
         f"all sidecars have the same version: {version_summary}",
         Finding(
             CheckStatus.WARNING, f"sidecar versions differ: {version_summary}", "finish the upgrade: docs/upgrading.md"
@@ -191,18 +191,18 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
     ]
     crashing_pods = [pod for pod, _ in crash_loops]
     hint = f"{_format_kubectl_command(crashing_pods, 'logs')} -c {crash_loops[0][1] if crash_loops else ''} --previous"
-    yield check_that(
+    yield finding_for_problem(
         crash_loops,
         "no container is in a crash loop",
         Finding(CheckStatus.FAILED, f"containers are in a crash loop: {_format_pod_names(crashing_pods)}", hint),
     )
-    stuck = [pod for pod in pods if pod not in crashing_pods and _is_stuck(pod, now)]
-    if stuck:
+    stuck_pods = [pod for pod in pods if pod not in crashing_pods and _is_stuck_pending(pod, now)]
+    if stuck_pods:
         hint = (
-            f"{_format_kubectl_command(stuck, 'describe pod')} shows the cause; "
+            f"{_format_kubectl_command(stuck_pods, 'describe pod')} shows the cause; "
             "often a Secret is missing, which `meshq policy render` generates"
         )
-        yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_pod_names(stuck)}", hint)
+        yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_pod_names(stuck_pods)}", hint)
 
 
 # --- Pod helpers ------------------------------------------------------------------------------------------------------
@@ -224,9 +224,9 @@ def _is_ready(pod: KubeResource) -> bool:
     return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 
-def _is_stuck(pod: KubeResource, now: datetime) -> bool:
+def _is_stuck_pending(pod: KubeResource, now: datetime) -> bool:
     created_at = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
-    return pod.get("status", {}).get("phase") == "Pending" and created_at < now - MAX_PENDING_AGE
+    return pod.get("status", {}).get("phase") == "Pending" and created_at < now - MAX_POD_PENDING_AGE
 
 
 def _uses_host_network(pod: KubeResource) -> bool:

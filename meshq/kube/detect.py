@@ -34,7 +34,7 @@ class ContainerPort(NamedTuple):
     container: dict[str, Any]
 
 
-def detect_service(labels: Mapping[str, Any], workload: str) -> DetectedValue:
+def detect_service(labels: Mapping[str, Any], workload_name: str) -> DetectedValue:
     """Detect the service name from the pod's labels, falling back to the workload's name.
 
     The value is empty if none of them is a valid service name.
@@ -42,7 +42,7 @@ def detect_service(labels: Mapping[str, Any], workload: str) -> DetectedValue:
     for label in SERVICE_LABELS:
         if _is_service_name(str(labels.get(label, ""))):
             return DetectedValue(str(labels[label]), f"label {label}")
-    return DetectedValue(workload, "workload name") if _is_service_name(workload) else DetectedValue("", "")
+    return DetectedValue(workload_name, "workload name") if _is_service_name(workload_name) else DetectedValue("", "")
 
 
 def _is_service_name(text: str) -> bool:
@@ -61,8 +61,8 @@ def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) 
     for label in VERSION_LABELS:
         if text := _to_semver(str(labels.get(label, ""))):
             return DetectedValue(text, f"label {label}")
-    tag = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
-    if tag and (text := _to_semver(tag[1])):
+    tag_match = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
+    if tag_match and (text := _to_semver(tag_match[1])):
         return DetectedValue(text, "image tag")
     return DetectedValue(DEFAULT_VERSION, "default")
 

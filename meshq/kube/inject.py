@@ -7,10 +7,10 @@ from meshq.kube.manifest import AliasedValueError, Manifest, Resource
 from meshq.kube.pod import SidecarDefaults, is_disabled, is_injected
 from meshq.kube.pod import inject as inject_pod
 from meshq.kube.pod import uninject as uninject_pod
-from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_KEY, InjectionError, Workload
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, InjectionError, Workload
 
 _TEMPLATE_PATH = ("spec", "template")
-TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
+POD_TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
     "Pod": (),
     "Deployment": _TEMPLATE_PATH,
     "StatefulSet": _TEMPLATE_PATH,
@@ -22,7 +22,7 @@ TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
 }
 """Maps each workload kind to the path of its pod template."""
 WORKLOAD_API_GROUPS = frozenset(["", "apps", "batch", "extensions"])
-"""The API groups of the workload kinds in `TEMPLATE_PATHS`. Kinds of the same name in other groups are skipped."""
+"""The API groups of the workload kinds in `POD_TEMPLATE_PATHS`. Kinds of the same name in other groups are skipped."""
 
 
 class WorkloadReport(NamedTuple):
@@ -51,33 +51,35 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
     """
     manifest = Manifest(text)
     reports: list[WorkloadReport] = []
-    services: dict[tuple[str, int], str] = {}
+    workloads_by_service: dict[tuple[str, int], str] = {}
     for resource, template in _iter_pod_templates(manifest):
         document, name = resource.value, _format_resource_name(resource)
         if is_disabled(template):
-            reports.append(WorkloadReport(name, f"skipped: disabled by annotation {INJECT_KEY}"))
+            reports.append(WorkloadReport(name, f"skipped: disabled by annotation {INJECT_METADATA_KEY}"))
             continue
         workload = Workload(resource.kind, str((document.get("metadata") or {}).get("name", "")))
         try:
-            injected = inject_pod(uninject_pod(template) if is_injected(template) else template, workload, defaults)
-            manifest.update(resource, _replace_template(document, TEMPLATE_PATHS[resource.kind], injected.template))
+            injected_pod = inject_pod(uninject_pod(template) if is_injected(template) else template, workload, defaults)
+            manifest.update(
+                resource, _replace_template(document, POD_TEMPLATE_PATHS[resource.kind], injected_pod.template)
+            )
         except (InjectionError, AliasedValueError) as error:
             reports.append(WorkloadReport(name, f"NOT injected: {error}", failed=True))
             continue
-        reports.append(WorkloadReport(name, f"injected: {injected.summary}"))
-        first_workload = services.setdefault((injected.service, injected.major), name)
+        reports.append(WorkloadReport(name, f"injected: {injected_pod.summary}"))
+        first_workload = workloads_by_service.setdefault((injected_pod.service, injected_pod.major_version), name)
         if first_workload != name:
-            injected.warnings.append(
-                f"{first_workload} is also service {injected.service}, so the two share its calls; "
+            injected_pod.warnings.append(
+                f"{first_workload} is also service {injected_pod.service}, so the two share its calls; "
                 f"if they are different apps, rename one with the annotation {ANNOTATION_PREFIX}service"
             )
         if template is not document and any(
             key.startswith(ANNOTATION_PREFIX) for key in (document["metadata"].get("annotations") or ())
         ):
-            injected.warnings.append(
+            injected_pod.warnings.append(
                 f"{ANNOTATION_PREFIX}* annotations apply only in the pod template, not on the {resource.kind} itself"
             )
-        reports += [WorkloadReport(name, f"warning: {warning}") for warning in injected.warnings]
+        reports += [WorkloadReport(name, f"warning: {warning}") for warning in injected_pod.warnings]
     return InjectionResult(manifest.render(), reports)
 
 
@@ -94,7 +96,7 @@ def uninject(text: str) -> InjectionResult:
             continue
         try:
             manifest.update(
-                resource, _replace_template(resource.value, TEMPLATE_PATHS[resource.kind], uninject_pod(template))
+                resource, _replace_template(resource.value, POD_TEMPLATE_PATHS[resource.kind], uninject_pod(template))
             )
             reports.append(WorkloadReport(_format_resource_name(resource), "uninjected"))
         except AliasedValueError as error:
@@ -104,9 +106,9 @@ def uninject(text: str) -> InjectionResult:
 
 def _iter_pod_templates(manifest: Manifest) -> Iterator[tuple[Resource, dict[str, Any]]]:
     """Yield each workload resource and its pod template."""
-    for resource in manifest.resources(TEMPLATE_PATHS):
+    for resource in manifest.resources(POD_TEMPLATE_PATHS):
         template: Any = resource.value
-        for name in TEMPLATE_PATHS[resource.kind]:
+        for name in POD_TEMPLATE_PATHS[resource.kind]:
             template = template.get(name) if isinstance(template, dict) else None
         group, slash, _ = str(resource.value.get("apiVersion", "")).partition("/")
         if isinstance(template, dict) and (group if slash else "") in WORKLOAD_API_GROUPS:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 CHART_DIR = Path(__file__).parent / "chart"
 
-_BLOCK_ACTION = re.compile(r" *\{\{- (if|else|range|end)(?: (not ))?(?: ?(\.\S+))? \}\}\n")
-_VALUE_ACTION = re.compile(r"\{\{ (toJson |indent 4 )?(?:\(\.Files\.Get \"(\S+)\"\)|(\.[\w.]*)) \}\}")
+_TEMPLATE_BLOCK_PATTERN = re.compile(r" *\{\{- (if|else|range|end)(?: (not ))?(?: ?(\.\S+))? \}\}\n")
+_TEMPLATE_VALUE_PATTERN = re.compile(r"\{\{ (toJson |indent 4 )?(?:\(\.Files\.Get \"(\S+)\"\)|(\.[\w.]*)) \}\}")
 
 
 def render_manifests(namespace: str, *overrides: Mapping[str, Any], names_only: bool = False) -> str:
@@ -40,10 +40,10 @@ def render_manifests(namespace: str, *overrides: Mapping[str, Any], names_only: 
         "Release": {"Namespace": namespace},
         "Chart": {"AppVersion": chart["appVersion"]},
     }
-    texts = (
+    rendered_templates = (
         _render_template(file.read_text("utf-8"), context) for file in sorted((CHART_DIR / "templates").glob("*.yaml"))
     )
-    return "---\n".join(text for text in texts if text.strip())
+    return "---\n".join(text for text in rendered_templates if text.strip())
 
 
 def resolve_values(*overrides: Mapping[str, Any], names_only: bool = False) -> dict[str, Any]:
@@ -54,15 +54,15 @@ def resolve_values(*overrides: Mapping[str, Any], names_only: bool = False) -> d
     """
     from jsonschema import Draft7Validator
 
-    merged = reduce(_merge_values, overrides, _read_chart_file("values.yaml"))
+    merged_values = reduce(_merge_values, overrides, _read_chart_file("values.yaml"))
     schema = json.loads((CHART_DIR / "values.schema.json").read_text("utf-8"))
-    errors = sorted(Draft7Validator(schema).iter_errors(merged), key=lambda error: error.json_path)
+    errors = sorted(Draft7Validator(schema).iter_errors(merged_values), key=lambda error: error.json_path)
     errors = [error for error in errors if not (names_only and error.validator == "minLength")]
     if errors:
         raise InvalidSettingsError(
             [SettingError(error.json_path[2:] or "values", _format_validation_error(error)) for error in errors]
         )
-    return merged
+    return merged_values
 
 
 def _format_validation_error(error: "ValidationError") -> str:
@@ -80,15 +80,15 @@ def _read_chart_file(name: str) -> dict[str, Any]:
 
 def _merge_values(defaults: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Merge values as Helm does: maps are merged, null removes a key, and other values replace the default."""
-    merged = dict(defaults)
+    merged_values = dict(defaults)
     for name, value in overrides.items():
         if value is None:
-            merged.pop(name, None)
+            merged_values.pop(name, None)
         elif isinstance(value, Mapping) and isinstance(defaults.get(name), Mapping):
-            merged[name] = _merge_values(defaults[name], value)
+            merged_values[name] = _merge_values(defaults[name], value)
         else:
-            merged[name] = value
-    return merged
+            merged_values[name] = value
+    return merged_values
 
 
 def _render_template(template: str, context: Mapping[str, Any]) -> str:
@@ -105,21 +105,21 @@ def _render_template(template: str, context: Mapping[str, Any]) -> str:
             return " " * 4 + value.replace("\n", "\n" + " " * 4)
         return json.dumps(value) if function or isinstance(value, bool) else str(value)
 
-    items: Sequence[object] = (None,)
-    lines, conditions = [], [True]
+    range_items: Sequence[object] = (None,)
+    lines, condition_stack = [], [True]
     for line in template.splitlines(keepends=True):
-        block = _BLOCK_ACTION.fullmatch(line)
-        if block is None:
-            if all(conditions):
-                lines += [_VALUE_ACTION.sub(partial(substitute, item), line) for item in items]
-        elif block[1] == "range":
-            conditions.append(True)
-            items = lookup(block[3])
-        elif block[1] == "if":
-            conditions.append(bool(lookup(block[3])) is not bool(block[2]))
-        elif block[1] == "else":
-            conditions[-1] = not conditions[-1]
+        block_match = _TEMPLATE_BLOCK_PATTERN.fullmatch(line)
+        if block_match is None:
+            if all(condition_stack):
+                lines += [_TEMPLATE_VALUE_PATTERN.sub(partial(substitute, item), line) for item in range_items]
+        elif block_match[1] == "range":
+            condition_stack.append(True)
+            range_items = lookup(block_match[3])
+        elif block_match[1] == "if":
+            condition_stack.append(bool(lookup(block_match[3])) is not bool(block_match[2]))
+        elif block_match[1] == "else":
+            condition_stack[-1] = not condition_stack[-1]
         else:
-            conditions.pop()
-            items = (None,)
+            condition_stack.pop()
+            range_items = (None,)
     return "".join(lines)

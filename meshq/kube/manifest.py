@@ -84,7 +84,7 @@ class Manifest:
         for document in self._documents:
             yield from _iter_resources(document, kinds)
 
-    def update(self, resource: Resource, new: dict[str, Any]) -> None:
+    def update(self, resource: Resource, new_value: dict[str, Any]) -> None:
         """Edit the text of `resource` so that it parses as `new`.
 
         Raises:
@@ -92,7 +92,7 @@ class Manifest:
         """
         edit_count = len(self._edits)
         try:
-            self._update_node(resource.node, resource.value, new)
+            self._update_node(resource.node, resource.value, new_value)
         except AliasedValueError:
             del self._edits[edit_count:]
             raise
@@ -108,55 +108,57 @@ class Manifest:
 
     # --- Diffing ------------------------------------------------------------------------------------------------------
 
-    def _update_node(self, node: Node, old: Any, new: Any) -> None:
-        if isinstance(node, MappingNode) and isinstance(new, dict):
-            self._update_mapping(node, old, new)
-        elif isinstance(node, SequenceNode) and isinstance(new, list):
-            self._update_sequence(node, old, new)
+    def _update_node(self, node: Node, old_value: Any, new_value: Any) -> None:
+        if isinstance(node, MappingNode) and isinstance(new_value, dict):
+            self._update_mapping(node, old_value, new_value)
+        elif isinstance(node, SequenceNode) and isinstance(new_value, list):
+            self._update_sequence(node, old_value, new_value)
         else:
-            self._edits.append(_Edit(node.start_mark.index, node.end_mark.index, self._format_inline(new)))
+            self._edits.append(_Edit(node.start_mark.index, node.end_mark.index, self._format_inline(new_value)))
 
-    def _update_mapping(self, node: MappingNode, old: dict[str, Any], new: dict[str, Any]) -> None:
+    def _update_mapping(self, node: MappingNode, old_value: dict[str, Any], new_value: dict[str, Any]) -> None:
         index_by_key = {key.value: index for index, (key, _) in enumerate(node.value)}
-        changed = [name for name in old if name not in new or old[name] != new[name]]
-        if merged := [name for name in changed if name not in index_by_key]:
-            raise AliasedValueError(f"{merged[0]} comes from a YAML merge key (`<<`): write the value inline")
-        self._remove_entries(node, {index_by_key[name] for name in changed if name not in new})
-        for name in changed:
-            if name in new:
+        changed_keys = [name for name in old_value if name not in new_value or old_value[name] != new_value[name]]
+        if inherited_keys := [name for name in changed_keys if name not in index_by_key]:
+            raise AliasedValueError(f"{inherited_keys[0]} comes from a YAML merge key (`<<`): write the value inline")
+        self._remove_entries(node, {index_by_key[name] for name in changed_keys if name not in new_value})
+        for name in changed_keys:
+            if name in new_value:
                 key, value = node.value[index_by_key[name]]
                 if value.start_mark.index < key.start_mark.index:
                     raise AliasedValueError(f"{name} is a YAML alias: replace it with its value")
                 next_line = self._find_next_line(key.end_mark.index)
                 if value.start_mark.index == value.end_mark.index and not node.flow_style:
-                    self._insert_lines(next_line, _format_nested(new[name], self._list_indent), key.start_mark.column)
-                elif new[name] is None and isinstance(value, CollectionNode) and not value.flow_style:
-                    self._edits.append(_Edit(next_line, self._find_next_line(self._find_end(value, 0)), ""))
+                    self._insert_lines(
+                        next_line, _format_nested(new_value[name], self._list_indent), key.start_mark.column
+                    )
+                elif new_value[name] is None and isinstance(value, CollectionNode) and not value.flow_style:
+                    self._edits.append(_Edit(next_line, self._find_next_line(self._find_end_offset(value, 0)), ""))
                 else:
-                    self._update_node(value, old[name], new[name])
-        for next_index, names in _find_added_runs(
-            [name for name in new if name in index_by_key or name not in old], index_by_key
+                    self._update_node(value, old_value[name], new_value[name])
+        for next_index, names in _group_added_keys(
+            [name for name in new_value if name in index_by_key or name not in old_value], index_by_key
         ):
-            self._add_entries(node, next_index, {name: new[name] for name in names})
+            self._add_entries(node, next_index, {name: new_value[name] for name in names})
 
-    def _update_sequence(self, node: SequenceNode, old: list[Any], new: list[Any]) -> None:
-        """Record the edits that turn list `old` into `new`. Items are matched by name, and keep their order."""
-        index_by_key = {name: index for index, name in enumerate(_build_item_keys(old))}
-        new_items = dict(zip(_build_item_keys(new), new, strict=True))
+    def _update_sequence(self, node: SequenceNode, old_value: list[Any], new_value: list[Any]) -> None:
+        """Record the edits that turn list `old_value` into `new`. Items are matched by name, and keep their order."""
+        index_by_key = {name: index for index, name in enumerate(_build_item_keys(old_value))}
+        new_items = dict(zip(_build_item_keys(new_value), new_value, strict=True))
         self._remove_entries(node, {index for name, index in index_by_key.items() if name not in new_items})
         for name, index in index_by_key.items():
-            if name in new_items and new_items[name] != old[index]:
+            if name in new_items and new_items[name] != old_value[index]:
                 if node.value[index].start_mark.index < node.start_mark.index:
                     raise AliasedValueError(f"{name[0]} is a YAML alias: replace it with its value")
-                self._update_node(node.value[index], old[index], new_items[name])
-        for next_index, names in _find_added_runs(new_items, index_by_key):
+                self._update_node(node.value[index], old_value[index], new_items[name])
+        for next_index, names in _group_added_keys(new_items, index_by_key):
             self._add_entries(node, next_index, [new_items[name] for name in names])
 
     # --- Text edits ---------------------------------------------------------------------------------------------------
 
     def _add_entries(self, node: CollectionNode, next_index: int | None, entries: dict[str, Any] | list[Any]) -> None:
         """Insert `entries` before the child at `next_index`, or at the end if that is None."""
-        spans = self._get_spans(node)
+        spans = self._get_child_spans(node)
         if node.flow_style or not spans:
             text = self._format_inline(entries)[1:-1]
             if not spans:
@@ -173,57 +175,57 @@ class Manifest:
             offset = self._find_line_start(spans[next_index][0])
             while self._text[self._find_line_start(offset - 1) : offset].lstrip().startswith("#") and offset:
                 offset = self._find_line_start(offset - 1)  # a comment belongs to the entry below it
-        self._insert_lines(offset, _format_block(entries, self._list_indent), column)
+        self._insert_lines(offset, _format_block_style(entries, self._list_indent), column)
 
     def _format_inline(self, value: Any) -> str:
-        return _format_json(value) if self._is_json else _format_flow(value)
+        return _format_json(value) if self._is_json else _format_flow_style(value)
 
     def _insert_lines(self, offset: int, lines: Sequence[str], column: int) -> None:
         text = "".join(f"{' ' * column}{line}{self._newline}" for line in lines)
         self._edits.append(_Edit(offset, offset, text, column))
 
     def _remove_entries(self, node: CollectionNode, removed_indexes: set[int]) -> None:
-        spans = self._get_spans(node) if removed_indexes else []
-        for first in sorted(removed_indexes):
-            if first - 1 in removed_indexes:
+        spans = self._get_child_spans(node) if removed_indexes else []
+        for first_index in sorted(removed_indexes):
+            if first_index - 1 in removed_indexes:
                 continue
-            last = first
-            while last + 1 in removed_indexes:
-                last += 1
-            start, end = spans[first][0], spans[last][1]
+            last_index = first_index
+            while last_index + 1 in removed_indexes:
+                last_index += 1
+            start, end = spans[first_index][0], spans[last_index][1]
             begins_its_line = not self._get_line_prefix(start).strip()
-            if not node.flow_style and (begins_its_line or last + 1 == len(spans)):
+            if not node.flow_style and (begins_its_line or last_index + 1 == len(spans)):
                 start, end = self._find_line_start(start) if begins_its_line else start, self._find_next_line(end)
-            elif last + 1 < len(spans):
-                end = spans[last + 1][0]
-            elif first:
-                start = spans[first - 1][1]
+            elif last_index + 1 < len(spans):
+                end = spans[last_index + 1][0]
+            elif first_index:
+                start = spans[first_index - 1][1]
             self._edits.append(_Edit(start, end, ""))
 
-    def _get_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
+    def _get_child_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
         """Return the (start, end) text offsets of each child of `node`. A block list item starts at its dash."""
         spans: list[tuple[int, int]] = []
         for child in node.value:
             if isinstance(node, MappingNode):
                 key, value = child
-                spans.append((key.start_mark.index, self._find_end(value, key.end_mark.index)))
+                spans.append((key.start_mark.index, self._find_end_offset(value, key.end_mark.index)))
                 continue
             previous_end = spans[-1][1] if spans else node.start_mark.index
-            start, end = child.start_mark.index, self._find_end(child, previous_end)
+            start, end = child.start_mark.index, self._find_end_offset(child, previous_end)
             if start < previous_end:  # an alias
                 start = self._text.rindex("*", previous_end, end)
             spans.append((start if node.flow_style else self._text.rindex("-", previous_end, start), end))
         return spans
 
-    def _find_end(self, node: Node, previous_end: int) -> int:
+    def _find_end_offset(self, node: Node, previous_end: int) -> int:
         """Return the end offset of `node`, whose text follows `previous_end`.
 
         A node that starts before `previous_end` is an alias, because the parser reports the position of its anchor.
         """
         if node.start_mark.index < previous_end:
-            alias = _ALIAS.match(self._text, previous_end)
-            assert alias is not None
-            return alias.end()
+            alias_match = _ALIAS.match(self._text, previous_end)
+            assert alias_match is not None
+            return alias_match.end()
         end: int = node.end_mark.index
         if isinstance(node, ScalarNode) and node.style in ("|", ">"):
             # The parser includes trailing blank lines, which belong to the scalar only with `|+` or `>+`.
@@ -231,7 +233,7 @@ class Manifest:
             keeps_blank_lines = "+" in text.partition("\n")[0] and text.endswith("\n")
             return end - 1 if keeps_blank_lines else end - len(text) + len(text.rstrip())
         if isinstance(node, CollectionNode) and node.value and not node.flow_style:
-            return self._get_spans(node)[-1][1]
+            return self._get_child_spans(node)[-1][1]
         return end
 
     def _find_line_start(self, offset: int) -> int:
@@ -248,8 +250,8 @@ class Manifest:
 def _iter_resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
     if not isinstance(node, MappingNode):
         return
-    top_level = {key.value: value for key, value in node.value if isinstance(key, ScalarNode)}
-    kind, items = top_level.get("kind"), top_level.get("items")
+    top_level_nodes = {key.value: value for key, value in node.value if isinstance(key, ScalarNode)}
+    kind, items = top_level_nodes.get("kind"), top_level_nodes.get("items")
     name = str(kind.value) if isinstance(kind, ScalarNode) else ""
     if name.endswith("List") and isinstance(items, SequenceNode):
         for item in items.value:
@@ -264,8 +266,8 @@ def _to_python(node: Node) -> Any:
         mapping: dict[str, Any] = {}
         for key, value in node.value:
             if key.tag == "tag:yaml.org,2002:merge":
-                merged = value.value if isinstance(value, SequenceNode) else [value]
-                for source in merged:
+                merge_sources = value.value if isinstance(value, SequenceNode) else [value]
+                for source in merge_sources:
                     mapping = {**_to_python(source), **mapping}
             else:
                 mapping[str(key.value)] = _to_python(value)
@@ -291,34 +293,38 @@ def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
     return keys
 
 
-def _find_added_runs(new: Iterable[KeyT], index_by_key: Mapping[KeyT, int]) -> Iterable[tuple[int | None, list[KeyT]]]:
+def _group_added_keys(
+    new_keys: Iterable[KeyT], index_by_key: Mapping[KeyT, int]
+) -> Iterable[tuple[int | None, list[KeyT]]]:
     """Yield each run of consecutive keys in `new` that `index_by_key` lacks.
 
     Each run is paired with the index of the existing key that follows it, or with None at the end.
     """
-    run: list[KeyT] = []
-    for name in new:
+    added_keys: list[KeyT] = []
+    for name in new_keys:
         if name not in index_by_key:
-            run.append(name)
-        elif run:
-            yield index_by_key[name], run
-            run = []
-    if run:
-        yield None, run
+            added_keys.append(name)
+        elif added_keys:
+            yield index_by_key[name], added_keys
+            added_keys = []
+    if added_keys:
+        yield None, added_keys
 
 
 # --- Formatting new text ----------------------------------------------------------------------------------------------
 
 
-def _format_block(value: Any, list_indent: int) -> list[str]:
+def _format_block_style(value: Any, list_indent: int) -> list[str]:
     """Return the block-style lines of a non-empty map or list."""
     lines: list[str] = []
     if isinstance(value, list):
         for item in value:
-            first, *rest = (
-                _format_block(item, list_indent) if item and isinstance(item, dict | list) else [_format_scalar(item)]
+            first_line, *other_lines = (
+                _format_block_style(item, list_indent)
+                if item and isinstance(item, dict | list)
+                else [_format_scalar(item)]
             )
-            lines += [f"- {first}", *(f"  {line}" for line in rest)]
+            lines += [f"- {first_line}", *(f"  {line}" for line in other_lines)]
         return lines
     for key, item in value.items():
         if item and isinstance(item, dict | list):
@@ -331,14 +337,16 @@ def _format_block(value: Any, list_indent: int) -> list[str]:
 def _format_nested(value: Any, list_indent: int) -> list[str]:
     """Return the lines of `value`, indented to go below its key."""
     indent = " " * (list_indent if isinstance(value, list) else 2)
-    return [indent + line for line in _format_block(value, list_indent)]
+    return [indent + line for line in _format_block_style(value, list_indent)]
 
 
-def _format_flow(value: Any) -> str:
+def _format_flow_style(value: Any) -> str:
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{_format_flow(key)}: {_format_flow(item)}' for key, item in value.items())}}}"
+        return (
+            f"{{{', '.join(f'{_format_flow_style(key)}: {_format_flow_style(item)}' for key, item in value.items())}}}"
+        )
     if isinstance(value, list):
-        return f"[{', '.join(map(_format_flow, value))}]"
+        return f"[{', '.join(map(_format_flow_style, value))}]"
     return _format_json(value) if re.search("[:?]", str(value)) else _format_scalar(value)
 
 

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from meshq import __version__
 from meshq.kube.sidecar_config import (
     EXIT_MARGIN_SECONDS,
-    INJECT_KEY,
+    INJECT_METADATA_KEY,
     INJECTED_ANNOTATION,
     PRESERVED_ANNOTATION,
-    SERVICE_KEY,
+    SERVICE_METADATA_KEY,
     InjectionError,
     SidecarConfig,
     Workload,
@@ -53,7 +53,7 @@ class InjectedPod(NamedTuple):
 
     template: dict[str, Any]
     service: str
-    major: int
+    major_version: int
     summary: str
     warnings: list[str]
 
@@ -66,7 +66,7 @@ def is_disabled(template: dict[str, Any]) -> bool:
     """Return whether an annotation or a label disables injection."""
     metadata = get_mapping(template, "metadata")
     return any(
-        str(get_mapping(metadata, field).get(INJECT_KEY)).lower() in ("disabled", "false")
+        str(get_mapping(metadata, field).get(INJECT_METADATA_KEY)).lower() in ("disabled", "false")
         for field in ("labels", "annotations")
     )
 
@@ -92,7 +92,7 @@ def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaul
         warnings.append(f"terminationGracePeriodSeconds of {grace_seconds} leaves in-flight requests no time to finish")
     summary = (
         f"service {sidecar_config.service}, version {sidecar_config.version}, {sidecar_config.port_description}, "
-        f"settings from Secret {sidecar_config.secret}"
+        f"settings from Secret {sidecar_config.secret_name}"
     )
     return InjectedPod(
         new_template, sidecar_config.service.value, sidecar_config.settings.service_version.major, summary, warnings
@@ -104,32 +104,36 @@ def _with_sidecar(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return a copy of the template with the sidecar added, and a list of warnings."""
     new_template, settings = deepcopy(template), sidecar_config.settings
-    preserved = [SERVICE_KEY] if SERVICE_KEY in get_mapping(get_mapping(template, "metadata"), "labels") else []
-    metadata = _ensure_field(new_template, "metadata", {}, preserved, before="spec")
-    _ensure_field(metadata, "labels", {}, preserved)[SERVICE_KEY] = sidecar_config.service.value
-    annotations = _ensure_field(metadata, "annotations", {}, preserved)
+    preserved_fields = (
+        [SERVICE_METADATA_KEY]
+        if SERVICE_METADATA_KEY in get_mapping(get_mapping(template, "metadata"), "labels")
+        else []
+    )
+    metadata = _ensure_field(new_template, "metadata", {}, preserved_fields, before_field="spec")
+    _ensure_field(metadata, "labels", {}, preserved_fields)[SERVICE_METADATA_KEY] = sidecar_config.service.value
+    annotations = _ensure_field(metadata, "annotations", {}, preserved_fields)
     spec = new_template["spec"]
-    warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved)
-    _allow_privileged_ports(spec, settings, preserved)
+    warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved_fields)
+    _allow_privileged_ports(spec, settings, preserved_fields)
     container = _build_sidecar_container(sidecar_config, defaults)
-    volumes = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret}}]
+    volumes = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret_name}}]
     if settings.spool_dir is not None:
-        spool = SPOOL_VOLUME
+        spool_volume_name = SPOOL_VOLUME
         if SPOOL_VOLUME not in {volume.get("name") for volume in spec.get("volumes") or ()}:
-            spool = EPHEMERAL_SPOOL_VOLUME
-            volumes.append({"name": spool, "emptyDir": {}})
-        container["volumeMounts"].append({"name": spool, "mountPath": str(settings.spool_dir)})
+            spool_volume_name = EPHEMERAL_SPOOL_VOLUME
+            volumes.append({"name": spool_volume_name, "emptyDir": {}})
+        container["volumeMounts"].append({"name": spool_volume_name, "mountPath": str(settings.spool_dir)})
     if defaults.native:
-        _ensure_field(spec, "initContainers", [], preserved, before="containers").insert(0, container)
+        _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers").insert(0, container)
     else:
         if DEFAULT_CONTAINER_ANNOTATION in annotations:
-            preserved.append(DEFAULT_CONTAINER_ANNOTATION)
+            preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
         annotations.setdefault(DEFAULT_CONTAINER_ANNOTATION, str(spec["containers"][0].get("name")))
         spec["containers"].insert(0, container)
-    _ensure_field(spec, "volumes", [], preserved).extend(volumes)
+    _ensure_field(spec, "volumes", [], preserved_fields).extend(volumes)
     annotations[INJECTED_ANNOTATION] = __version__
-    if preserved:
-        annotations[PRESERVED_ANNOTATION] = " ".join(preserved)
+    if preserved_fields:
+        annotations[PRESERVED_ANNOTATION] = " ".join(preserved_fields)
     return new_template, warnings
 
 
@@ -157,7 +161,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
     if spec.get("hostNetwork"):
         raise InjectionError(
             "the pod uses hostNetwork, so other pods on the node could use its sidecar and their ports would collide: "
-            f"remove hostNetwork, or exclude the pod from the mesh with the annotation {INJECT_KEY}: disabled"
+            f"remove hostNetwork, or exclude the pod from the mesh with the annotation {INJECT_METADATA_KEY}: disabled"
         )
     existing_names = {
         (kind, str(item.get("name")))
@@ -173,7 +177,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         raise InjectionError("a Job with a classic sidecar never completes: use Kubernetes 1.29+ without --classic")
 
 
-def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved: list[str]) -> list[str]:
+def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved_fields: list[str]) -> list[str]:
     """Add preStop hooks that keep the app containers running until the sidecar has drained. Return any warnings."""
     path, port = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s", settings.admin_port
     warnings = []
@@ -181,10 +185,10 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
         name = str(container.get("name"))
         existing_hook = get_mapping(get_mapping(container, "lifecycle"), "preStop")
         if not existing_hook:
-            lifecycle = _ensure_field(container, "lifecycle", {}, preserved, f"lifecycle/{name}")
+            lifecycle = _ensure_field(container, "lifecycle", {}, preserved_fields, f"lifecycle/{name}")
             lifecycle["preStop"] = {"httpGet": {"path": path, "port": port}}
         elif _is_drain_hook(existing_hook):
-            preserved.append(f"preStop/{name}")
+            preserved_fields.append(f"preStop/{name}")
         else:
             warnings.append(
                 f"container {name} keeps its own preStop hook; "
@@ -193,7 +197,7 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
     return warnings
 
 
-def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved: list[str]) -> None:
+def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_fields: list[str]) -> None:
     """Allow the non-root sidecar to bind ports below 1024, using a sysctl that Kubernetes considers safe."""
     lowest_port = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
     existing_sysctls = [
@@ -202,7 +206,7 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved:
         if item.get("name") == UNPRIVILEGED_PORT_SYSCTL
     ]
     for sysctl in existing_sysctls:
-        preserved.append(UNPRIVILEGED_PORT_SYSCTL)
+        preserved_fields.append(UNPRIVILEGED_PORT_SYSCTL)
         value = str(sysctl.get("value"))
         if value.isdecimal() and int(value) > lowest_port:
             raise InjectionError(
@@ -210,18 +214,20 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved:
                 f"set it to {lowest_port}"
             )
     if not existing_sysctls and lowest_port < 1024:
-        sysctls = _ensure_field(_ensure_field(spec, "securityContext", {}, preserved), "sysctls", [], preserved)
+        sysctls = _ensure_field(
+            _ensure_field(spec, "securityContext", {}, preserved_fields), "sysctls", [], preserved_fields
+        )
         sysctls.append({"name": UNPRIVILEGED_PORT_SYSCTL, "value": str(lowest_port)})
 
 
 def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDefaults) -> dict[str, Any]:
-    values, settings, options = sidecar_config.values, sidecar_config.settings, sidecar_config.options
+    values, settings, options = sidecar_config.raw_settings, sidecar_config.settings, sidecar_config.injection_options
     resources: dict[str, dict[str, str]] = {"requests": {}, "limits": {}}
     for name, amount in (DEFAULT_RESOURCES | options).items():
         if name.endswith(("-request", "-limit")):
             _, resource, kind = name.split("-")
             resources[f"{kind}s"][resource] = amount
-    liveness = {"httpGet": {"path": "/livez", "port": "meshq-admin"}}
+    liveness_probe = {"httpGet": {"path": "/livez", "port": "meshq-admin"}}
     lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": ["meshq-sidecar", "drain"]}}}
     if not defaults.native:  # the kubelet starts the next container only after this hook completes
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
@@ -235,8 +241,8 @@ def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDef
         "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS_DIR}/{SETTINGS_FILE}"}],
         "ports": [{"name": "meshq-admin", "containerPort": settings.admin_port}],
         # Liveness, not readiness: the sidecar is ready only once the app is, and the app waits for this probe.
-        "startupProbe": {**liveness, "periodSeconds": 1, "failureThreshold": 60},
-        "livenessProbe": {**liveness, "periodSeconds": 10},
+        "startupProbe": {**liveness_probe, "periodSeconds": 1, "failureThreshold": 60},
+        "livenessProbe": {**liveness_probe, "periodSeconds": 10},
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": "meshq-admin"}, "periodSeconds": 5},
         "lifecycle": lifecycle,
         "securityContext": {
@@ -260,33 +266,36 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of a pod template without the parts that `inject` added."""
     new_template = deepcopy(template)
     metadata, spec = new_template["metadata"], new_template["spec"]
-    annotations, security = metadata["annotations"], get_mapping(spec, "securityContext")
+    annotations, security_context = metadata["annotations"], get_mapping(spec, "securityContext")
     fields = (
-        *((security, "sysctls"), (spec, "securityContext"), (spec, "initContainers"), (spec, "volumes")),
+        *((security_context, "sysctls"), (spec, "securityContext"), (spec, "initContainers"), (spec, "volumes")),
         *((metadata, "labels"), (metadata, "annotations"), (new_template, "metadata")),
     )
-    preserved = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
-    preserved += [name for parent, name in fields if name in parent and not parent[name]]
+    preserved_fields = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
+    preserved_fields += [name for parent, name in fields if name in parent and not parent[name]]
     del annotations[INJECTED_ANNOTATION]
-    if SERVICE_KEY not in preserved:
-        get_mapping(metadata, "labels").pop(SERVICE_KEY, None)
+    if SERVICE_METADATA_KEY not in preserved_fields:
+        get_mapping(metadata, "labels").pop(SERVICE_METADATA_KEY, None)
     if (
         any(container.get("name") == SIDECAR_CONTAINER for container in spec["containers"])
-        and DEFAULT_CONTAINER_ANNOTATION not in preserved
+        and DEFAULT_CONTAINER_ANNOTATION not in preserved_fields
     ):
         annotations.pop(DEFAULT_CONTAINER_ANNOTATION, None)
     _remove_items(spec, "initContainers", SIDECAR_CONTAINER)
     _remove_items(spec, "containers", SIDECAR_CONTAINER)
     _remove_items(spec, "volumes", SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME)
-    if UNPRIVILEGED_PORT_SYSCTL not in preserved:
-        _remove_items(security, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
+    if UNPRIVILEGED_PORT_SYSCTL not in preserved_fields:
+        _remove_items(security_context, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
     for container in spec["containers"]:
         lifecycle = get_mapping(container, "lifecycle")
-        if _is_drain_hook(get_mapping(lifecycle, "preStop")) and f"preStop/{container.get('name')}" not in preserved:
+        if (
+            _is_drain_hook(get_mapping(lifecycle, "preStop"))
+            and f"preStop/{container.get('name')}" not in preserved_fields
+        ):
             del lifecycle["preStop"]
-            _drop_empty(container, "lifecycle", f"lifecycle/{container.get('name')}", preserved)
+            _drop_empty_field(container, "lifecycle", f"lifecycle/{container.get('name')}", preserved_fields)
     for parent, name in fields:
-        _drop_empty(parent, name, name, preserved)
+        _drop_empty_field(parent, name, name, preserved_fields)
     return new_template
 
 
@@ -300,11 +309,11 @@ def _remove_items(parent: dict[str, Any], name: str, *item_names: str) -> None:
         parent[name] = [item for item in parent[name] if item.get("name") not in item_names]
 
 
-def _drop_empty(parent: dict[str, Any], name: str, preserved_key: str, preserved: list[str]) -> None:
+def _drop_empty_field(parent: dict[str, Any], name: str, preserved_key: str, preserved_fields: list[str]) -> None:
     if name in parent and not parent[name]:
-        if preserved_key + NULL_SUFFIX in preserved:
+        if preserved_key + NULL_SUFFIX in preserved_fields:
             parent[name] = None
-        elif preserved_key not in preserved:
+        elif preserved_key not in preserved_fields:
             del parent[name]
 
 
@@ -312,22 +321,29 @@ def _drop_empty(parent: dict[str, Any], name: str, preserved_key: str, preserved
 
 
 def _ensure_field(
-    parent: dict[str, Any], name: str, empty: Any, preserved: list[str], preserved_key: str = "", before: str = ""
+    parent: dict[str, Any],
+    name: str,
+    empty_value: Any,
+    preserved_fields: list[str],
+    preserved_key: str = "",
+    before_field: str = "",
 ) -> Any:
-    """Return `parent[name]` for modification, setting it to `empty` if it is missing or empty.
+    """Return `parent[name]` for modification, setting it to `empty_value` if it is missing or empty.
 
-    A missing field is inserted before the field `before`, or at the end. An existing empty field is recorded in
-    `preserved`, so that `uninject` keeps it.
+    A missing field is inserted before the field `before_field`, or at the end. An existing empty field is recorded in
+    `preserved_fields`, so that `uninject` keeps it.
     """
     if not parent.get(name):
         if name in parent:
-            preserved.append((preserved_key or name) + (NULL_SUFFIX if parent[name] is None else ""))
-        following = (
-            {key: parent.pop(key) for key in list(parent)[list(parent).index(before) :]} if before in parent else {}
+            preserved_fields.append((preserved_key or name) + (NULL_SUFFIX if parent[name] is None else ""))
+        following_fields = (
+            {key: parent.pop(key) for key in list(parent)[list(parent).index(before_field) :]}
+            if before_field in parent
+            else {}
         )
-        if name in following:  # the field already follows `before`, so keep its position
-            following[name] = empty
+        if name in following_fields:  # the field already follows `before_field`, so keep its position
+            following_fields[name] = empty_value
         else:
-            parent[name] = empty
-        parent.update(following)
+            parent[name] = empty_value
+        parent.update(following_fields)
     return parent[name]

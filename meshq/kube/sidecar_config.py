@@ -9,10 +9,10 @@ from meshq.core.units import parse_size
 from meshq.kube import detect
 from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
-from meshq.settings.loader import RULES
+from meshq.settings.loader import SETTING_RULES
 
 ANNOTATION_PREFIX = "meshq.io/"
-INJECT_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_KEY = (
+INJECT_METADATA_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_METADATA_KEY = (
     ANNOTATION_PREFIX + name for name in ("inject", "injected", "kept", "service")
 )
 EXIT_MARGIN_SECONDS = 5
@@ -49,15 +49,15 @@ class SidecarConfig(NamedTuple):
     version: detect.DetectedValue
     port_description: str
     """Describes the app's port for the output of `meshq inject`, such as `port 8080 (http)`."""
-    values: dict[str, str]
+    raw_settings: dict[str, str]
     """The settings as strings, by `Settings` field name."""
     settings: Settings
-    options: dict[str, str]
+    injection_options: dict[str, str]
     """The values of the annotations in `OPTION_ANNOTATIONS`."""
 
     @property
-    def secret(self) -> str:
-        return self.options.get("secret", f"meshq-{self.service.value}")
+    def secret_name(self) -> str:
+        return self.injection_options.get("secret", f"meshq-{self.service.value}")
 
 
 def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_seconds: int) -> SidecarConfig:
@@ -68,38 +68,38 @@ def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_s
     """
     metadata, spec = get_mapping(template, "metadata"), template["spec"]
     labels = get_mapping(metadata, "labels")
-    annotated, options = _parse_annotations(get_mapping(metadata, "annotations"))
-    name = (
-        detect.DetectedValue(annotated["service"], "")
-        if "service" in annotated
+    annotated_settings, options = _parse_annotations(get_mapping(metadata, "annotations"))
+    service = (
+        detect.DetectedValue(annotated_settings["service"], "")
+        if "service" in annotated_settings
         else detect.detect_service(labels, workload.name)
     )
-    if labels.get(SERVICE_KEY, name.value) != name.value:
+    if labels.get(SERVICE_METADATA_KEY, service.value) != service.value:
         raise InjectionError(
-            f"label {SERVICE_KEY} is {labels[SERVICE_KEY]}, but the service is {name.value}: remove the label"
+            f"label {SERVICE_METADATA_KEY} is {labels[SERVICE_METADATA_KEY]}, but the service is {service.value}: remove the label"
         )
-    if not name.value:
-        raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_KEY}")
+    if not service.value:
+        raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_METADATA_KEY}")
     version = detect.detect_version(labels, spec["containers"])
-    if "service_version" in annotated:
-        version = detect.DetectedValue(annotated["service_version"], "")
-    port = None if "app_port" in annotated else detect.detect_port(spec["containers"])
+    if "service_version" in annotated_settings:
+        version = detect.DetectedValue(annotated_settings["service_version"], "")
+    port = None if "app_port" in annotated_settings else detect.detect_port(spec["containers"])
 
-    values = {"service": name.value, "service_version": version.value}
+    values = {"service": service.value, "service_version": version.value}
     if workload.kind != "Pod" and workload.name:
         values["workload"] = workload.name
     if port is not None:
         values["app_port"] = str(port.number)
-        if health := detect.detect_health_path(port):
-            values["app_health"] = health
+        if health_path := detect.detect_health_path(port):
+            values["app_health"] = health_path
     values["drain_timeout"] = f"{max(1, grace_seconds - EXIT_MARGIN_SECONDS)}s"
     if "sidecar-memory-limit" in options:
         values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
     if "127.0.0.1" in (get_mapping(spec, "dnsConfig").get("nameservers") or ()):
         values["dns_port"] = "53"  # resolv.conf cannot specify a port
-    values |= annotated
+    values |= annotated_settings
     settings = _validate_settings(values)
-    if "drain_timeout" in annotated and settings.drain_timeout >= grace_seconds:
+    if "drain_timeout" in annotated_settings and settings.drain_timeout >= grace_seconds:
         raise InjectionError(
             f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
             f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
@@ -108,21 +108,21 @@ def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_s
         port_description = f"port {port.number}" + (f" ({port.name})" if port.name else "")
     else:
         port_description = "no port (outbound calls only)" if settings.app_port is None else f"port {settings.app_port}"
-    return SidecarConfig(name, version, port_description, values, settings, options)
+    return SidecarConfig(service, version, port_description, values, settings, options)
 
 
 def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig) -> Iterator[str]:
     """Yield a warning for each part of the pod that looks like sidecar configuration but has no effect."""
     yield from map(_format_annotation_error, find_ineffective_settings(sidecar_config.settings))
-    otel = [name for name in sidecar_config.values if name.startswith("otel_")]
-    if otel and not any(name.endswith("_endpoint") for name in otel):
+    otel_settings = [name for name in sidecar_config.raw_settings if name.startswith("otel_")]
+    if otel_settings and not any(name.endswith("_endpoint") for name in otel_settings):
         yield (
-            f"annotation {_annotation_key(otel[0])} has no effect "
+            f"annotation {_annotation_key(otel_settings[0])} has no effect "
             f"without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
         )
     metadata = get_mapping(template, "metadata")
     for key in map(str, get_mapping(metadata, "labels")):
-        if key.startswith(ANNOTATION_PREFIX) and key not in (INJECT_KEY, SERVICE_KEY):
+        if key.startswith(ANNOTATION_PREFIX) and key not in (INJECT_METADATA_KEY, SERVICE_METADATA_KEY):
             yield f"label {key} has no effect: the sidecar is configured by annotations"
     for key in map(str, get_mapping(metadata, "annotations")):
         prefix, slash, name = key.partition("/")
@@ -138,7 +138,7 @@ def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig)
         for variable, name in find_misplaced_variables(values):
             # No warning for MESHQ_APP_PORT, which the SDK also reads, or for a value that equals the sidecar's.
             if variable != "MESHQ_APP_PORT" and (
-                name not in sidecar_config.values or sidecar_config.values[name] != values[variable]
+                name not in sidecar_config.raw_settings or sidecar_config.raw_settings[name] != values[variable]
             ):
                 yield (
                     f"{variable} of container {container.get('name')} has no effect on the sidecar: "
@@ -153,7 +153,7 @@ def _annotation_key(name: str) -> str:
 
 def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
     """Split the meshq annotations into sidecar settings (by field name) and injection options."""
-    annotated: dict[str, str] = {}
+    annotated_settings: dict[str, str] = {}
     options: dict[str, str] = {}
     for key, value in annotations.items():
         if not key.startswith(ANNOTATION_PREFIX):
@@ -161,21 +161,21 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
         name = key.removeprefix(ANNOTATION_PREFIX)
         if not isinstance(value, str):
             raise InjectionError(f'annotation values must be strings: write {key}: "{value}"')
-        if key == INJECT_KEY and value.lower() not in ("enabled", "true", "disabled", "false"):
+        if key == INJECT_METADATA_KEY and value.lower() not in ("enabled", "true", "disabled", "false"):
             raise InjectionError(f"annotation {key} is {value[:40]!r}: use enabled or disabled")
         if name in OPTION_ANNOTATIONS:
             options[name] = value
-        elif name.replace("-", "_") in RULES or name.startswith("otel-"):
-            annotated[name.replace("-", "_")] = value
+        elif name.replace("-", "_") in SETTING_RULES or name.startswith("otel-"):
+            annotated_settings[name.replace("-", "_")] = value
         else:
             suggestions = get_close_matches(
-                name, [*OPTION_ANNOTATIONS, *(rule.replace("_", "-") for rule in RULES)], n=1
+                name, [*OPTION_ANNOTATIONS, *(rule.replace("_", "-") for rule in SETTING_RULES)], n=1
             )
             raise InjectionError(
                 f"unknown annotation {key}"
                 + (f"; did you mean {ANNOTATION_PREFIX}{suggestions[0]}?" if suggestions else "")
             )
-    return annotated, options
+    return annotated_settings, options
 
 
 def _validate_settings(values: dict[str, str]) -> Settings:
@@ -184,9 +184,9 @@ def _validate_settings(values: dict[str, str]) -> Settings:
     TLS files and server URLs are not checked, because they are available only inside the pod.
     """
     placeholders = {"broker_url": "embedded:", "registry_url": "embedded:"}
-    checkable = {name: value for name, value in values.items() if not name.startswith("tls_")}
+    checkable_values = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:
-        return load_settings({env_var_name(name): value for name, value in (placeholders | checkable).items()})
+        return load_settings({env_var_name(name): value for name, value in (placeholders | checkable_values).items()})
     except InvalidSettingsError as error:
         raise InjectionError("; ".join(map(_format_annotation_error, error.errors))) from error
 

@@ -67,7 +67,7 @@ class SelfManagedCertificate:
     """
 
     def __init__(self, cluster: "KubernetesClient", namespace: str, clock: Clock) -> None:
-        self._cluster = cluster
+        self._kubernetes_client = cluster
         self._namespace = namespace
         self._clock = clock
         self._certificate: IssuedCertificate | None = None
@@ -75,14 +75,16 @@ class SelfManagedCertificate:
 
     async def __call__(self) -> PemPair:
         now = datetime.fromtimestamp(self._clock.mesh_ms() / 1000, UTC)
-        secret = await self._cluster.get_secret(self._namespace, WEBHOOK_NAME)
-        stored = certificates.from_secret(secret.values)
-        authorities = certificates.rotate_authorities(stored, now)
+        secret = await self._kubernetes_client.get_secret(self._namespace, WEBHOOK_NAME)
+        stored_authorities = certificates.from_secret(secret.values)
+        authorities = certificates.rotate_authorities(stored_authorities, now)
         secret_values = certificates.to_secret(authorities)
-        if authorities != stored:
-            await self._cluster.set_secret(self._namespace, WEBHOOK_NAME, secret._replace(values=secret_values))
+        if authorities != stored_authorities:
+            await self._kubernetes_client.set_secret(
+                self._namespace, WEBHOOK_NAME, secret._replace(values=secret_values)
+            )
             logger.info("updated the CA certificates in the webhook's Secret")
-        await self._cluster.set_webhook_ca_bundle(WEBHOOK_NAME, secret_values[certificates.CA_CERT_FIELD])
+        await self._kubernetes_client.set_webhook_ca_bundle(WEBHOOK_NAME, secret_values[certificates.CA_CERT_FIELD])
         signer = certificates.select_signer(authorities, now)
         if (
             self._certificate is None
@@ -139,23 +141,23 @@ class Webhook:
     """One replica of the injection webhook. It reloads renewed certificates without closing open connections."""
 
     def __init__(self, source: CertificateSource, defaults: SidecarDefaults) -> None:
-        self._source = source
+        self._certificate_source = source
         self._app = create_app(defaults)
         self._certificate: PemPair | None = None
-        self._tls = create_server_context()
+        self._tls_context = create_server_context()
         self._server = AsgiServer(Limits(idle_timeout=IDLE_TIMEOUT_SECONDS))
         self._tasks = BackgroundTasks()
-        self._ready = asyncio.Event()
+        self._certificate_loaded = asyncio.Event()
 
-    async def start(self, listen: str, port: int) -> int:
+    async def start(self, host: str, port: int) -> int:
         """Wait for a certificate, start listening, and return the bound port.
 
         Raises:
             OSError: The address cannot be bound.
         """
         self._tasks.start(self._poll_certificate(), "renew the certificate")
-        await self._ready.wait()
-        return await self._server.listen(listen, port, self._app, self._tls)
+        await self._certificate_loaded.wait()
+        return await self._server.listen(host, port, self._app, self._tls_context)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -168,11 +170,11 @@ class Webhook:
             KubernetesApiError: A Kubernetes API request for a self-managed certificate failed.
             OSError: The certificate files are unreadable or invalid.
         """
-        pem = await self._source()
+        pem = await self._certificate_source()
         if pem != self._certificate:
             # Try a throwaway context first: a mismatched pair would leave the live context without a key.
             _load_cert_chain(create_server_context(), pem)
-            _load_cert_chain(self._tls, pem)
+            _load_cert_chain(self._tls_context, pem)
             self._certificate = pem
             logger.info("loaded a new webhook certificate")
 
@@ -181,7 +183,7 @@ class Webhook:
         while True:
             try:
                 await self.reload_certificate()
-                self._ready.set()
+                self._certificate_loaded.set()
                 delay, last_error = CERTIFICATE_POLL_INTERVAL_SECONDS, ""
             except (KubernetesApiError, OSError) as error:
                 if str(error) != last_error:
@@ -230,20 +232,20 @@ def run(listen: str, port: int, defaults: SidecarDefaults, files: CertificateFil
     uvloop.run(_run(listen, port, defaults, files))
 
 
-async def _run(listen: str, port: int, defaults: SidecarDefaults, files: CertificateFiles | None) -> None:
+async def _run(host: str, port: int, defaults: SidecarDefaults, files: CertificateFiles | None) -> None:
     async with AsyncExitStack() as stack:
         source = files or await _create_self_managed_certificate(stack)
         webhook = Webhook(source, defaults)
         stack.push_async_callback(webhook.close)
         try:
-            bound_port = await webhook.start(listen, port)
+            bound_port = await webhook.start(host, port)
         except OSError as error:
             raise InvalidSettingsError(
-                [SettingError("--port", f"cannot listen on {listen} port {port}: {error.strerror or error}")]
+                [SettingError("--port", f"cannot listen on {host} port {port}: {error.strerror or error}")]
             ) from error
-        stop = create_shutdown_event()  # installed late: until now there is nothing to shut down gracefully
-        logger.info("webhook listening on %s port %d", listen, bound_port)
-        await stop.wait()
+        shutdown_event = create_shutdown_event()  # installed late: until now there is nothing to shut down gracefully
+        logger.info("webhook listening on %s port %d", host, bound_port)
+        await shutdown_event.wait()
         logger.info("stopping the webhook")
 
 
@@ -252,9 +254,11 @@ async def _create_self_managed_certificate(stack: AsyncExitStack) -> SelfManaged
     from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 
     try:
-        cluster = KubernetesClient(load_service_account(os.environ))
-        stack.push_async_callback(cluster.close)
-        return SelfManagedCertificate(cluster, (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip(), SystemClock())
+        kubernetes_client = KubernetesClient(load_service_account(os.environ))
+        stack.push_async_callback(kubernetes_client.close)
+        return SelfManagedCertificate(
+            kubernetes_client, (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip(), SystemClock()
+        )
     except (KubernetesApiError, OSError) as error:
         raise InvalidSettingsError(
             [SettingError("--tls-cert", f"is not set, and meshq cannot manage the certificate itself: {error}")]

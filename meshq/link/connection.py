@@ -11,7 +11,7 @@ Flow control bounds every buffer:
 - Requests over the peer's limit are queued locally, up to `MAX_QUEUED_REQUESTS`. Further ones fail with
   CONNECTION_REFUSED.
 - No new requests are sent while the write buffer is full. The peer counts a request as in flight until it has read the
-  response, so the number of unread responses cannot exceed the announced limit plus `MAX_PIPELINED_PINGS`. If it does,
+  response, so the number of unread responses cannot exceed the announced limit plus `MAX_EXTRA_UNREAD_RESPONSES`. If it does,
   reading pauses until the peer has read its responses.
 
 Reading never pauses for a peer that observes these limits. If each peer stopped reading whenever it could not write,
@@ -45,12 +45,14 @@ MAX_QUEUED_REQUESTS = 10_000
 HELLO_TIMEOUT_SECONDS = 10.0
 WRITE_STALL_TIMEOUT_SECONDS = 60.0
 """The link is aborted if the peer reads nothing for this long."""
-MAX_PIPELINED_PINGS = 64
+MAX_EXTRA_UNREAD_RESPONSES = 64
 """Extra unread responses allowed beyond the peer's request limit, for PONGs and for cancelled requests."""
 
-_LINK_CLOSED = RequestFailure(FailureKind.CONNECTION_REFUSED, "the link is closed")
-_LINK_BROKEN = RequestFailure(FailureKind.CONNECTION_BROKEN, "the link was disconnected before the response arrived")
-_CANCELLED = RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request")
+_LINK_CLOSED_FAILURE = RequestFailure(FailureKind.CONNECTION_REFUSED, "the link is closed")
+_LINK_BROKEN_FAILURE = RequestFailure(
+    FailureKind.CONNECTION_BROKEN, "the link was disconnected before the response arrived"
+)
+_CANCELLED_FAILURE = RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request")
 
 
 class LinkExchange(BaseHttpExchange):
@@ -70,14 +72,14 @@ class LinkExchange(BaseHttpExchange):
             try:
                 frame = frames.encode_response(self.request_id, response)
             except frames.FrameTooLargeError as error:
-                frame = frames.encode_failed(
+                frame = frames.encode_failed_frame(
                     self.request_id, RequestFailure(FailureKind.TOO_LARGE, str(error), response.status)
                 )
             link.send_response(self.request_id, frame, reservation)
 
     def fail(self, failure: RequestFailure) -> None:
         if (link := self._detach()) is not None:
-            link.send_response(self.request_id, frames.encode_failed(self.request_id, failure))
+            link.send_response(self.request_id, frames.encode_failed_frame(self.request_id, failure))
 
     def _detach(self) -> "Link | None":
         link, self._connection, self._disconnect_callback = self._connection, None, None
@@ -91,7 +93,7 @@ class _PendingRequest:
     request_id: int
     request: HttpRequest
     on_done: ResponseCallback
-    timer: asyncio.TimerHandle | None = None
+    timeout_timer: asyncio.TimerHandle | None = None
 
 
 class Link(asyncio.Protocol):
@@ -130,7 +132,7 @@ class Link(asyncio.Protocol):
         self.is_peer_draining = False
         self.closed = asyncio.Event()
         self._on_request = on_request
-        self._hello = Hello(max_concurrent_requests, serves, has_port)
+        self._local_hello = Hello(max_concurrent_requests, serves, has_port)
         self._max_body = max_body
         self._get_health = get_health
         self._response_budget = response_budget
@@ -145,22 +147,22 @@ class Link(asyncio.Protocol):
         self._timeout_started_at = self._loop.time()
         self._unsent_bytes = 0
         # Outbound requests.
-        self._last_id = 0
-        self._in_flight: dict[int, _PendingRequest] = {}
+        self._last_frame_id = 0
+        self._in_flight_requests: dict[int, _PendingRequest] = {}
         self._queued_requests: dict[int, _PendingRequest] = {}
         """Requests waiting until they can be sent to the peer, in FIFO order."""
-        self._pings: dict[int, asyncio.Future[Pong | None]] = {}
+        self._pong_futures: dict[int, asyncio.Future[Pong | None]] = {}
         self._goodbye_ping_id = 0
         """ID of the PING that is sent after the local GOODBYE. Its PONG acknowledges the GOODBYE."""
         self._is_goodbye_acked = False
         """Whether the peer has acknowledged the local GOODBYE with a PONG, and will therefore send no more requests."""
         # Inbound requests.
-        self._exchanges: dict[int, LinkExchange] = {}
+        self._inbound_exchanges: dict[int, LinkExchange] = {}
         # Output buffering.
-        self._output: list[bytes] = []
-        self._written_bytes = 0
+        self._output_frames: list[bytes] = []
+        self._total_queued_bytes = 0
         """Total bytes queued for writing."""
-        self._flushed_bytes = 0
+        self._total_flushed_bytes = 0
         """Total bytes passed to the transport."""
         self._write_paused = False
         self._read_paused = False
@@ -175,7 +177,7 @@ class Link(asyncio.Protocol):
         sock = transport.get_extra_info("socket")
         if sock is not None and sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._write(frames.encode_hello(self._hello))
+        self._write(frames.encode_hello(self._local_hello))
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -204,23 +206,23 @@ class Link(asyncio.Protocol):
         if self._read_paused:
             self._read_paused = False
             self._transport.resume_reading()
-        self._send_queued()
+        self._send_queued_requests()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
         self.is_peer_draining = True
         self._unread_responses.clear()
-        in_flight, self._in_flight = self._in_flight, {}
-        queued, self._queued_requests = self._queued_requests, {}
-        exchanges, self._exchanges = self._exchanges, {}
-        pings, self._pings = self._pings, {}
-        for pending in in_flight.values():
-            self._notify(pending, _LINK_BROKEN)
-        for pending in queued.values():
-            self._notify(pending, _LINK_CLOSED)
+        in_flight_requests, self._in_flight_requests = self._in_flight_requests, {}
+        queued_requests, self._queued_requests = self._queued_requests, {}
+        exchanges, self._inbound_exchanges = self._inbound_exchanges, {}
+        pong_futures, self._pong_futures = self._pong_futures, {}
+        for pending_request in in_flight_requests.values():
+            self._run_response_callback(pending_request, _LINK_BROKEN_FAILURE)
+        for pending_request in queued_requests.values():
+            self._run_response_callback(pending_request, _LINK_CLOSED_FAILURE)
         for exchange in exchanges.values():
             call_logging_errors(exchange.notify_disconnect)
-        for future in pings.values():
+        for future in pong_futures.values():
             resolve_future(future, None)
         self._on_close(self)
         self._on_disconnect(self)
@@ -233,7 +235,7 @@ class Link(asyncio.Protocol):
     @property
     def pending_count(self) -> int:
         """The number of outbound requests that are queued or in flight."""
-        return len(self._in_flight) + len(self._queued_requests)
+        return len(self._in_flight_requests) + len(self._queued_requests)
 
     def request(self, request: HttpRequest, timeout: float | None, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request like `interfaces.HttpClient`, and return a function that cancels it.
@@ -242,7 +244,7 @@ class Link(asyncio.Protocol):
         means that the peer has not processed the request.
         """
         if self.is_peer_draining or self._transport.is_closing():
-            on_done(_LINK_CLOSED)
+            on_done(_LINK_CLOSED_FAILURE)
             return noop
         if len(self._queued_requests) >= MAX_QUEUED_REQUESTS:
             on_done(
@@ -251,83 +253,85 @@ class Link(asyncio.Protocol):
                 )
             )
             return noop
-        self._last_id += 1
-        pending = _PendingRequest(self._last_id, request, on_done)
+        self._last_frame_id += 1
+        pending_request = _PendingRequest(self._last_frame_id, request, on_done)
         if timeout is not None:
-            pending.timer = self._loop.call_later(timeout, self._on_timeout, pending, timeout)
+            pending_request.timeout_timer = self._loop.call_later(timeout, self._on_timeout, pending_request, timeout)
         if self._can_send and not self._queued_requests:
-            self._send_request(pending)
+            self._send_request(pending_request)
         else:
-            self._queued_requests[pending.request_id] = pending
-        return lambda: self._abandon(pending, _CANCELLED)
+            self._queued_requests[pending_request.request_id] = pending_request
+        return lambda: self._abandon_request(pending_request, _CANCELLED_FAILURE)
 
     async def ping(self, timeout: float) -> Pong | None:
         """Return the peer's health, or None if the link closes or no PONG arrives within `timeout` seconds."""
         if self._transport.is_closing():
             return None
-        self._last_id += 1
-        ping_id = self._last_id
+        self._last_frame_id += 1
+        ping_id = self._last_frame_id
         future: asyncio.Future[Pong | None] = self._loop.create_future()
-        self._pings[ping_id] = future
+        self._pong_futures[ping_id] = future
         self._write(frames.encode_ping(ping_id))
         try:
             return future.result() if await run_with_timeout(future, timeout) else None
         finally:
-            self._pings.pop(ping_id, None)
+            self._pong_futures.pop(ping_id, None)
 
     @property
     def _can_send(self) -> bool:
-        return self.peer is not None and len(self._in_flight) < self.peer.requests and not self._write_paused
+        return self.peer is not None and len(self._in_flight_requests) < self.peer.requests and not self._write_paused
 
-    def _send_request(self, pending: _PendingRequest) -> None:
+    def _send_request(self, pending_request: _PendingRequest) -> None:
         try:
-            frame = frames.encode_request(pending.request_id, pending.request)
+            frame = frames.encode_request(pending_request.request_id, pending_request.request)
         except frames.FrameTooLargeError as error:
-            self._notify(pending, _too_large_response(str(error)))
+            self._run_response_callback(pending_request, _too_large_response(str(error)))
             return
-        self._in_flight[pending.request_id] = pending
+        self._in_flight_requests[pending_request.request_id] = pending_request
         self._write(frame)
 
-    def _send_queued(self) -> None:
+    def _send_queued_requests(self) -> None:
         while self._queued_requests and self._can_send:
             self._send_request(self._queued_requests.pop(next(iter(self._queued_requests))))
 
-    def _on_timeout(self, pending: _PendingRequest, timeout: float) -> None:
-        if pending.request_id in self._queued_requests:
-            self._abandon(
-                pending,
+    def _on_timeout(self, pending_request: _PendingRequest, timeout: float) -> None:
+        if pending_request.request_id in self._queued_requests:
+            self._abandon_request(
+                pending_request,
                 RequestFailure(
                     FailureKind.CONNECTION_REFUSED,
                     f"the link's peer had no capacity for the request within {timeout:g} s",
                 ),
             )
         else:
-            self._abandon(pending, RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s"))
+            self._abandon_request(
+                pending_request, RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s")
+            )
 
-    def _abandon(self, pending: _PendingRequest, failure: RequestFailure) -> None:
-        if self._in_flight.pop(pending.request_id, None) is not None:
-            self._write(frames.encode_cancel(pending.request_id))
-            self._send_queued()
-        elif self._queued_requests.pop(pending.request_id, None) is None:
+    def _abandon_request(self, pending_request: _PendingRequest, failure: RequestFailure) -> None:
+        if self._in_flight_requests.pop(pending_request.request_id, None) is not None:
+            self._write(frames.encode_cancel(pending_request.request_id))
+            self._send_queued_requests()
+        elif self._queued_requests.pop(pending_request.request_id, None) is None:
             return
-        self._notify(pending, failure)
-        self._close_if_done()
+        self._run_response_callback(pending_request, failure)
+        self._close_if_drained()
 
-    def _notify(self, pending: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
-        if pending.timer is not None:
-            pending.timer.cancel()
-        call_logging_errors(pending.on_done, outcome)
+    def _run_response_callback(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
+        if pending_request.timeout_timer is not None:
+            pending_request.timeout_timer.cancel()
+        call_logging_errors(pending_request.on_done, outcome)
 
     def _handle_hello(self, frame: list[object]) -> None:
         if self.peer is not None:
             raise DecodeError("received a second HELLO")
         self.peer = frames.decode_hello(frame)
         self._on_hello(self)
-        self._send_queued()
+        self._send_queued_requests()
 
     def _handle_request(self, frame: list[object]) -> None:
         request_id = frames.decode_id(frame)
-        if request_id in self._exchanges or len(self._exchanges) >= self._hello.requests:
+        if request_id in self._inbound_exchanges or len(self._inbound_exchanges) >= self._local_hello.requests:
             raise DecodeError(f"REQUEST {request_id} reuses an ID in flight, or exceeds the concurrency limit")
         try:
             request = frames.decode_request(frame)
@@ -336,7 +340,7 @@ class Link(asyncio.Protocol):
             self._write_response(frames.encode_response(request_id, rejection))
             return
         exchange = LinkExchange(self, request_id, request)
-        self._exchanges[request_id] = exchange
+        self._inbound_exchanges[request_id] = exchange
         if self.is_draining:
             exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's peer is shutting down"))
         elif request.body is not None and len(request.body) > self._max_body:
@@ -352,8 +356,8 @@ class Link(asyncio.Protocol):
                 exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "internal error"))
 
     def _handle_response(self, frame: list[object]) -> None:
-        pending = self._in_flight.pop(frames.decode_id(frame), None)
-        if pending is None:  # already cancelled or timed out
+        pending_request = self._in_flight_requests.pop(frames.decode_id(frame), None)
+        if pending_request is None:  # already cancelled or timed out
             return
         try:
             response: HttpResponse | RequestFailure = frames.decode_response(frame)
@@ -362,35 +366,35 @@ class Link(asyncio.Protocol):
         if isinstance(response, HttpResponse) and len(response.body) > self._max_body:
             detail = f"the response is over the limit of {self._max_body} bytes"
             response = RequestFailure(FailureKind.TOO_LARGE, detail, response.status)
-        self._complete(pending, response)
+        self._complete_request(pending_request, response)
 
-    def _handle_failed(self, frame: list[object]) -> None:
-        request_id, failure = frames.decode_id(frame), frames.decode_failed(frame)
-        pending = self._in_flight.pop(request_id, None)
-        if pending is not None:
-            self._complete(pending, failure)
+    def _handle_failed_frame(self, frame: list[object]) -> None:
+        request_id, failure = frames.decode_id(frame), frames.decode_failed_frame(frame)
+        pending_request = self._in_flight_requests.pop(request_id, None)
+        if pending_request is not None:
+            self._complete_request(pending_request, failure)
 
-    def _complete(self, pending: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
-        self._notify(pending, outcome)
+    def _complete_request(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
+        self._run_response_callback(pending_request, outcome)
         if self._queued_requests:
-            self._send_queued()
-        self._close_if_done()
+            self._send_queued_requests()
+        self._close_if_drained()
 
     def _handle_cancel(self, frame: list[object]) -> None:
-        exchange = self._exchanges.pop(frames.decode_id(frame), None)
+        exchange = self._inbound_exchanges.pop(frames.decode_id(frame), None)
         if exchange is not None:
             call_logging_errors(exchange.notify_disconnect)
-            self._close_if_done()
+            self._close_if_drained()
 
     def _handle_goodbye(self, frame: list[object]) -> None:
         if self.is_peer_draining:
             return
         self.is_peer_draining = True
-        queued, self._queued_requests = self._queued_requests, {}
-        for pending in queued.values():
-            self._notify(pending, _LINK_CLOSED)
+        queued_requests, self._queued_requests = self._queued_requests, {}
+        for pending_request in queued_requests.values():
+            self._run_response_callback(pending_request, _LINK_CLOSED_FAILURE)
         self._on_goodbye(self)
-        self._close_if_done()
+        self._close_if_drained()
 
     def _handle_ping(self, frame: list[object]) -> None:
         self._write_response(frames.encode_pong(frames.decode_id(frame), self._get_health()))
@@ -399,8 +403,8 @@ class Link(asyncio.Protocol):
         ping_id, pong = frames.decode_id(frame), frames.decode_pong(frame)
         if self.is_draining and ping_id == self._goodbye_ping_id:
             self._is_goodbye_acked = True
-            self._close_if_done()
-        future = self._pings.get(ping_id)
+            self._close_if_drained()
+        future = self._pong_futures.get(ping_id)
         if future is not None:
             resolve_future(future, pong)
 
@@ -415,22 +419,24 @@ class Link(asyncio.Protocol):
 
     def send_response(self, request_id: int, frame: bytes, reservation: MemoryReservation | None = None) -> None:
         """Send an encoded response. `reservation` is held until the response has left the write buffer."""
-        if self._exchanges.pop(request_id, None) is not None:
+        if self._inbound_exchanges.pop(request_id, None) is not None:
             self._write_response(frame, reservation)
-            self._close_if_done()
+            self._close_if_drained()
 
     def send_goodbye(self) -> None:
         """Start a graceful shutdown: reject new requests, and close once none are in flight. Idempotent."""
         if not self.is_draining and not self._transport.is_closing():
             self.is_draining = True
-            self._last_id += 1
-            self._goodbye_ping_id = self._last_id
+            self._last_frame_id += 1
+            self._goodbye_ping_id = self._last_frame_id
             self._write(frames.encode_goodbye())
             self._write(frames.encode_ping(self._goodbye_ping_id))
 
-    def _close_if_done(self) -> None:
+    def _close_if_drained(self) -> None:
         """Close the connection if the peer has acknowledged GOODBYE and no requests remain in either direction."""
-        if self._is_goodbye_acked and not (self._exchanges or self._in_flight or self._queued_requests):
+        if self._is_goodbye_acked and not (
+            self._inbound_exchanges or self._in_flight_requests or self._queued_requests
+        ):
             self._flush()
             self._reset_write_timeout()
             self._transport.close()
@@ -464,30 +470,34 @@ class Link(asyncio.Protocol):
         self._write(frame)
         if reservation is None and not self._write_paused:
             return
-        self._unread_responses.append((self._written_bytes, reservation))
+        self._unread_responses.append((self._total_queued_bytes, reservation))
         self._release_sent_responses()
-        unread_count = len(self._unread_responses) + len(self._exchanges)
-        if self._write_paused and unread_count > self._hello.requests + MAX_PIPELINED_PINGS and not self._read_paused:
+        unread_count = len(self._unread_responses) + len(self._inbound_exchanges)
+        if (
+            self._write_paused
+            and unread_count > self._local_hello.requests + MAX_EXTRA_UNREAD_RESPONSES
+            and not self._read_paused
+        ):
             self._read_paused = True
             self._transport.pause_reading()
 
     def _release_sent_responses(self) -> None:
         responses = self._unread_responses
         if responses:
-            sent_bytes = self._flushed_bytes - self._transport.get_write_buffer_size()
+            sent_bytes = self._total_flushed_bytes - self._transport.get_write_buffer_size()
             while responses and responses[0][0] <= sent_bytes:
                 responses.popleft()
 
     def _write(self, frame: bytes) -> None:
-        self._written_bytes += len(frame)
-        if not self._output:
+        self._total_queued_bytes += len(frame)
+        if not self._output_frames:
             self._loop.call_soon(self._flush)
-        self._output.append(frame)
+        self._output_frames.append(frame)
 
     def _flush(self) -> None:
-        output, self._output = self._output, []
+        output, self._output_frames = self._output_frames, []
         if output and not self._transport.is_closing():
-            self._flushed_bytes = self._written_bytes
+            self._total_flushed_bytes = self._total_queued_bytes
             self._transport.write(b"".join(output))
             self._release_sent_responses()
 
@@ -496,7 +506,7 @@ _FRAME_HANDLERS: dict[int, Callable[[Link, list[object]], None]] = {
     FrameKind.HELLO: Link._handle_hello,
     FrameKind.REQUEST: Link._handle_request,
     FrameKind.RESPONSE: Link._handle_response,
-    FrameKind.FAILED: Link._handle_failed,
+    FrameKind.FAILED: Link._handle_failed_frame,
     FrameKind.CANCEL: Link._handle_cancel,
     FrameKind.GOODBYE: Link._handle_goodbye,
     FrameKind.PING: Link._handle_ping,

@@ -74,16 +74,16 @@ MAX_BODY_BYTES = 16 * 2**20
 MAX_HEADER_BYTES = 128 * 1024
 """Maximum total size of a frame's headers: the 64 KiB that HTTP clients may send, plus the mesh's own headers."""
 MAX_TARGET_BYTES = 8 * 1024
-MAX_NON_BODY_BYTES = 256 * 1024
+MAX_FRAME_OVERHEAD_BYTES = 256 * 1024
 """Maximum size of a frame excluding its body, which is taken to be its largest msgpack bin element.
 
 No valid request or response needs more, and decoding many small objects would take a lot of memory.
 """
 
-_LENGTH = struct.Struct(">I")
+_LENGTH_PREFIX_STRUCT = struct.Struct(">I")
 _MAX_ARRAY_LENGTH = 2 * (MAX_HTTP_HEADERS + 64)  # header names and values, with headroom for the mesh's own
 _MSGPACK_BIN_MARKERS = (0xC4, 0xC5, 0xC6)  # the first byte of bin 8, bin 16 and bin 32
-_FAILURES = {failure.value: failure for failure in FailureKind}
+_FAILURE_KIND_BY_VALUE = {failure.value: failure for failure in FailureKind}
 
 
 class FrameTooLargeError(ValueError):
@@ -120,14 +120,14 @@ class Pong(NamedTuple):
 
 
 def encode_hello(hello: Hello) -> bytes:
-    port = {"port": True} if hello.port else {}
-    return _encode_frame([0, {"requests": hello.requests, "serves": hello.serves, **port}])
+    port_option = {"port": True} if hello.port else {}
+    return _encode_frame([0, {"requests": hello.requests, "serves": hello.serves, **port_option}])
 
 
 def encode_request(request_id: int, request: HttpRequest) -> bytes:
     """Encode a REQUEST frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(request.headers))
-    return _check_size(
+    return _check_frame_size(
         _encode_frame([1, request_id, request.method, request.target, flat_headers, request.body]),
         flat_headers,
         request.body or b"",
@@ -137,12 +137,12 @@ def encode_request(request_id: int, request: HttpRequest) -> bytes:
 def encode_response(request_id: int, response: HttpResponse) -> bytes:
     """Encode a RESPONSE frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(response.headers))
-    return _check_size(
+    return _check_frame_size(
         _encode_frame([2, request_id, response.status, flat_headers, response.body]), flat_headers, response.body
     )
 
 
-def encode_failed(request_id: int, outcome: RequestFailure) -> bytes:
+def encode_failed_frame(request_id: int, outcome: RequestFailure) -> bytes:
     return _encode_frame([3, request_id, outcome.kind.value, outcome.detail, outcome.status])
 
 
@@ -166,14 +166,14 @@ _pack = msgpack.Packer(autoreset=True).pack
 
 
 def _encode_frame(elements: list[Any]) -> bytes:
-    packed: bytes = _pack(elements)
-    return _LENGTH.pack(len(packed)) + packed
+    packed_frame: bytes = _pack(elements)
+    return _LENGTH_PREFIX_STRUCT.pack(len(packed_frame)) + packed_frame
 
 
-def _check_size(frame: bytes, flat_headers: list[bytes], body: bytes) -> bytes:
+def _check_frame_size(frame: bytes, flat_headers: list[bytes], body: bytes) -> bytes:
     if len(body) > MAX_BODY_BYTES:
         raise FrameTooLargeError(f"the body exceeds the link's limit of {MAX_BODY_BYTES} bytes")
-    if len(frame) - len(body) > MAX_NON_BODY_BYTES or len(flat_headers) > _MAX_ARRAY_LENGTH:
+    if len(frame) - len(body) > MAX_FRAME_OVERHEAD_BYTES or len(flat_headers) > _MAX_ARRAY_LENGTH:
         raise FrameTooLargeError(
             f"{len(flat_headers) // 2} headers of {sum(map(len, flat_headers))} bytes in total exceed the link's limits"
         )
@@ -200,14 +200,14 @@ class FrameReader:
         offset, size = 0, len(buffer)
         with memoryview(buffer) as view:
             while size - offset >= 4:
-                (length,) = _LENGTH.unpack_from(view, offset)
+                (length,) = _LENGTH_PREFIX_STRUCT.unpack_from(view, offset)
                 if length > MAX_FRAME_BYTES:
                     raise DecodeError(f"a frame of {length} bytes exceeds the limit of {MAX_FRAME_BYTES}")
                 if size - offset - 4 < length:
                     break
                 offset += 4 + length
-                with view[offset - length : offset] as packed:
-                    elements = _unpack(packed)
+                with view[offset - length : offset] as packed_frame:
+                    elements = _unpack(packed_frame)
                 yield elements
         if buffer is data:
             self._buffer += data[offset:]
@@ -215,11 +215,11 @@ class FrameReader:
             del self._buffer[:offset]
 
 
-def _unpack(packed: memoryview) -> list[Any]:
+def _unpack(packed_frame: memoryview) -> list[Any]:
     try:
-        if len(packed) > MAX_NON_BODY_BYTES:
-            _check_non_body_size(packed)
-        elements = msgpack.unpackb(packed, max_ext_len=0, max_array_len=_MAX_ARRAY_LENGTH, max_map_len=64)
+        if len(packed_frame) > MAX_FRAME_OVERHEAD_BYTES:
+            _check_frame_overhead(packed_frame)
+        elements = msgpack.unpackb(packed_frame, max_ext_len=0, max_array_len=_MAX_ARRAY_LENGTH, max_map_len=64)
     except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
         raise DecodeError(f"a frame is not msgpack: {str(error)[:200]}") from error
     if not isinstance(elements, list) or not elements or not _is_uint(elements[0]):
@@ -227,23 +227,23 @@ def _unpack(packed: memoryview) -> list[Any]:
     return elements
 
 
-def _check_non_body_size(packed: memoryview) -> None:
-    """Raise `DecodeError` if the frame, not counting its body, is larger than `MAX_NON_BODY_BYTES`.
+def _check_frame_overhead(packed_frame: memoryview) -> None:
+    """Raise `DecodeError` if the frame, not counting its body, is larger than `MAX_FRAME_OVERHEAD_BYTES`.
 
     The body is taken to be the largest msgpack bin element. Every other byte could decode to a Python object that takes
     far more memory.
     """
-    reader = msgpack.Unpacker(max_buffer_size=len(packed))
-    reader.feed(packed)
-    largest = 0
+    reader = msgpack.Unpacker(max_buffer_size=len(packed_frame))
+    reader.feed(packed_frame)
+    largest_bin_bytes = 0
     for _ in range(reader.read_array_header()):
         start = reader.tell()
         reader.skip()
-        if packed[start] in _MSGPACK_BIN_MARKERS:
-            largest = max(largest, reader.tell() - start)
-    if len(packed) - largest > MAX_NON_BODY_BYTES:
+        if packed_frame[start] in _MSGPACK_BIN_MARKERS:
+            largest_bin_bytes = max(largest_bin_bytes, reader.tell() - start)
+    if len(packed_frame) - largest_bin_bytes > MAX_FRAME_OVERHEAD_BYTES:
         raise DecodeError(
-            f"a frame has {len(packed) - largest} bytes outside its body: the limit is {MAX_NON_BODY_BYTES}"
+            f"a frame has {len(packed_frame) - largest_bin_bytes} bytes outside its body: the limit is {MAX_FRAME_OVERHEAD_BYTES}"
         )
 
 
@@ -273,7 +273,7 @@ def decode_request(frame: list[Any]) -> HttpRequest:
     if body is not None and not isinstance(body, bytes):
         raise DecodeError("the body of a REQUEST frame is neither msgpack bin nor nil")
     headers = _decode_headers(flat_headers)
-    if sum(map(_is_host, flat_headers[::2])) > 1:
+    if sum(map(_is_host_header, flat_headers[::2])) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
     return HttpRequest(method, target, headers, body)
 
@@ -282,18 +282,18 @@ def decode_response(frame: list[Any]) -> HttpResponse:
     if len(frame) < 5:
         raise DecodeError("the RESPONSE frame has too few elements")
     _, _, status, flat_headers, body = frame[:5]
-    if not _is_status(status):
+    if not _is_valid_status(status):
         raise DecodeError("the RESPONSE frame has no valid status")
     if not isinstance(body, bytes):
         raise DecodeError("the body of a RESPONSE frame is not msgpack bin")
     return HttpResponse(status, _decode_headers(flat_headers), body)
 
 
-def decode_failed(frame: list[Any]) -> RequestFailure:
+def decode_failed_frame(frame: list[Any]) -> RequestFailure:
     if len(frame) < 4 or not isinstance(frame[2], str) or not isinstance(frame[3], str):
         raise DecodeError("the FAILED frame has no valid failure kind and detail")
-    status = frame[4] if len(frame) > 4 and _is_status(frame[4]) else None
-    return RequestFailure(_FAILURES.get(frame[2], FailureKind.CONNECTION_BROKEN), frame[3], status)
+    status = frame[4] if len(frame) > 4 and _is_valid_status(frame[4]) else None
+    return RequestFailure(_FAILURE_KIND_BY_VALUE.get(frame[2], FailureKind.CONNECTION_BROKEN), frame[3], status)
 
 
 def decode_pong(frame: list[Any]) -> Pong:
@@ -302,23 +302,23 @@ def decode_pong(frame: list[Any]) -> Pong:
     return Pong(frame[2], frame[3] is True)
 
 
-def _decode_headers(flat: Any) -> Headers:
-    headers = decode_headers(flat)
+def _decode_headers(flat_headers: Any) -> Headers:
+    headers = decode_headers(flat_headers)
     if not headers:
         return headers
     if len(headers) > MAX_HTTP_HEADERS:
         raise DecodeError(f"the frame's {len(headers)} headers exceed the limit of {MAX_HTTP_HEADERS}")
-    if sum(map(len, flat)) > MAX_HEADER_BYTES:
+    if sum(map(len, flat_headers)) > MAX_HEADER_BYTES:
         raise DecodeError(f"the headers exceed {MAX_HEADER_BYTES} bytes in total")
     return headers
 
 
 @lru_cache(maxsize=4096)  # the same few header names recur in most requests
-def _is_host(name: bytes) -> bool:
+def _is_host_header(name: bytes) -> bool:
     return name.lower() == b"host"
 
 
-def _is_status(value: Any) -> bool:
+def _is_valid_status(value: Any) -> bool:
     return type(value) is int and 200 <= value <= 999
 
 

@@ -9,10 +9,10 @@ from contextlib import suppress
 from meshq.interfaces import BroadcastChannel, Clock, Registry, RegistryUnavailableError
 from meshq.tasks import BackgroundTasks
 
-REPORT_INTERVAL_SECONDS = 1.0
+ACTIVATION_INTERVAL_SECONDS = 1.0
 """Minimum time between two scale-from-zero signals for the same topic."""
 MAX_TOPICS = 1000
-"""Maximum number of topics that can be activated per `REPORT_INTERVAL_SECONDS`.
+"""Maximum number of topics that can be activated per `ACTIVATION_INTERVAL_SECONDS`.
 
 The number is bounded because callers can send messages to arbitrary names.
 """
@@ -25,9 +25,9 @@ class Activator:
         self._registry = registry
         self._clock = clock
         self._tasks = tasks
-        self._reported_at: dict[str, float] = {}
+        self._activated_at_by_topic: dict[str, float] = {}
         """Maps each topic to the monotonic time of its last scale-from-zero signal, oldest first."""
-        self._pending: list[str] = []
+        self._pending_topics: list[str] = []
         self._is_flushing = False
 
     def activate(self, topic: str) -> None:
@@ -36,29 +36,31 @@ class Activator:
         `topic` may also be the name of a subscription queue.
         """
         now = self._clock.monotonic()
-        last = self._reported_at.get(topic)
-        if last is not None and now < last + REPORT_INTERVAL_SECONDS:
+        last_activated_at = self._activated_at_by_topic.get(topic)
+        if last_activated_at is not None and now < last_activated_at + ACTIVATION_INTERVAL_SECONDS:
             return
-        self._drop_expired(now)
-        if len(self._reported_at) >= MAX_TOPICS:
+        self._drop_expired_activations(now)
+        if len(self._activated_at_by_topic) >= MAX_TOPICS:
             return
-        self._reported_at[topic] = now
-        self._pending.append(topic)
+        self._activated_at_by_topic[topic] = now
+        self._pending_topics.append(topic)
         if not self._is_flushing:
             self._is_flushing = True
             self._tasks.start(self._flush(), "broadcast activations")
 
-    def _drop_expired(self, now: float) -> None:
+    def _drop_expired_activations(self, now: float) -> None:
         while (
-            self._reported_at
-            and self._reported_at[oldest := next(iter(self._reported_at))] + REPORT_INTERVAL_SECONDS <= now
+            self._activated_at_by_topic
+            and self._activated_at_by_topic[oldest_topic := next(iter(self._activated_at_by_topic))]
+            + ACTIVATION_INTERVAL_SECONDS
+            <= now
         ):
-            del self._reported_at[oldest]
+            del self._activated_at_by_topic[oldest_topic]
 
     async def _flush(self) -> None:
         try:
-            while self._pending:
-                topics, self._pending = self._pending, []
+            while self._pending_topics:
+                topics, self._pending_topics = self._pending_topics, []
                 with suppress(RegistryUnavailableError):
                     await self._registry.broadcast(BroadcastChannel.ACTIVATIONS, topics)
         finally:

@@ -22,7 +22,7 @@ STATS_TIMEOUT_SECONDS = 10.0
 
 @dataclass(slots=True)
 class _QueueDepth:
-    ready: int | None = None
+    ready_count: int | None = None
     idle_polls: int = 0
 
 
@@ -35,40 +35,44 @@ class BacklogLimiter:
 
     def __init__(self, broker: Broker, snapshots: SnapshotSource) -> None:
         self._broker = broker
-        self._snapshots = snapshots
-        self._depths: dict[str, _QueueDepth] = {}
+        self._snapshot_source = snapshots
+        self._queue_depths: dict[str, _QueueDepth] = {}
 
     def __call__(self, service: str, queue: str) -> Problem | None:
         """Return an `overloaded` error if `queue` has reached the backlog limit of `service`, otherwise None."""
-        depth = self._depths.get(queue)
+        depth = self._queue_depths.get(queue)
         if depth is None:
-            if len(self._depths) < MAX_TRACKED_QUEUES:
-                self._depths[queue] = _QueueDepth()
+            if len(self._queue_depths) < MAX_TRACKED_QUEUES:
+                self._queue_depths[queue] = _QueueDepth()
             return None
         depth.idle_polls = 0
-        if depth.ready is None:
+        if depth.ready_count is None:
             return None
-        policy = self._snapshots.snapshot.policies.get(service)
+        policy = self._snapshot_source.snapshot.policies.get(service)
         limit = DEFAULT_BACKLOG_LIMIT if policy is None or policy.backlog_limit is None else policy.backlog_limit
-        if depth.ready < limit:
+        if depth.ready_count < limit:
             return None
-        return Problem(Code.OVERLOADED, f"{depth.ready} messages are already waiting in {queue}; the limit is {limit}")
+        return Problem(
+            Code.OVERLOADED, f"{depth.ready_count} messages are already waiting in {queue}; the limit is {limit}"
+        )
 
     async def watch(self) -> None:
         while True:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            if self._depths:
+            if self._queue_depths:
                 await self.poll()
 
     async def poll(self) -> None:
         ready_counts: dict[str, int | None] = {}
         try:
             async with asyncio.timeout(STATS_TIMEOUT_SECONDS):
-                ready_counts = {stats.queue: stats.ready for stats in await self._broker.stats(list(self._depths))}
+                ready_counts = {
+                    stats.queue: stats.ready for stats in await self._broker.stats(list(self._queue_depths))
+                }
         except (BrokerUnavailableError, TimeoutError) as error:
             logger.debug("failed to read queue lengths: %s", error)
-        for queue, depth in list(self._depths.items()):
-            depth.ready = ready_counts.get(queue)
+        for queue, depth in list(self._queue_depths.items()):
+            depth.ready_count = ready_counts.get(queue)
             depth.idle_polls += 1
             if depth.idle_polls > MAX_IDLE_POLLS:
-                del self._depths[queue]
+                del self._queue_depths[queue]

@@ -11,8 +11,8 @@ from meshq.messaging.topic_usage import MAX_TRACKED_TOPICS
 
 @dataclass(slots=True)
 class _TopicCounts:
-    sent: int = 0
-    expired: int = 0
+    sent_count: int = 0
+    expired_count: int = 0
 
 
 class CallCounts:
@@ -22,27 +22,30 @@ class CallCounts:
     """
 
     def __init__(self) -> None:
-        self._topics: dict[str, _TopicCounts] = {}
+        self._counts_by_topic: dict[str, _TopicCounts] = {}
 
-    def record_sent(self, pending: PendingCall) -> None:
-        if pending.call.key or pending.native_properties is not None:
+    def record_sent(self, pending_call: PendingCall) -> None:
+        if pending_call.call.key or pending_call.native_properties is not None:
             return
-        topic = pending.route.topic
-        count = self._topics.get(topic)
-        if count is None:
-            if len(self._topics) >= MAX_TRACKED_TOPICS:
+        topic = pending_call.route.topic
+        topic_counts = self._counts_by_topic.get(topic)
+        if topic_counts is None:
+            if len(self._counts_by_topic) >= MAX_TRACKED_TOPICS:
                 return
-            count = self._topics[topic] = _TopicCounts()
-        count.sent += 1
+            topic_counts = self._counts_by_topic[topic] = _TopicCounts()
+        topic_counts.sent_count += 1
 
-    def record_timeout(self, pending: PendingCall) -> None:
-        if not pending.call.key and (count := self._topics.get(pending.route.topic)) is not None:
-            count.expired += 1
+    def record_timeout(self, pending_call: PendingCall) -> None:
+        if (
+            not pending_call.call.key
+            and (topic_counts := self._counts_by_topic.get(pending_call.route.topic)) is not None
+        ):
+            topic_counts.expired_count += 1
 
-    def forget(self, pending: PendingCall) -> None:
+    def forget(self, pending_call: PendingCall) -> None:
         """Drop the counters of the call's topic, after the broker has reported that the topic has no queue."""
-        if not pending.call.key:
-            self._topics.pop(pending.route.topic, None)
+        if not pending_call.call.key:
+            self._counts_by_topic.pop(pending_call.route.topic, None)
 
     def get_stats_by_topic(self, pending_calls: Iterable[PendingCall], now: float) -> dict[str, OutboundStats]:
         """Return the counters and the pending-call statistics of each topic.
@@ -52,15 +55,18 @@ class CallCounts:
             now: Monotonic time, in seconds.
         """
         pending_counts = Counter[str]()
-        oldest: dict[str, float] = {}
-        for pending in pending_calls:
-            if not pending.call.key:
-                topic = pending.route.topic
+        oldest_start_by_topic: dict[str, float] = {}
+        for pending_call in pending_calls:
+            if not pending_call.call.key:
+                topic = pending_call.route.topic
                 pending_counts[topic] += 1
-                oldest.setdefault(topic, pending.started_at)
+                oldest_start_by_topic.setdefault(topic, pending_call.started_at)
         return {
             topic: OutboundStats(
-                count.sent, count.expired, pending_counts[topic], max(0.0, now - oldest.get(topic, now))
+                topic_counts.sent_count,
+                topic_counts.expired_count,
+                pending_counts[topic],
+                max(0.0, now - oldest_start_by_topic.get(topic, now)),
             )
-            for topic, count in self._topics.items()
+            for topic, topic_counts in self._counts_by_topic.items()
         }

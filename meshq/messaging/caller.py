@@ -20,7 +20,7 @@ from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
 from meshq.core.interop.celery import wrap_task
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, DurableOptions, without_content
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, DurableOptions, without_headers_and_body
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
@@ -41,7 +41,7 @@ from meshq.core.traffic.sinks import (
     to_native_request,
 )
 from meshq.interfaces import Publication
-from meshq.messaging.durable_publisher import AcceptOutcome, DurablePublisher
+from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
 from meshq.messaging.mirror import TrafficMirror
 from meshq.messaging.pending_calls import CallTableFullError, PendingCall, ResponseCallback
 from meshq.messaging.queue_lookup import DurableQueueLookup
@@ -82,20 +82,20 @@ class Caller:
     ) -> None:
         self.sender = sender
         self._clock = sender.clock
-        self._snapshots = sender.snapshots
-        self._random_bytes = sender.random_bytes
+        self._snapshot_source = sender.snapshots
+        self._generate_random_bytes = sender.random_bytes
         self._publisher = publisher
         self._accepted_callback = on_accepted
-        self._activate = activate
+        self._activate_topic = activate
         self.has_app = has_app
         """Whether an app is connected that serves requests, and can therefore receive callbacks."""
         self.durable_enabled = durable_enabled
         """Whether the service has a results queue, which durable calls require."""
-        self._routes = RouteTable(sender.service, workers)
+        self._route_table = RouteTable(sender.service, workers)
         self._queue_lookup = DurableQueueLookup(sender.broker, sender.clock, tasks)
-        self._mirror = TrafficMirror(sender, self._queue_lookup)
-        self.request_reply = RequestReplyClient(sender, max_reply_bytes)
-        self._abandon = self.request_reply.abandon
+        self._traffic_mirror = TrafficMirror(sender, self._queue_lookup)
+        self.request_reply_client = RequestReplyClient(sender, max_reply_bytes)
+        self._abandon_call = self.request_reply_client.abandon
 
     def call(self, call: Call, on_response: ResponseCallback) -> Callable[[], None]:
         """Send a call.
@@ -108,42 +108,46 @@ class Caller:
             A function to call if the client disconnects. `on_response` is then not called; a durable call is still
             delivered.
         """
-        random = self._random_bytes(16)
+        random_bytes = self._generate_random_bytes(16)
         now = self._clock.monotonic()
-        durable = call.durable
-        if durable is None:
-            call_id = random.hex()
+        durable_options = call.durable
+        if durable_options is None:
+            call_id = random_bytes.hex()
         else:
-            call_id = make_call_id(self.sender.broker.secret, random, call.address.service, durable.callback)
+            call_id = make_call_id(
+                self.sender.broker.secret, random_bytes, call.address.service, durable_options.callback
+            )
         if self.sender.tracer is not None:
             call = self.sender.tracer.start_call(call, call_id)
-        route = self._routes.find(call, self._snapshots.snapshot, random)
+        route = self._route_table.find(call, self._snapshot_source.snapshot, random_bytes)
         if isinstance(route, Problem):
             if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
-                self._activate(route.topic_to_activate)
+                self._activate_topic(route.topic_to_activate)
             return self._reject(call, call_id, route, on_response, now)
-        if durable is None:
-            return self._send_request_reply(call, call_id, route, random, on_response, now)
+        if durable_options is None:
+            return self._send_request_reply(call, call_id, route, random_bytes, on_response, now)
         if route.worker is not None:
             return self._send_durable_to_worker(
-                DurableCall(self, call, call_id, route, random, on_response, now), route.worker
+                DurableCall(self, call, call_id, route, random_bytes, on_response, now), route.worker
             )
-        return self._send_durable(call, durable, call_id, route, random, on_response, now)
+        return self._send_durable(call, durable_options, call_id, route, random_bytes, on_response, now)
 
     def mirror(self, call: Call) -> None:
         """Send a mirrored request to `call.address`, like a route policy's `mirror`.
 
         The request expires like a request-reply call, and its response is discarded.
         """
-        random = self._random_bytes(16)
-        route = self._routes.find(call, self._snapshots.snapshot, random)
+        random_bytes = self._generate_random_bytes(16)
+        route = self._route_table.find(call, self._snapshot_source.snapshot, random_bytes)
         if isinstance(route, Problem):
             self.sender.metrics.count("mirror_dropped")
             return
         remaining_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
-        request = self._build_request(call, random.hex(), route, self._clock.mesh_ms() + remaining_ms, remaining_ms)
+        request = self._build_request(
+            call, random_bytes.hex(), route, self._clock.mesh_ms() + remaining_ms, remaining_ms
+        )
         asyncio.get_running_loop().call_soon(
-            self._mirror.mirror_request_reply, route.topic, call.address.service, request, call.priority
+            self._traffic_mirror.mirror_request_reply, route.topic, call.address.service, request, call.priority
         )
 
     def _reject(
@@ -159,7 +163,7 @@ class Caller:
         """Record that the route's topic was called, and signal scale from zero if the route requires it."""
         self.sender.usage.record(route.topic, now)
         if route.topic_to_activate and should_activate:
-            self._activate(route.topic_to_activate)
+            self._activate_topic(route.topic_to_activate)
         if route.metric_event:
             self.sender.metrics.count(route.metric_event)
 
@@ -195,7 +199,7 @@ class Caller:
         )
 
     def _send_request_reply(
-        self, call: Call, call_id: str, route: Route, random: bytes, on_response: ResponseCallback, now: float
+        self, call: Call, call_id: str, route: Route, random_bytes: bytes, on_response: ResponseCallback, now: float
     ) -> Callable[[], None]:
         mesh_ms = self._clock.mesh_ms()
         timeout_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
@@ -213,12 +217,12 @@ class Caller:
         if problem is not None:
             return self._reject(call, call_id, problem, on_response, now)
         if remaining_ms <= 0:
-            return self._reject(call, call_id, DEADLINE_PASSED, on_response, now)
+            return self._reject(call, call_id, DEADLINE_PASSED_PROBLEM, on_response, now)
         request = self._build_request(call, call_id, route, mesh_ms + remaining_ms, remaining_ms)
         message = encode_request(request) if properties is None else call.body or b""
-        pending = PendingCall(
+        pending_call = PendingCall(
             call_id,
-            without_content(call),
+            without_headers_and_body(call),
             route,
             destination,
             message,
@@ -228,16 +232,20 @@ class Caller:
             now,
             properties,
         )
-        problem = self.request_reply.send(pending, has_full_timeout=remaining_ms == timeout_ms)
+        problem = self.request_reply_client.send(pending_call, has_full_timeout=remaining_ms == timeout_ms)
         if problem is not None:
             return self._reject(call, call_id, problem, on_response, now)
         if properties is None:
             self._record_route_use(route, now, should_activate=True)
-        if route.mirror is not None and route.mirror.should_mirror(random):
+        if route.mirror is not None and route.mirror.should_mirror(random_bytes):
             asyncio.get_running_loop().call_soon(
-                self._mirror.mirror_request_reply, route.mirror.topic, call.address.service, request, call.priority
+                self._traffic_mirror.mirror_request_reply,
+                route.mirror.topic,
+                call.address.service,
+                request,
+                call.priority,
             )
-        return MethodType(self._abandon, call_id)  # like a partial, in a quarter of the memory
+        return MethodType(self._abandon_call, call_id)  # like a partial, in a quarter of the memory
 
     def _build_worker_message(
         self, call: Call, call_id: str, worker: ExternalWorker, now_ms: int, deadline_ms: int | None
@@ -253,24 +261,30 @@ class Caller:
         if call.method != "POST":
             detail = f"{worker.service} is an external AMQP client (MESHQ_CALL), and AMQP has no HTTP methods: use POST"
             raise problem_error(Code.BAD_REQUEST, detail)
-        key, properties = to_native_request(call.headers, call.target, worker, self.sender.service, now_ms)
-        durable = call.durable
-        if durable is None:
+        routing_key, properties = to_native_request(call.headers, call.target, worker, self.sender.service, now_ms)
+        durable_options = call.durable
+        if durable_options is None:
             properties["correlation_id"] = call_id
         elif not self.durable_enabled:
-            raise ProblemError(DURABLE_CALLS_DISABLED)
-        elif durable.wait or durable.callback:
-            raise ProblemError(WORKER_RESULT_UNSUPPORTED)
-        elif durable.delay and not worker.celery:
-            raise ProblemError(WORKER_DELAY_UNSUPPORTED)
+            raise ProblemError(DURABLE_CALLS_DISABLED_PROBLEM)
+        elif durable_options.wait_seconds or durable_options.callback:
+            raise ProblemError(WORKER_RESULT_UNSUPPORTED_PROBLEM)
+        elif durable_options.delay_seconds and not worker.celery:
+            raise ProblemError(WORKER_DELAY_UNSUPPORTED_PROBLEM)
         if worker.celery:
-            due_ms = now_ms + 1000 * durable.delay if durable is not None and durable.delay else None
+            due_ms = (
+                now_ms + 1000 * durable_options.delay_seconds
+                if durable_options is not None and durable_options.delay_seconds
+                else None
+            )
             call = call._replace(
-                body=wrap_task(properties, call.body, call_id, due_ms, deadline_ms, awaits_result=durable is None)
+                body=wrap_task(
+                    properties, call.body, call_id, due_ms, deadline_ms, awaits_result=durable_options is None
+                )
             )
         if call.key:
             properties["headers"][ORDERING_KEY_HEADER] = call.key
-        return call, Destination(worker.exchange, key, "" if worker.exchange else key), properties
+        return call, Destination(worker.exchange, routing_key, "" if worker.exchange else routing_key), properties
 
     def _send_durable_to_worker(self, durable_call: "DurableCall", worker: ExternalWorker) -> Callable[[], None]:
         """Send a durable call to an external worker. Its reply is discarded, so the call has no result."""
@@ -283,7 +297,11 @@ class Caller:
             durable_call.reject(error.problem)
             return noop
         is_expired = deadline_ms is not None and deadline_ms <= now_ms
-        if problem := DEADLINE_PASSED if is_expired else self.sender.check_destination(worker.service, destination):
+        if (
+            problem := DEADLINE_PASSED_PROBLEM
+            if is_expired
+            else self.sender.check_destination(worker.service, destination)
+        ):
             durable_call.reject(problem)
             return noop
         message_id, reply_to = properties.pop("message_id", durable_call.id), "" if worker.celery else DISCARD_REPLY_TO
@@ -300,76 +318,86 @@ class Caller:
             properties,
             deadline_ms,
         )
-        self._submit(durable_call)
+        self._submit_to_publisher(durable_call)
         return durable_call.abandon
 
     def _send_durable(
         self,
         call: Call,
-        durable: DurableOptions,
+        durable_options: DurableOptions,
         call_id: str,
         route: Route,
-        random: bytes,
+        random_bytes: bytes,
         on_response: ResponseCallback,
         now: float,
     ) -> Callable[[], None]:
-        destination = work_destination(route.topic, call.key, durable.delay)
-        problem = self._check_durable_call(call, durable, destination)
+        destination = work_destination(route.topic, call.key, durable_options.delay_seconds)
+        problem = self._check_durable_call(call, durable_options, destination)
         if problem is not None:
             return self._reject(call, call_id, problem, on_response, now)
-        durable_call = DurableCall(self, call, call_id, route, random, on_response, now)
-        if durable.delay:
+        durable_call = DurableCall(self, call, call_id, route, random_bytes, on_response, now)
+        if durable_options.delay_seconds:
             self._queue_lookup.check_exists(
-                route.topic, call.key, partial(self._publish, durable_call, durable, destination)
+                route.topic, call.key, partial(self._publish_durable_call, durable_call, durable_options, destination)
             )
         else:
-            self._publish(durable_call, durable, destination)
+            self._publish_durable_call(durable_call, durable_options, destination)
         return durable_call.abandon
 
-    def _check_durable_call(self, call: Call, durable: DurableOptions, destination: Destination) -> Problem | None:
+    def _check_durable_call(
+        self, call: Call, durable_options: DurableOptions, destination: Destination
+    ) -> Problem | None:
         """Return the error that prevents sending a durable call, or None if it can be sent.
 
         Broker permissions are not checked here, because `DurablePublisher` checks them.
         """
         if not self.durable_enabled:
-            return DURABLE_CALLS_DISABLED
-        if durable.callback and not self.has_app:
+            return DURABLE_CALLS_DISABLED_PROBLEM
+        if durable_options.callback and not self.has_app:
             return Problem(
                 Code.BAD_HEADER,
                 "Meshq-Callback: no application is connected to receive the callback. "
                 "Set MESHQ_APP_PORT, or run a Service with the SDK",
             )
         if call.deadline_ms is not None and call.deadline_ms <= self._clock.mesh_ms():
-            return DEADLINE_PASSED
-        if durable.delay and (problem := check_destination_known(call.address, self._snapshots.snapshot)):
+            return DEADLINE_PASSED_PROBLEM
+        if durable_options.delay_seconds and (
+            problem := check_destination_known(call.address, self._snapshot_source.snapshot)
+        ):
             return problem
         return self.sender.check_backlog(call.address.service, destination.queue)
 
-    def _publish(
-        self, durable_call: "DurableCall", durable: DurableOptions, destination: Destination, queue_exists: bool = True
+    def _publish_durable_call(
+        self,
+        durable_call: "DurableCall",
+        durable_options: DurableOptions,
+        destination: Destination,
+        queue_exists: bool = True,
     ) -> None:
         call, route = durable_call.call, durable_call.route
         if not queue_exists:
-            durable_call.reject(explain_unroutable(call.address, self._snapshots.snapshot, call.key, durable=True))
+            durable_call.reject(
+                explain_unroutable(call.address, self._snapshot_source.snapshot, call.key, durable=True)
+            )
             return
-        reply_to = self.sender.broker.reply_to if durable.wait else ""
+        reply_to = self.sender.broker.reply_to if durable_options.wait_seconds else ""
         if reply_to:
             try:
-                self.request_reply.expect_reply(
-                    durable_call.id, call.address.service, durable.wait, durable_call.on_reply
+                self.request_reply_client.expect_reply(
+                    durable_call.id, call.address.service, durable_options.wait_seconds, durable_call.on_reply
                 )
             except CallTableFullError:
                 durable_call.reject(Problem(Code.OVERLOADED, "too many calls are already waiting for a reply"))
                 return
-            durable_call.wait_seconds = durable.wait
-        self._record_route_use(route, self._clock.monotonic(), should_activate=not durable.delay)
+            durable_call.wait_seconds = durable_options.wait_seconds
+        self._record_route_use(route, self._clock.monotonic(), should_activate=not durable_options.delay_seconds)
         durable_call.request = request = self._build_request(
             call,
             durable_call.id,
             route,
             call.deadline_ms,
             accepted_ms=self._clock.mesh_ms(),
-            callback=durable.callback,
+            callback=durable_options.callback,
             reply_to=reply_to,
         )
         durable_call.publication = Publication(
@@ -381,9 +409,9 @@ class Caller:
             topology.results_routing_key(self.sender.service),
             priority=call.priority,
         )
-        self._submit(durable_call)
+        self._submit_to_publisher(durable_call)
 
-    def _submit(self, durable_call: "DurableCall") -> None:
+    def _submit_to_publisher(self, durable_call: "DurableCall") -> None:
         assert durable_call.publication is not None
         self._publisher.publish(durable_call.publication, durable_call.on_outcome, durable_call.call.key)
 
@@ -399,9 +427,11 @@ class Caller:
         assert request is not None
         durable_call.request = durable_call.publication = None
         if durable_call.wait_seconds:  # the caller keeps waiting for the app's response
-            durable_call.call = without_content(call)
-        if mirror is not None and mirror.should_mirror(durable_call.random):
-            self._mirror.mirror_durable(mirror.topic, call.address.service, request, call.durable.delay, call.priority)
+            durable_call.call = without_headers_and_body(call)
+        if mirror is not None and mirror.should_mirror(durable_call.random_bytes):
+            self._traffic_mirror.mirror_durable(
+                mirror.topic, call.address.service, request, call.durable.delay_seconds, call.priority
+            )
 
     def on_unroutable(self, durable_call: "DurableCall") -> None:
         if durable_call.route.worker is not None:
@@ -416,28 +446,30 @@ class Caller:
             return
         if delay := self.sender.get_resend_delay(durable_call.call, durable_call.route.topic, durable_call.started_at):
             self.sender.metrics.count("outbound_resent")
-            asyncio.get_running_loop().call_later(delay, self._submit, durable_call)
+            asyncio.get_running_loop().call_later(delay, self._submit_to_publisher, durable_call)
             return
         self.sender.metrics.count("unroutable")
         self.sender.usage.forget(durable_call.route.topic)
         durable_call.reject(
-            explain_unroutable(durable_call.call.address, self._snapshots.snapshot, durable_call.call.key, durable=True)
+            explain_unroutable(
+                durable_call.call.address, self._snapshot_source.snapshot, durable_call.call.key, durable=True
+            )
         )
 
 
-WORKER_RESULT_UNSUPPORTED = Problem(
+WORKER_RESULT_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,
     "this service is an external AMQP client (MESHQ_CALL), so a durable call to it has no result: "
     "omit wait and Meshq-Callback",
 )
-WORKER_DELAY_UNSUPPORTED = Problem(
+WORKER_DELAY_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,
     "Meshq-Delay: this service is an external AMQP client (MESHQ_CALL), which does not support delays: omit the header",
 )
-DURABLE_CALLS_DISABLED = Problem(
+DURABLE_CALLS_DISABLED_PROBLEM = Problem(
     Code.BAD_HEADER, "durable calls are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
 )
-DEADLINE_PASSED = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
+DEADLINE_PASSED_PROBLEM = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
 
 
 @dataclass(slots=True, eq=False)
@@ -451,7 +483,7 @@ class DurableCall:
     call: Call
     id: str
     route: Route
-    random: bytes
+    random_bytes: bytes
     on_response: ResponseCallback | None
     started_at: float
     request: Request | None = None
@@ -459,7 +491,7 @@ class DurableCall:
     """The message to publish. It and `request` are reset to None once the call is accepted, to free memory."""
     wait_seconds: int = 0
     """How long the caller waits for the app's response; 0 once it has stopped waiting."""
-    accepted: bool = False
+    is_accepted: bool = False
 
     def abandon(self) -> None:
         """Record that the client disconnected. The call is still delivered."""
@@ -469,35 +501,35 @@ class DurableCall:
     def reject(self, problem: Problem) -> None:
         self._respond(problem.as_response(), problem.code.value)
 
-    def on_outcome(self, outcome: AcceptOutcome | Problem) -> None:
+    def on_outcome(self, outcome: DurablePublishOutcome | Problem) -> None:
         if isinstance(outcome, Problem):
             self.reject(outcome)
             return
-        if outcome is AcceptOutcome.UNROUTABLE:
+        if outcome is DurablePublishOutcome.UNROUTABLE:
             self.caller.on_unroutable(self)
             return
         self.caller.on_accepted(self)
-        if outcome is AcceptOutcome.SPOOLED:
+        if outcome is DurablePublishOutcome.SPOOLED:
             self.caller.sender.record_spooled(self.id, self.route.topic)
         # A spooled call is forwarded later, when `reply_copy_to` may no longer have a consumer, so do not wait for it.
-        if outcome is AcceptOutcome.CONFIRMED and self.wait_seconds:
-            self.accepted = True
+        if outcome is DurablePublishOutcome.CONFIRMED and self.wait_seconds:
+            self.is_accepted = True
         else:
             self._respond(self._build_accepted_response(), "202")
 
     def on_reply(self, reply: Response | ErrorReply | None) -> None:
-        seconds, self.wait_seconds = self.wait_seconds, 0
+        wait_seconds, self.wait_seconds = self.wait_seconds, 0
         if reply is not None:
             response = as_result_response(reply, self.call.method)
-            response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % seconds))
+            response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % wait_seconds))
             self._respond(response, str(response.status))
-        elif self.accepted:
+        elif self.is_accepted:
             self._respond(self._build_accepted_response(), "202")
 
     def _build_accepted_response(self) -> HttpResponse:
         call_id = self.id.encode()
-        location = [(b"Location", REQUESTS_PATH.encode() + call_id)] if self.route.worker is None else []
-        headers = [(b"Content-Type", b"application/json"), *location, (b"Preference-Applied", b"respond-async")]
+        location_headers = [(b"Location", REQUESTS_PATH.encode() + call_id)] if self.route.worker is None else []
+        headers = [(b"Content-Type", b"application/json"), *location_headers, (b"Preference-Applied", b"respond-async")]
         body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (call_id, self.route.topic.encode())
         return HttpResponse(202, headers, body)
 
@@ -512,5 +544,5 @@ class DurableCall:
     def _finish(self, code: str) -> None:
         self.on_response = None
         if self.wait_seconds:
-            self.caller.request_reply.cancel_expected_reply(self.id)
+            self.caller.request_reply_client.cancel_expected_reply(self.id)
         self.caller.sender.record_call_finished(self.call, self.id, self.route.topic, code, self.started_at)

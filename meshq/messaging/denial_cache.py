@@ -27,46 +27,46 @@ class DenialCache:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._entries: dict[tuple[str, str], tuple[float, Problem]] = {}
+        self._denials: dict[tuple[str, str], tuple[float, Problem]] = {}
         """Maps (exchange, permission scope) to the denial's expiry time and error.
 
         The scope is the result of `_permission_scope`. An empty scope covers the whole exchange.
         """
 
-    def add(self, exchange: str, key: str, reason: str) -> Problem:
+    def add(self, exchange: str, routing_key: str, reason: str) -> Problem:
         """Cache that the broker denied permission to publish, and return the error to report to callers.
 
-        An empty routing `key` denies the whole exchange.
+        An empty routing `routing_key` denies the whole exchange.
         """
         now = self._clock.monotonic()
         problem = Problem(Code.DENIED, reason)
-        self._entries = {denied_key: denial for denied_key, denial in self._entries.items() if denial[0] > now}
-        ttl = REPLY_DENIAL_TTL_SECONDS if exchange in (REPLIES_EXCHANGE, "") else DENIAL_TTL_SECONDS
-        self._entries[exchange, _permission_scope(exchange, key)] = (now + ttl, problem)
+        self._denials = {denied_key: denial for denied_key, denial in self._denials.items() if denial[0] > now}
+        ttl_seconds = REPLY_DENIAL_TTL_SECONDS if exchange in (REPLIES_EXCHANGE, "") else DENIAL_TTL_SECONDS
+        self._denials[exchange, _permission_scope(exchange, routing_key)] = (now + ttl_seconds, problem)
         if (
             exchange == REPLIES_EXCHANGE
-            and sum(denied_key == REPLIES_EXCHANGE for denied_key, _ in self._entries) >= MAX_REPLY_DENIALS
+            and sum(denied_key == REPLIES_EXCHANGE for denied_key, _ in self._denials) >= MAX_REPLY_DENIALS
         ):
-            self._entries[REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY] = (now + ttl, problem)
+            self._denials[REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY] = (now + ttl_seconds, problem)
         return problem
 
-    def find(self, exchange: str, key: str) -> Problem | None:
+    def find(self, exchange: str, routing_key: str) -> Problem | None:
         """Return the cached denial for this exchange and routing key, if any."""
-        if not self._entries:
+        if not self._denials:
             return None
         now = self._clock.monotonic()
-        for candidate in ("", _permission_scope(exchange, key)):
-            expires_at, problem = self._entries.get((exchange, candidate), (0.0, None))
+        for scope in ("", _permission_scope(exchange, routing_key)):
+            expires_at, problem = self._denials.get((exchange, scope), (0.0, None))
             if expires_at > now:
                 return problem
         return None
 
 
-def _permission_scope(exchange: str, key: str) -> str:
+def _permission_scope(exchange: str, routing_key: str) -> str:
     """Return the part of a routing key that permissions depend on.
 
     That is the receiving service for a reply, and the final destination for a delayed message.
     """
     if exchange == REPLIES_EXCHANGE:
-        return parse_reply_service(key) or key
-    return parse_delay_destination(key) or key
+        return parse_reply_service(routing_key) or routing_key
+    return parse_delay_destination(routing_key) or routing_key

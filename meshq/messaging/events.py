@@ -34,10 +34,10 @@ from meshq.core.protocol.cloudevents import (
     ContentMode,
     EncodedEvent,
     detect_content_mode,
-    from_binary,
-    from_structured,
     parse_batch,
+    parse_binary_event,
     parse_json,
+    parse_structured_event,
 )
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
@@ -46,7 +46,7 @@ from meshq.core.subscriptions.routing import queues_to_activate
 from meshq.core.traffic.routing import MAX_CACHED_ROUTES
 from meshq.core.traffic.sinks import ORDERING_KEY_HEADER, EventSink, describe_target, to_native_event
 from meshq.interfaces import HttpExchange, Publication
-from meshq.messaging.durable_publisher import AcceptOutcome, DurablePublisher
+from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
 from meshq.messaging.sender import Sender
 
 PATH_PREFIX = b"/v1/publish/"
@@ -66,16 +66,16 @@ class _PublishContext(NamedTuple):
     """The values that all events of one publish request share, such as the topic and the deadline."""
 
     topic: str
-    defaults: AttributeDefaults
+    attribute_defaults: AttributeDefaults
     started_at: float
     """Monotonic time at which the request arrived."""
     now_ms: int
     """Mesh time at which the request arrived."""
-    key: str
-    delay: int
+    ordering_key: str
+    delay_seconds: int
     deadline_ms: int | None
     priority: int | None
-    key_propagated: bool
+    idempotency_key_propagated: bool
     """Whether the publishing app received the idempotency key from another service."""
 
 
@@ -102,14 +102,14 @@ class EventPublisher:
         self._publisher = publisher
         self._clock = sender.clock
         self._service = sender.service
-        self._activate = activate
+        self._activate_queue = activate
         self._snapshot: Snapshot | None = None
-        self._inactive_queues: dict[str, tuple[str, ...]] = {}
+        self._queues_to_activate_cache: dict[str, tuple[str, ...]] = {}
         """Cached results of `queues_to_activate` for `_snapshot`, by routing key."""
-        self._is_received_key = is_received_key
-        self._sinks = {sink.event.topic: sink for sink in sinks}
-        self._source = f"/{sender.service}".encode()
-        self._random_bytes = sender.random_bytes
+        self._is_received_idempotency_key = is_received_key
+        self._sinks_by_topic = {sink.event.topic: sink for sink in sinks}
+        self._event_source = f"/{sender.service}".encode()
+        self._generate_random_bytes = sender.random_bytes
 
     def handle(self, exchange: HttpExchange, request_headers: SplitHeaders, target: bytes) -> None:
         self.publish(exchange.request, request_headers, target, exchange.respond)
@@ -134,10 +134,10 @@ class EventPublisher:
         if request.method != b"POST":
             on_response(method_not_allowed_response(b"POST", "publish events with POST"))
             return
-        mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
+        content_mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
         context = self._build_context(address, request_headers)
         common_headers = self._build_common_headers(request_headers)
-        if mode is ContentMode.BATCHED:
+        if content_mode is ContentMode.BATCHED:
             batch_headers = _filter_structured_headers(common_headers)
             if sum(len(name) + len(value) for name, value in batch_headers) > MAX_BATCH_HEADER_BYTES:
                 detail = (
@@ -147,47 +147,71 @@ class EventPublisher:
                 raise problem_error(Code.BAD_HEADER, detail)
             self._publish_batch(parse_batch(request.body), batch_headers, context, on_response)
             return
-        event_id = self._random_bytes(16).hex()
-        if mode is ContentMode.STRUCTURED:
-            event = from_structured(
-                parse_json(request.body), _filter_structured_headers(common_headers), event_id, context.defaults
+        event_id = self._generate_random_bytes(16).hex()
+        if content_mode is ContentMode.STRUCTURED:
+            event = parse_structured_event(
+                parse_json(request.body),
+                _filter_structured_headers(common_headers),
+                event_id,
+                context.attribute_defaults,
             )
         else:
-            event = from_binary(common_headers, request.body, event_id, context.defaults)
-        key = context.key or event.key
-        publication = self._build_publication(event, event_id, key, context)
-        self._publisher.publish(publication, partial(self._on_outcome, context, event_id, on_response), key)
+            event = parse_binary_event(common_headers, request.body, event_id, context.attribute_defaults)
+        ordering_key = context.ordering_key or event.key
+        publication = self._build_publication(event, event_id, ordering_key, context)
+        self._publisher.publish(publication, partial(self._on_outcome, context, event_id, on_response), ordering_key)
 
     def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
         """Parse the Meshq-* headers. Raise `ProblemError` if one is invalid or the deadline has passed."""
-        control, started_at, now_ms = request_headers.control, self._clock.monotonic(), self._clock.mesh_ms()
-        if b"meshq-callback" in control:
+        control_headers, started_at, now_ms = (
+            request_headers.control_headers,
+            self._clock.monotonic(),
+            self._clock.mesh_ms(),
+        )
+        if b"meshq-callback" in control_headers:
             raise problem_error(
                 Code.BAD_HEADER,
                 "Meshq-Callback: an event has no result, because subscribers' responses are discarded: omit the header",
             )
-        deadline_ms = parse_deadline_header(control)
+        deadline_ms = parse_deadline_header(control_headers)
         if deadline_ms is not None and deadline_ms <= now_ms:
             detail = "the deadline had passed before the event was published"
             raise ProblemError(Problem(Code.DEADLINE, detail, retryable=False))
-        key, delay, priority = parse_key_header(control), parse_delay_header(control), parse_priority_header(control)
-        idempotency_key = request_headers.inspected.get(b"idempotency-key")
-        key_propagated = idempotency_key is not None and self._is_received_key(idempotency_key)
-        time = b"%b.%03dZ" % (_format_second(now_ms // 1000), now_ms % 1000)
-        defaults = AttributeDefaults(self._source, address.name.encode(), time)
+        ordering_key, delay, priority = (
+            parse_key_header(control_headers),
+            parse_delay_header(control_headers),
+            parse_priority_header(control_headers),
+        )
+        idempotency_key = request_headers.inspected_headers.get(b"idempotency-key")
+        idempotency_key_propagated = idempotency_key is not None and self._is_received_idempotency_key(idempotency_key)
+        timestamp = b"%b.%03dZ" % (_format_utc_timestamp(now_ms // 1000), now_ms % 1000)
+        attribute_defaults = AttributeDefaults(self._event_source, address.name.encode(), timestamp)
         return _PublishContext(
-            address.topic, defaults, started_at, now_ms, key, delay, deadline_ms, priority, key_propagated
+            address.topic,
+            attribute_defaults,
+            started_at,
+            now_ms,
+            ordering_key,
+            delay,
+            deadline_ms,
+            priority,
+            idempotency_key_propagated,
         )
 
     def _build_common_headers(self, request_headers: SplitHeaders) -> Headers:
         """Return the headers to send to subscribers. `Host` addressed this sidecar, so it is set to `localhost`."""
-        return [(b"Host", b"localhost"), *(pair for pair in request_headers.headers if pair[0].lower() != b"host")]
+        return [
+            (b"Host", b"localhost"),
+            *(header for header in request_headers.headers if header[0].lower() != b"host"),
+        ]
 
-    def _build_publication(self, event: EncodedEvent, event_id: str, key: str, context: _PublishContext) -> Publication:
+    def _build_publication(
+        self, event: EncodedEvent, event_id: str, ordering_key: str, context: _PublishContext
+    ) -> Publication:
         """Build the broker message for an event. Raise `ProblemError` if the event cannot be sent to its sink."""
-        sink = self._sinks.get(context.topic)
+        sink = self._sinks_by_topic.get(context.topic)
         if sink is not None:
-            return self._build_native_publication(sink, event, event_id, key, context)
+            return self._build_native_publication(sink, event, event_id, ordering_key, context)
         tracer = self._sender.tracer
         request = Request(
             event_id,
@@ -198,33 +222,37 @@ class EventPublisher:
             self._service,
             deadline_ms=context.deadline_ms,
             accepted_ms=context.now_ms,
-            key=key,
+            key=ordering_key,
             event=context.topic,
-            key_forwarded=context.key_propagated,
+            key_forwarded=context.idempotency_key_propagated,
         )
-        partition = topology.get_partition(key)
+        partition = topology.get_partition(ordering_key)
         exchange, routing_key = topology.EVENTS_EXCHANGE, topology.event_routing_key(context.topic, partition)
-        if context.delay:
+        if context.delay_seconds:
             exchange = topology.DELAY_EXCHANGE
-            routing_key = topology.delay_routing_key(context.delay, topology.delayed_event_destination(routing_key))
+            routing_key = topology.delay_routing_key(
+                context.delay_seconds, topology.delayed_event_destination(routing_key)
+            )
         else:
             self._activate_subscribers(context.topic, partition, routing_key)
         return Publication(exchange, routing_key, encode_request(request), event_id, "event", priority=context.priority)
 
     def _activate_subscribers(self, event_topic: str, partition: int, routing_key: str) -> None:
         snapshot = self._sender.snapshots.snapshot
-        if snapshot is not self._snapshot or len(self._inactive_queues) >= MAX_CACHED_ROUTES:
-            self._snapshot, self._inactive_queues = snapshot, {}
-        if (queues := self._inactive_queues.get(routing_key)) is None:
-            queues = self._inactive_queues[routing_key] = tuple(queues_to_activate(snapshot, event_topic, partition))
+        if snapshot is not self._snapshot or len(self._queues_to_activate_cache) >= MAX_CACHED_ROUTES:
+            self._snapshot, self._queues_to_activate_cache = snapshot, {}
+        if (queues := self._queues_to_activate_cache.get(routing_key)) is None:
+            queues = self._queues_to_activate_cache[routing_key] = tuple(
+                queues_to_activate(snapshot, event_topic, partition)
+            )
         for queue in queues:
-            self._activate(queue)
+            self._activate_queue(queue)
 
     def _build_native_publication(
-        self, sink: EventSink, event: EncodedEvent, event_id: str, key: str, context: _PublishContext
+        self, sink: EventSink, event: EncodedEvent, event_id: str, ordering_key: str, context: _PublishContext
     ) -> Publication:
         """Build a native AMQP message for an event. Raise `ProblemError` if it cannot be sent to the sink."""
-        if context.delay and not sink.celery:
+        if context.delay_seconds and not sink.celery:
             raise problem_error(
                 Code.BAD_HEADER,
                 f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, "
@@ -233,16 +261,16 @@ class EventPublisher:
         routing_key, amqp_properties, body = to_native_event(event, sink, self._service, context.now_ms)
         message_id, deadline_ms = amqp_properties.pop("message_id", event_id), context.deadline_ms
         if sink.celery:
-            due_ms = context.now_ms + 1000 * context.delay if context.delay else None
+            due_ms = context.now_ms + 1000 * context.delay_seconds if context.delay_seconds else None
             body = wrap_task(amqp_properties, body, message_id, due_ms, deadline_ms, awaits_result=False)
-        if key:
-            amqp_properties["headers"][ORDERING_KEY_HEADER] = key
+        if ordering_key:
+            amqp_properties["headers"][ORDERING_KEY_HEADER] = ordering_key
         if self._sender.tracer is not None:
             traced_headers = self._sender.tracer.start_publish(event.headers, event_id, sink.event.topic)
             for name in TRACE_CONTEXT_HEADERS:
                 amqp_properties["headers"].pop(name.decode(), None)
             amqp_properties["headers"] |= to_amqp_properties(
-                [pair for pair in traced_headers if pair[0].lower() in TRACE_CONTEXT_HEADERS]
+                [header for header in traced_headers if header[0].lower() in TRACE_CONTEXT_HEADERS]
             )["headers"]
         return Publication(
             sink.exchange,
@@ -258,7 +286,11 @@ class EventPublisher:
         )
 
     def _on_outcome(
-        self, context: _PublishContext, event_id: str, on_response: ResponseCallback, outcome: AcceptOutcome | Problem
+        self,
+        context: _PublishContext,
+        event_id: str,
+        on_response: ResponseCallback,
+        outcome: DurablePublishOutcome | Problem,
     ) -> None:
         _record_outcome(self._sender, context, event_id, outcome)
         id_header = (b"Meshq-Message-Id", event_id.encode())
@@ -268,20 +300,20 @@ class EventPublisher:
             on_response(response)
             return
         headers = [_JSON_CONTENT_TYPE, id_header]
-        if outcome is AcceptOutcome.UNROUTABLE:
+        if outcome is DurablePublishOutcome.UNROUTABLE:
             headers.append((b"Meshq-Subscribers", b"0"))
         body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (event_id.encode(), context.topic.encode())
         on_response(HttpResponse(202, headers, body))
 
     def _publish_batch(
-        self, members: list[Any], common_headers: Headers, context: _PublishContext, on_response: ResponseCallback
+        self, raw_events: list[Any], common_headers: Headers, context: _PublishContext, on_response: ResponseCallback
     ) -> None:
-        batch = _BatchResponder(len(members), context, self._sender, on_response)
+        batch_responder = _BatchResponder(len(raw_events), context, self._sender, on_response)
         idempotency_key = get_header(common_headers, b"idempotency-key")
         if idempotency_key is not None:
-            common_headers = [pair for pair in common_headers if pair[0].lower() != b"idempotency-key"]
-        for index, member in enumerate(members):
-            event_id = self._random_bytes(16).hex()
+            common_headers = [header for header in common_headers if header[0].lower() != b"idempotency-key"]
+        for index, raw_event in enumerate(raw_events):
+            event_id = self._generate_random_bytes(16).hex()
             # Each event gets its own idempotency key, which stays the same when the batch is retried.
             event_headers = (
                 common_headers
@@ -289,15 +321,15 @@ class EventPublisher:
                 else [*common_headers, (b"Idempotency-Key", b"%b.%d" % (idempotency_key, index))]
             )
             try:
-                event = from_structured(member, event_headers, event_id, context.defaults)
-                key = event.key or context.key
-                publication = self._build_publication(event, event_id, key, context)
+                event = parse_structured_event(raw_event, event_headers, event_id, context.attribute_defaults)
+                ordering_key = event.key or context.ordering_key
+                publication = self._build_publication(event, event_id, ordering_key, context)
             except ProblemError as error:
-                batch.on_outcome(index, event_id, error.problem)
+                batch_responder.on_outcome(index, event_id, error.problem)
                 continue
-            self._publisher.publish(publication, partial(batch.on_outcome, index, event_id), key)
-        if not members:
-            batch.respond()
+            self._publisher.publish(publication, partial(batch_responder.on_outcome, index, event_id), ordering_key)
+        if not raw_events:
+            batch_responder.respond()
 
 
 class _BatchResponder:
@@ -314,13 +346,13 @@ class _BatchResponder:
         self._sender = sender
         self._on_response = on_response
 
-    def on_outcome(self, index: int, event_id: str, outcome: AcceptOutcome | Problem) -> None:
+    def on_outcome(self, index: int, event_id: str, outcome: DurablePublishOutcome | Problem) -> None:
         _record_outcome(self._sender, self._context, event_id, outcome)
         if isinstance(outcome, Problem):
             self._rejected[index] = outcome
             result = {"id": event_id, "status": "refused", "code": outcome.code.value, "detail": outcome.detail}
             self._results[index] = json.dumps(result, ensure_ascii=False)
-        elif outcome is AcceptOutcome.UNROUTABLE:
+        elif outcome is DurablePublishOutcome.UNROUTABLE:
             self._results[index] = f'{{"id": "{event_id}", "status": "accepted", "subscribers": 0}}'
         else:
             self._results[index] = f'{{"id": "{event_id}", "status": "accepted"}}'
@@ -337,18 +369,20 @@ class _BatchResponder:
             self._on_response(HttpResponse(202, [_JSON_CONTENT_TYPE], b"{" + results))
 
 
-def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, outcome: AcceptOutcome | Problem) -> None:
+def _record_outcome(
+    sender: Sender, context: _PublishContext, event_id: str, outcome: DurablePublishOutcome | Problem
+) -> None:
     """Record the outcome of an event in the metrics, the journal and the trace."""
     code = "202"
     if isinstance(outcome, Problem):
         code = outcome.code.value
-    elif outcome is AcceptOutcome.UNROUTABLE:
+    elif outcome is DurablePublishOutcome.UNROUTABLE:
         sender.metrics.count("event_unrouted")
         code = "no-subscriber"
-    elif outcome is AcceptOutcome.SPOOLED:
+    elif outcome is DurablePublishOutcome.SPOOLED:
         sender.record_spooled(event_id, context.topic)
     sender.journal.record_send(
-        event_id, context.started_at, sender.clock.monotonic(), context.topic, code, "", b"", context.delay
+        event_id, context.started_at, sender.clock.monotonic(), context.topic, code, "", b"", context.delay_seconds
     )
     if sender.tracer is not None:
         sender.tracer.end_send(event_id, context.topic, code)
@@ -364,7 +398,7 @@ def _parse_event_address(path: bytes) -> EventAddress:
 
 
 @lru_cache(maxsize=16)
-def _format_second(unix_seconds: int) -> bytes:
+def _format_utc_timestamp(unix_seconds: int) -> bytes:
     return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
 
 
@@ -374,4 +408,6 @@ def _filter_structured_headers(common_headers: Headers) -> Headers:
         raise problem_error(
             Code.BAD_HEADER, "Content-Encoding: the sidecar must parse JSON events, so send them uncompressed"
         )
-    return [pair for pair in common_headers if pair[0].lower() != b"content-type" and pair[0][:3].lower() != b"ce-"]
+    return [
+        header for header in common_headers if header[0].lower() != b"content-type" and header[0][:3].lower() != b"ce-"
+    ]

@@ -30,47 +30,54 @@ class TrafficMirror:
         """
         destination = call_destination(topic, request.key)
         if self._sender.check_destination(service, destination) is not None:
-            self._count(sent=False)
+            self._count_mirror_outcome(sent=False)
             return
-        mirrored = build_mirror_request(request, self._sender.random_bytes(16).hex())
+        mirror_request = build_mirror_request(request, self._sender.random_bytes(16).hex())
         publication = Publication(
             destination.exchange,
             destination.key,
-            encode_request(mirrored),
-            mirrored.id,
+            encode_request(mirror_request),
+            mirror_request.id,
             "call",
             "",
-            mirrored.remaining_ms,
+            mirror_request.remaining_ms,
             priority,
         )
-        self._count(self._broker.send(publication))
+        self._count_mirror_outcome(self._broker.send(publication))
 
     def mirror_durable(self, topic: str, service: str, request: Request, delay: int, priority: int | None) -> None:
         """Mirror a durable `request` to `topic`, with the same `delay` in seconds."""
         destination = work_destination(topic, request.key, delay)
-        mirrored = build_mirror_request(request, self._sender.random_bytes(16).hex(), delay)
+        mirror_request = build_mirror_request(request, self._sender.random_bytes(16).hex(), delay)
         if self._sender.check_destination(service, destination) is not None:
-            self._count(sent=False)
+            self._count_mirror_outcome(sent=False)
         elif delay:
-            self._queue_lookup.check_exists(topic, request.key, partial(self._publish, destination, mirrored, priority))
+            self._queue_lookup.check_exists(
+                topic, request.key, partial(self._publish, destination, mirror_request, priority)
+            )
         else:
-            self._publish(destination, mirrored, priority)
+            self._publish(destination, mirror_request, priority)
 
     def _publish(
-        self, destination: Destination, mirrored: Request, priority: int | None, queue_exists: bool = True
+        self, destination: Destination, mirror_request: Request, priority: int | None, queue_exists: bool = True
     ) -> None:
         if queue_exists:
             publication = Publication(
-                destination.exchange, destination.key, encode_request(mirrored), mirrored.id, "call", priority=priority
+                destination.exchange,
+                destination.key,
+                encode_request(mirror_request),
+                mirror_request.id,
+                "call",
+                priority=priority,
             )
             self._broker.publish(publication, self._on_published)
         else:
-            self._count(sent=False)
+            self._count_mirror_outcome(sent=False)
 
     def _on_published(self, outcome: PublishOutcome) -> None:
-        self._count(outcome is PublishOutcome.CONFIRMED)
+        self._count_mirror_outcome(outcome is PublishOutcome.CONFIRMED)
 
-    def _count(self, sent: bool) -> None:
+    def _count_mirror_outcome(self, sent: bool) -> None:
         self._sender.metrics.count("mirrored" if sent else "mirror_dropped")
 
 

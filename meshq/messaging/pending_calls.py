@@ -22,7 +22,7 @@ ResponseCallback = Callable[[HttpResponse], None]
 class PendingCall(NamedTuple):
     """A request-reply call that awaits its reply.
 
-    Thousands can be pending, so the headers and body are stored only once, encoded in `message`.
+    Thousands can be pending, so the headers and body are stored only once, encoded in `encoded_message`.
     """
 
     id: str
@@ -30,7 +30,7 @@ class PendingCall(NamedTuple):
     """The call without its headers and body."""
     route: Route
     destination: Destination
-    message: bytes
+    encoded_message: bytes
     deadline_ms: int
     """The deadline in mesh time."""
     timeout_ms: int
@@ -38,12 +38,12 @@ class PendingCall(NamedTuple):
     on_response: ResponseCallback
     started_at: float
     native_properties: dict[str, Any] | None = None
-    """AMQP properties, if the target is an external AMQP client. `message` is then the raw body."""
+    """AMQP properties, if the target is an external AMQP client. `encoded_message` is then the raw body."""
 
     @property
     def request(self) -> Request:
-        """The request decoded from `message`. Not available for calls with `native_properties`."""
-        (request,) = decode(self.message)
+        """The request decoded from `encoded_message`. Not available for calls with `native_properties`."""
+        (request,) = decode(self.encoded_message)
         assert isinstance(request, Request)
         return request
 
@@ -56,7 +56,7 @@ class PendingCall(NamedTuple):
         return self.native_properties is None and is_safe_to_retry(self.request)
 
 
-_HEAP_SLACK = 256
+_MAX_EXTRA_STALE_HEAP_ENTRIES = 256
 
 
 class CallTableFullError(Exception):
@@ -75,8 +75,8 @@ class PendingCalls(Generic[T]):
         self.set_limits(max_calls, max_bytes)
         self._calls: dict[str, tuple[float, int, T]] = {}
         """Maps each call ID to its monotonic deadline in seconds, its size in bytes, and the stored entry."""
-        self._heap: list[tuple[float, str]] = []
-        self.bytes = 0
+        self._deadline_heap: list[tuple[float, str]] = []
+        self.total_bytes = 0
 
     def set_limits(self, max_calls: int, max_bytes: int) -> None:
         self._max_calls = max_calls
@@ -100,11 +100,11 @@ class PendingCalls(Generic[T]):
         """
         if call_id in self._calls:
             raise KeyError(call_id)
-        if len(self._calls) >= self._max_calls or self.bytes + size > self._max_bytes:
+        if len(self._calls) >= self._max_calls or self.total_bytes + size > self._max_bytes:
             raise CallTableFullError
         self._calls[call_id] = deadline, size, entry
-        self.bytes += size
-        heapq.heappush(self._heap, (deadline, call_id))
+        self.total_bytes += size
+        heapq.heappush(self._deadline_heap, (deadline, call_id))
 
     def get(self, call_id: str) -> T | None:
         record = self._calls.get(call_id)
@@ -125,26 +125,26 @@ class PendingCalls(Generic[T]):
         if record is None:
             return None
         _, size, entry = record
-        self.bytes -= size
-        if len(self._heap) > 2 * len(self._calls) + _HEAP_SLACK:
-            self._heap = [(deadline, other_id) for other_id, (deadline, _, _) in self._calls.items()]
-            heapq.heapify(self._heap)
+        self.total_bytes -= size
+        if len(self._deadline_heap) > 2 * len(self._calls) + _MAX_EXTRA_STALE_HEAP_ENTRIES:
+            self._deadline_heap = [(deadline, other_id) for other_id, (deadline, _, _) in self._calls.items()]
+            heapq.heapify(self._deadline_heap)
         return entry
 
     def pop_expired(self, now: float) -> list[T]:
         """Remove and return all calls whose deadline has passed, earliest first."""
-        expired: list[T] = []
-        while self._heap and self._heap[0][0] <= now:
-            deadline, call_id = heapq.heappop(self._heap)
+        expired_entries: list[T] = []
+        while self._deadline_heap and self._deadline_heap[0][0] <= now:
+            deadline, call_id = heapq.heappop(self._deadline_heap)
             record = self._calls.get(call_id)
             if record is not None and record[0] == deadline:
                 self.pop(call_id)
-                expired.append(record[2])
-        return expired
+                expired_entries.append(record[2])
+        return expired_entries
 
     def next_deadline(self) -> float | None:
         """Return the monotonic time at which to call `pop_expired` next, or None if no deadline is pending."""
-        return self._heap[0][0] if self._heap else None
+        return self._deadline_heap[0][0] if self._deadline_heap else None
 
     def entries(self) -> list[tuple[str, T]]:
         return [(call_id, entry) for call_id, (_, _, entry) in self._calls.items()]
@@ -174,9 +174,9 @@ class DeadlineTimer(Generic[T]):
                 self._timer.cancel()
             self._deadline = deadline
             delay = max(0.0, deadline - self._clock.monotonic())
-            self._timer = asyncio.get_running_loop().call_later(delay, self._fire)
+            self._timer = asyncio.get_running_loop().call_later(delay, self._on_timer)
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         for call in self._calls.pop_expired(self._clock.monotonic()):
             self._on_expired(call)

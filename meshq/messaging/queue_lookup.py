@@ -28,25 +28,25 @@ class DurableQueueLookup:
         self._tasks = tasks
         self._cache: dict[str, tuple[float, bool]] = {}
         """Maps each queue name to the monotonic time of its last lookup and whether the queue existed."""
-        self._waiters: dict[str, list[LookupCallback]] = {}
+        self._callbacks_by_queue: dict[str, list[LookupCallback]] = {}
 
-    def check_exists(self, topic: str, key: str, callback: LookupCallback) -> None:
+    def check_exists(self, topic: str, ordering_key: str, callback: LookupCallback) -> None:
         """Check whether `topic` has a queue for a durable call.
 
         Args:
             topic: The target topic.
-            key: The call's ordering key, or empty for none.
+            ordering_key: The call's ordering key, or empty for none.
             callback: Called with whether the queue exists, possibly before this method returns. If the lookup fails,
                 the queue is assumed to exist.
         """
-        queue = topology.key_queue(topic, 0) if key else topology.work_queue(topic)
+        queue = topology.key_queue(topic, 0) if ordering_key else topology.work_queue(topic)
         cached_at, exists = self._cache.get(queue, (0.0, False))
         if queue in self._cache and cached_at + CACHE_TTL_SECONDS > self._clock.monotonic():
             callback(exists)
-        elif queue in self._waiters:
-            self._waiters[queue].append(callback)
+        elif queue in self._callbacks_by_queue:
+            self._callbacks_by_queue[queue].append(callback)
         else:
-            self._waiters[queue] = [callback]
+            self._callbacks_by_queue[queue] = [callback]
             self._tasks.start(self._query_broker(queue, topology.call_queue(topic)), f"look up queue {queue}")
 
     async def _query_broker(self, queue: str, call_queue: str) -> None:
@@ -58,13 +58,13 @@ class DurableQueueLookup:
         exists = True
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
-                existing = {stats.queue for stats in await self._broker.stats((call_queue, queue))}
-            exists = queue in existing or call_queue not in existing
+                existing_queues = {stats.queue for stats in await self._broker.stats((call_queue, queue))}
+            exists = queue in existing_queues or call_queue not in existing_queues
             if len(self._cache) >= MAX_CACHED_QUEUES:
                 self._cache.clear()
             self._cache[queue] = (self._clock.monotonic(), exists)
         except (BrokerUnavailableError, TimeoutError):
             pass
         finally:
-            for callback in self._waiters.pop(queue):
+            for callback in self._callbacks_by_queue.pop(queue):
                 callback(exists)

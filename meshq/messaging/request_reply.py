@@ -71,23 +71,25 @@ class RequestReplyClient:
         self._broker = sender.broker
         self._clock = sender.clock
         self._metrics = sender.metrics
-        self._calls: PendingCalls[PendingCall] = PendingCalls(MAX_PENDING_CALLS, MAX_PENDING_BYTES)
-        self._pending_by_service: dict[str, int] = {}
+        self._pending_calls: PendingCalls[PendingCall] = PendingCalls(MAX_PENDING_CALLS, MAX_PENDING_BYTES)
+        self._pending_count_by_service: dict[str, int] = {}
         self._load_shedders: dict[str, LoadShedder] | None = None
-        self._max_pending = MAX_PENDING_CALLS
+        self._max_pending_calls = MAX_PENDING_CALLS
         self._max_reply_bytes = max_reply_bytes
-        self._timer = DeadlineTimer(sender.clock, self._calls, self._expire)
-        self._expected: PendingCalls[ExpectedReply] = PendingCalls(MAX_EXPECTED_REPLIES, 0)
-        self._expected_timer = DeadlineTimer(sender.clock, self._expected, lambda expected: expected.on_reply(None))
-        self._counts = CallCounts()
+        self._deadline_timer = DeadlineTimer(sender.clock, self._pending_calls, self._on_call_timeout)
+        self._expected_replies: PendingCalls[ExpectedReply] = PendingCalls(MAX_EXPECTED_REPLIES, 0)
+        self._expected_reply_timer = DeadlineTimer(
+            sender.clock, self._expected_replies, lambda expected_reply: expected_reply.on_reply(None)
+        )
+        self._call_counts = CallCounts()
         # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
         sender.broker.open_reply_queue(sender.service, sender.instance, self)
-        self._batcher = CallBatcher(sender, self._calls, self._reject)
+        self._batcher = CallBatcher(sender, self._pending_calls, self._reject)
 
     def __len__(self) -> int:
         """Return the number of callers that are waiting for a reply."""
-        return len(self._calls) + len(self._expected)
+        return len(self._pending_calls) + len(self._expected_replies)
 
     def set_limits(self, max_calls: int, max_bytes: int) -> None:
         """Override `MAX_PENDING_CALLS` and `MAX_PENDING_BYTES`, and enable load shedding.
@@ -95,62 +97,66 @@ class RequestReplyClient:
         Load shedding rejects calls that their service is unlikely to complete before the timeout.
         """
         self._load_shedders = {} if self._load_shedders is None else self._load_shedders
-        self._max_pending = max_calls
-        self._calls.set_limits(max_calls, max_bytes)
+        self._max_pending_calls = max_calls
+        self._pending_calls.set_limits(max_calls, max_bytes)
 
     def find(self, call_id: str) -> list[PendingCall]:
         """Return the pending calls whose ID matches `call_id`, as defined by `matches_id`."""
-        return [pending for pending_id, pending in self._calls.entries() if matches_id(pending_id, call_id)]
+        return [
+            pending_call
+            for pending_id, pending_call in self._pending_calls.entries()
+            if matches_id(pending_id, call_id)
+        ]
 
     def get_stats_by_topic(self) -> dict[str, OutboundStats]:
         """Return per-topic statistics of the calls that have no ordering key."""
-        return self._counts.get_stats_by_topic(
-            (pending for _, pending in self._calls.entries()), self._clock.monotonic()
+        return self._call_counts.get_stats_by_topic(
+            (pending_call for _, pending_call in self._pending_calls.entries()), self._clock.monotonic()
         )
 
-    def send(self, pending: PendingCall, *, has_full_timeout: bool) -> Problem | None:
+    def send(self, pending_call: PendingCall, *, has_full_timeout: bool) -> Problem | None:
         """Send a call and track it until its reply arrives or it times out.
 
         Args:
-            pending: The call, including its response callback.
+            pending_call: The call, including its response callback.
             has_full_timeout: True if no deadline shortens the call's timeout.
 
         Returns:
             None on success, or the problem if the call cannot be sent. In that case `pending.on_response` is not
             called.
         """
-        call_id, timeout = pending.id, pending.timeout_ms / 1000
-        deadline = pending.started_at + timeout
-        service = pending.call.address.service
-        count = self._pending_by_service.get(service, 0)
-        if count >= self._max_pending * MAX_SHARE_PER_SERVICE:
-            return Problem(Code.OVERLOADED, f"{count} calls to {service} are already waiting for a reply")
+        call_id, timeout = pending_call.id, pending_call.timeout_ms / 1000
+        deadline = pending_call.started_at + timeout
+        service = pending_call.call.address.service
+        pending_count = self._pending_count_by_service.get(service, 0)
+        if pending_count >= self._max_pending_calls * MAX_SHARE_PER_SERVICE:
+            return Problem(Code.OVERLOADED, f"{pending_count} calls to {service} are already waiting for a reply")
         if self._load_shedders is not None:
             shedder = self._load_shedders.get(service)
             if shedder is None:
-                shedder = self._load_shedders[service] = LoadShedder(pending.started_at)
-            if retry_after := shedder.get_retry_after(count, timeout, pending.started_at):
-                detail = f"{service} cannot respond in time: {count} calls are already waiting for it"
+                shedder = self._load_shedders[service] = LoadShedder(pending_call.started_at)
+            if retry_after := shedder.get_retry_after(pending_count, timeout, pending_call.started_at):
+                detail = f"{service} cannot respond in time: {pending_count} calls are already waiting for it"
                 return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
         try:
-            self._calls.add(call_id, deadline, len(pending.message), pending)
+            self._pending_calls.add(call_id, deadline, len(pending_call.encoded_message), pending_call)
         except CallTableFullError:
-            return Problem(Code.OVERLOADED, f"{len(self._calls)} calls are already waiting for a reply")
-        self._pending_by_service[service] = count + 1
-        self._timer.schedule(deadline)
-        problem = self._batcher.send(pending, has_full_timeout=has_full_timeout)
+            return Problem(Code.OVERLOADED, f"{len(self._pending_calls)} calls are already waiting for a reply")
+        self._pending_count_by_service[service] = pending_count + 1
+        self._deadline_timer.schedule(deadline)
+        problem = self._batcher.send(pending_call, has_full_timeout=has_full_timeout)
         if problem is None:
-            self._counts.record_sent(pending)
+            self._call_counts.record_sent(pending_call)
         else:
-            self._pop(call_id)
+            self._pop_call(call_id)
         return problem
 
     def abandon(self, call_id: str) -> None:
         """Stop tracking a call because its client disconnected."""
-        pending = self._pop(call_id)
-        if pending is not None:
+        pending_call = self._pop_call(call_id)
+        if pending_call is not None:
             self._sender.record_call_finished(
-                pending.call, call_id, pending.route.topic, "client-closed", pending.started_at
+                pending_call.call, call_id, pending_call.route.topic, "client-closed", pending_call.started_at
             )
 
     def expect_reply(self, call_id: str, service: str, timeout: float, on_reply: ReplyCallback) -> None:
@@ -166,11 +172,11 @@ class RequestReplyClient:
             CallTableFullError: `MAX_EXPECTED_REPLIES` callers are already waiting.
         """
         deadline = self._clock.monotonic() + timeout
-        self._expected.add(call_id, deadline, 0, ExpectedReply(service, on_reply))
-        self._expected_timer.schedule(deadline)
+        self._expected_replies.add(call_id, deadline, 0, ExpectedReply(service, on_reply))
+        self._expected_reply_timer.schedule(deadline)
 
     def cancel_expected_reply(self, call_id: str) -> None:
-        self._expected.pop(call_id)
+        self._expected_replies.pop(call_id)
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
         if delivery.content_type != CONTENT_TYPE:
@@ -190,21 +196,21 @@ class RequestReplyClient:
 
         The reply's sender is not authenticated, because only a client that received the call can know its random ID.
         """
-        pending = self._calls.get(call_id)
-        if pending is None or pending.native_properties is None:
+        pending_call = self._pending_calls.get(call_id)
+        if pending_call is None or pending_call.native_properties is None:
             self._metrics.count("late_reply")
             return
-        response = self._decode_native_reply(pending, delivery)
+        response = self._decode_native_reply(pending_call, delivery)
         if response is not None:
-            self._pop(call_id)
-            self._respond(pending, response)
+            self._pop_call(call_id)
+            self._respond(pending_call, response)
 
-    def _decode_native_reply(self, pending: PendingCall, delivery: Delivery) -> HttpResponse | None:
+    def _decode_native_reply(self, pending_call: PendingCall, delivery: Delivery) -> HttpResponse | None:
         """Convert an external AMQP client's reply to an HTTP response.
 
         Returns None for an intermediate Celery task state, after which the final result is still to come.
         """
-        worker, size = pending.route.worker, len(delivery.body)
+        worker, size = pending_call.route.worker, len(delivery.body)
         if size <= self._max_reply_bytes:
             try:
                 if worker is not None and worker.celery:
@@ -214,20 +220,20 @@ class RequestReplyClient:
                 reason = str(error)
         else:
             reason = f"the reply has {size} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
-        detail = f"{pending.call.address.service} replied, but {reason}"
+        detail = f"{pending_call.call.address.service} replied, but {reason}"
         return Problem(Code.BAD_GATEWAY, detail, retryable=False).as_response()
 
     def on_unroutable(self, message_id: str) -> None:
         for call_id in self._batcher.pop_call_ids(message_id):
-            pending = self._calls.get(call_id)
-            if pending is None:
+            pending_call = self._pending_calls.get(call_id)
+            if pending_call is None:
                 continue
-            call, topic = pending.call, pending.route.topic
-            if pending.native_properties is not None:
+            call, topic = pending_call.call, pending_call.route.topic
+            if pending_call.native_properties is not None:
                 problem = explain_unroutable_worker_call(
-                    call.address.service, pending.destination.exchange, pending.destination.key
+                    call.address.service, pending_call.destination.exchange, pending_call.destination.key
                 )
-            elif delay := self._sender.get_resend_delay(call, topic, pending.started_at):
+            elif delay := self._sender.get_resend_delay(call, topic, pending_call.started_at):
                 self._metrics.count("outbound_resent")
                 asyncio.get_running_loop().call_later(delay, self._batcher.resend, call_id, 0)
                 continue
@@ -235,13 +241,13 @@ class RequestReplyClient:
                 problem = explain_unroutable(call.address, self._sender.snapshots.snapshot, call.key)
             self._metrics.count("unroutable")
             self._sender.usage.forget(topic)
-            self._counts.forget(pending)
+            self._call_counts.forget(pending_call)
             self._reject(call_id, problem)
 
     def on_unconfirmed(self, message_id: str) -> None:
         for call_id in self._batcher.pop_call_ids(message_id):
-            pending = self._calls.get(call_id)
-            if pending is not None and pending.can_resend:
+            pending_call = self._pending_calls.get(call_id)
+            if pending_call is not None and pending_call.can_resend:
                 self._batcher.mark_for_resend(call_id)
         self._batcher.on_broker_state()
 
@@ -251,13 +257,13 @@ class RequestReplyClient:
         The calls may have been processed, but their replies can no longer arrive.
         """
         self._batcher.on_replies_lost()
-        for call_id, pending in self._batcher.get_sent_calls():
-            if pending.can_resend:
+        for call_id, pending_call in self._batcher.get_sent_calls():
+            if pending_call.can_resend:
                 self._batcher.mark_for_resend(call_id)
                 continue
             problem = Problem(
                 Code.BAD_GATEWAY,
-                f"the connection to the broker was lost while this {pending.call.method} was waiting for its reply; "
+                f"the connection to the broker was lost while this {pending_call.call.method} was waiting for its reply; "
                 "its outcome is unknown, and the mesh does not retry it, because the app might process it twice",
                 retryable=False,
             )
@@ -265,8 +271,8 @@ class RequestReplyClient:
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
         problem = self._sender.denials.add(exchange, routing_key, reason)
-        for call_id, pending in self._batcher.get_sent_calls():
-            if exchange == pending.destination.exchange and routing_key in ("", pending.destination.key):
+        for call_id, pending_call in self._batcher.get_sent_calls():
+            if exchange == pending_call.destination.exchange and routing_key in ("", pending_call.destination.key):
                 self._reject(call_id, problem)
 
     def on_sends_lost(self) -> None:
@@ -274,18 +280,18 @@ class RequestReplyClient:
 
         Calls that are not safe to retry remain pending, because their replies can still arrive.
         """
-        for call_id, pending in self._batcher.get_sent_calls():
-            if pending.can_resend:
+        for call_id, pending_call in self._batcher.get_sent_calls():
+            if pending_call.can_resend:
                 self._batcher.mark_for_resend(call_id)
 
     def _on_message(self, message: Message, user_id: str) -> None:
         if not isinstance(message, Response | ErrorReply):
             self._metrics.count("undecodable")
             return
-        if (pending := self._calls.get(message.id)) is not None:
-            service = pending.call.address.service
-        elif (expected := self._expected.get(message.id)) is not None:
-            service, on_reply = expected
+        if (pending_call := self._pending_calls.get(message.id)) is not None:
+            service = pending_call.call.address.service
+        elif (expected_reply := self._expected_replies.get(message.id)) is not None:
+            service, on_reply = expected_reply
         else:
             self._metrics.count("late_reply")
             return
@@ -295,61 +301,63 @@ class RequestReplyClient:
             )
             self._metrics.count("forged_reply")
             return
-        if pending is None:
-            self._expected.pop(message.id)
+        if pending_call is None:
+            self._expected_replies.pop(message.id)
             on_reply(message)
             return
-        self._pop(message.id)
+        self._pop_call(message.id)
         if self._load_shedders is not None:
-            self._load_shedders[service].record_reply(pending.started_at, self._clock.monotonic())
-        self._respond(pending, as_response(message, pending.call.method))
+            self._load_shedders[service].record_reply(pending_call.started_at, self._clock.monotonic())
+        self._respond(pending_call, as_response(message, pending_call.call.method))
 
-    def _pop(self, call_id: str) -> PendingCall | None:
+    def _pop_call(self, call_id: str) -> PendingCall | None:
         """Remove and return a pending call, or return None if no call with this ID is pending."""
-        pending = self._calls.pop(call_id)
-        if pending is not None:
-            self._release(pending)
-        return pending
+        pending_call = self._pending_calls.pop(call_id)
+        if pending_call is not None:
+            self._untrack_call(pending_call)
+        return pending_call
 
-    def _release(self, pending: PendingCall) -> None:
-        service = pending.call.address.service
-        remaining = self._pending_by_service[service] - 1
-        if remaining:
-            self._pending_by_service[service] = remaining
+    def _untrack_call(self, pending_call: PendingCall) -> None:
+        service = pending_call.call.address.service
+        remaining_count = self._pending_count_by_service[service] - 1
+        if remaining_count:
+            self._pending_count_by_service[service] = remaining_count
         else:
-            del self._pending_by_service[service]
-        self._batcher.forget(pending.id)
+            del self._pending_count_by_service[service]
+        self._batcher.forget(pending_call.id)
 
     def _reject(self, call_id: str, problem: Problem) -> None:
-        pending = self._pop(call_id)
-        if pending is not None:
-            self._respond(pending, problem.as_response())
+        pending_call = self._pop_call(call_id)
+        if pending_call is not None:
+            self._respond(pending_call, problem.as_response())
 
-    def _respond(self, pending: PendingCall, response: HttpResponse, *, expired: bool = False) -> None:
+    def _respond(self, pending_call: PendingCall, response: HttpResponse, *, expired: bool = False) -> None:
         if expired:
-            self._counts.record_timeout(pending)
-        add_deprecation_headers(response.headers, pending.route.deprecation_headers)
-        response.headers.append((b"Meshq-Message-Id", pending.id.encode()))
+            self._call_counts.record_timeout(pending_call)
+        add_deprecation_headers(response.headers, pending_call.route.deprecation_headers)
+        response.headers.append((b"Meshq-Message-Id", pending_call.id.encode()))
         code = get_error_code(response) or str(response.status)
-        self._sender.record_call_finished(pending.call, pending.id, pending.route.topic, code, pending.started_at)
-        pending.on_response(response)
+        self._sender.record_call_finished(
+            pending_call.call, pending_call.id, pending_call.route.topic, code, pending_call.started_at
+        )
+        pending_call.on_response(response)
 
-    def _expire(self, pending: PendingCall) -> None:
-        self._release(pending)
-        problem = Problem(Code.DEADLINE, self._describe_timeout(pending), retryable=pending.can_resend)
-        self._respond(pending, problem.as_response(), expired=True)
+    def _on_call_timeout(self, pending_call: PendingCall) -> None:
+        self._untrack_call(pending_call)
+        problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)
+        self._respond(pending_call, problem.as_response(), expired=True)
 
-    def _describe_timeout(self, pending: PendingCall) -> str:
-        name = pending.call.address.service
-        summary = f"no reply from {pending.route.topic} within {pending.timeout_ms / 1000:g} s"
+    def _describe_timeout(self, pending_call: PendingCall) -> str:
+        service_name = pending_call.call.address.service
+        summary = f"no reply from {pending_call.route.topic} within {pending_call.timeout_ms / 1000:g} s"
         reason = self._broker.state.error
         if reason:
             return f"{summary}: {reason}"
-        if pending.native_properties is not None:
+        if pending_call.native_properties is not None:
             return summary
-        service = self._sender.snapshots.snapshot.services.get(name)
+        service = self._sender.snapshots.snapshot.services.get(service_name)
         if service is not None and is_in_panic_mode(service):
-            return f"{summary}: every instance of {name} is unhealthy"
+            return f"{summary}: every instance of {service_name} is unhealthy"
         if service is None or not any(i.state is InstanceState.READY for i in service.instances):
-            return f"{summary}: no instance of {name} is ready"
+            return f"{summary}: no instance of {service_name} is ready"
         return summary

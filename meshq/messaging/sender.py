@@ -62,8 +62,8 @@ class Sender:
 
     def check_destination(self, service: str, destination: Destination) -> Problem | None:
         """Return an error if publishing to `destination` is not permitted or its queue is at the backlog limit."""
-        denied = self.denials.find(destination.exchange, destination.key)
-        return self.check_backlog(service, destination.queue) if denied is None and destination.queue else denied
+        denial = self.denials.find(destination.exchange, destination.key)
+        return self.check_backlog(service, destination.queue) if denial is None and destination.queue else denial
 
     def get_resend_delay(self, call: Call, topic: str, started_at: float) -> float | None:
         """Return the delay before resending an unroutable call, whose queue may not be declared yet.
@@ -78,11 +78,11 @@ class Sender:
         Returns:
             The delay in seconds, or None if the call should fail instead.
         """
-        elapsed = self.clock.monotonic() - started_at
-        if call.key or elapsed >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
+        elapsed_seconds = self.clock.monotonic() - started_at
+        if call.key or elapsed_seconds >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
             return None
         # Each pending call is resent individually, so back off.
-        return max(MIN_RESEND_DELAY_SECONDS, min(elapsed / 3, RESEND_WINDOW_SECONDS - elapsed))
+        return max(MIN_RESEND_DELAY_SECONDS, min(elapsed_seconds / 3, RESEND_WINDOW_SECONDS - elapsed_seconds))
 
     def record_call_finished(self, call: Call, message_id: str, topic: str, code: str, started_at: float) -> None:
         """Record a completed or abandoned call in the metrics, the journal and the trace.
@@ -93,7 +93,7 @@ class Sender:
         # Callers can use arbitrary names, so only registered services become metric labels.
         service = call.address.service if call.address.service in self.snapshots.snapshot.services else "unknown"
         self.metrics.record_call(service, call.route, code, now - started_at)
-        delay = None if call.durable is None else call.durable.delay
+        delay = None if call.durable is None else call.durable.delay_seconds
         self.journal.record_send(message_id, started_at, now, topic, code, call.method, call.target, delay)
         if self.tracer is not None:
             self.tracer.end_send(message_id, topic, code)
@@ -103,7 +103,7 @@ class Sender:
         self.journal.record_event(message_id, self.clock.monotonic(), "spooled", topic, "")
 
 
-PAGE_BYTES = 4096
+RANDOM_BUFFER_BYTES = 4096
 
 
 class BufferedRandom:
@@ -113,12 +113,12 @@ class BufferedRandom:
     """
 
     def __init__(self) -> None:
-        self._page = BytesIO()
+        self._buffer = BytesIO()
 
     def __call__(self, size: int) -> bytes:
-        """Return `size` random bytes. `size` must not exceed `PAGE_BYTES`."""
-        data = self._page.read(size)
+        """Return `size` random bytes. `size` must not exceed `RANDOM_BUFFER_BYTES`."""
+        data = self._buffer.read(size)
         if len(data) < size:
-            self._page = BytesIO(os.urandom(PAGE_BYTES))
-            data = self._page.read(size)
+            self._buffer = BytesIO(os.urandom(RANDOM_BUFFER_BYTES))
+            data = self._buffer.read(size)
         return data

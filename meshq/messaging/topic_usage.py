@@ -13,17 +13,17 @@ class TopicUsage:
     """Tracks which topics were called, for usage reports to the registry. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._sent_at: dict[str, float] = {}
+        self._sent_at_by_topic: dict[str, float] = {}
         """Maps each topic to the monotonic time at which the last message was sent to it."""
-        self._reported_at: dict[str, float] = {}
+        self._reported_at_by_topic: dict[str, float] = {}
         """Maps each topic to the monotonic time at which its usage was last reported to the registry."""
 
     def record(self, topic: str, now: float) -> None:
-        if topic in self._sent_at or len(self._sent_at) < MAX_TRACKED_TOPICS:
-            self._sent_at[topic] = now
+        if topic in self._sent_at_by_topic or len(self._sent_at_by_topic) < MAX_TRACKED_TOPICS:
+            self._sent_at_by_topic[topic] = now
 
     def forget(self, topic: str) -> None:
-        self._sent_at.pop(topic, None)
+        self._sent_at_by_topic.pop(topic, None)
 
     def get_due_topics(self, now: float) -> list[str]:
         """Return the topics whose usage should be reported to the registry now.
@@ -33,15 +33,15 @@ class TopicUsage:
         """
         return [
             topic
-            for topic, sent_at in self._sent_at.items()
-            if (reported_at := self._reported_at.get(topic)) is None
+            for topic, sent_at in self._sent_at_by_topic.items()
+            if (reported_at := self._reported_at_by_topic.get(topic)) is None
             or (sent_at > reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS)
         ]
 
     def mark_reported(self, topics: list[str], now: float) -> None:
         """Record that `topics` were reported, and stop tracking topics that are no longer used."""
-        self._reported_at.update(dict.fromkeys(topics, now))
-        for topic, reported_at in list(self._reported_at.items()):
-            if self._sent_at.get(topic, 0.0) <= reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS:
-                del self._reported_at[topic]
-                self._sent_at.pop(topic, None)
+        self._reported_at_by_topic.update(dict.fromkeys(topics, now))
+        for topic, reported_at in list(self._reported_at_by_topic.items()):
+            if self._sent_at_by_topic.get(topic, 0.0) <= reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS:
+                del self._reported_at_by_topic[topic]
+                self._sent_at_by_topic.pop(topic, None)

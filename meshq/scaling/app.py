@@ -81,8 +81,8 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
     targets: tuple[ScaledDeployment, ...] = ()
     with collect_errors(errors, "MESHQ_SIGNALS_DIRECT"):
         targets = parse_targets(environment.get("MESHQ_SIGNALS_DIRECT", ""))
-    files = ("MESHQ_SIGNALS_CERT", "MESHQ_SIGNALS_KEY", "MESHQ_SIGNALS_CLIENT_CA")
-    cert, key, client_ca = (Path(environment[name]) if environment.get(name) else None for name in files)
+    tls_file_variables = ("MESHQ_SIGNALS_CERT", "MESHQ_SIGNALS_KEY", "MESHQ_SIGNALS_CLIENT_CA")
+    cert, key, client_ca = (Path(environment[name]) if environment.get(name) else None for name in tls_file_variables)
     if (cert is None) != (key is None):
         errors.append(
             SettingError("MESHQ_SIGNALS_CERT", "set both MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY, or neither")
@@ -150,7 +150,7 @@ class SignalsServer:
     ) -> None:
         server, errors = settings.server, list[SettingError]()
         tls = tls_files(environment)
-        self._tls = None
+        self._tls_credentials = None
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             self._registry = factory.create_registry(server.registry_url, server.mesh, clock, tls)
             self._store = factory.create_store(server.registry_url, server.mesh, clock, tls)
@@ -158,7 +158,7 @@ class SignalsServer:
             list_queues, get_stats_error = _create_stats_source(settings, clock)
         if settings.tls is not None:
             with collect_errors(errors, "MESHQ_SIGNALS_CERT"):
-                self._tls = load_server_files(settings.tls)
+                self._tls_credentials = load_server_files(settings.tls)
         if errors:
             raise InvalidSettingsError(errors)
         self.background_tasks: list[asyncio.Task[None]] = []
@@ -171,7 +171,7 @@ class SignalsServer:
         self._sampler = Sampler(
             list_queues, self._registry, clock, election=self._election, get_stats_error=get_stats_error
         )
-        self._stack = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
 
     async def start(self, host: str, ports: SignalsPorts) -> SignalsPorts:
         """Start the servers and the background tasks.
@@ -187,20 +187,20 @@ class SignalsServer:
             InvalidSettingsError: A port cannot be bound, or direct scaling is misconfigured.
         """
         tasks = BackgroundTasks()
-        self._stack.push_async_callback(self._store.close)
-        self._stack.push_async_callback(self._registry.close)
-        self._stack.push_async_callback(tasks.close)
+        self._exit_stack.push_async_callback(self._store.close)
+        self._exit_stack.push_async_callback(self._registry.close)
+        self._exit_stack.push_async_callback(tasks.close)
         await self._store.open()
-        bound = await self._serve(host, ports)
-        direct = await self._create_direct_scaler()
+        bound_ports = await self._serve(host, ports)
+        direct_scaler = await self._create_direct_scaler()
         self.background_tasks.append(tasks.start(self._election.run(), "leader election"))
         self.background_tasks.append(tasks.start(self._sampler.run(), "sample the mesh"))
-        if direct is not None:
-            self.background_tasks.append(tasks.start(direct.run(), "scale Deployments"))
-        return bound
+        if direct_scaler is not None:
+            self.background_tasks.append(tasks.start(direct_scaler.run(), "scale Deployments"))
+        return bound_ports
 
     async def close(self) -> None:
-        await self._stack.aclose()
+        await self._exit_stack.aclose()
 
     async def _serve(self, host: str, ports: SignalsPorts) -> SignalsPorts:
         sampler = self._sampler
@@ -209,18 +209,18 @@ class SignalsServer:
         )
         sampler.on_evaluation(metrics.record_evaluation)
         app = create_app(sampler, metrics.render, CONTENT_TYPE)
-        keda, http = KedaServer(KedaScaler(sampler)), AsgiServer()
-        self._stack.push_async_callback(keda.close)
-        self._stack.push_async_callback(http.close, SHUTDOWN_TIMEOUT_SECONDS)
+        keda_server, http_server = KedaServer(KedaScaler(sampler)), AsgiServer()
+        self._exit_stack.push_async_callback(keda_server.close)
+        self._exit_stack.push_async_callback(http_server.close, SHUTDOWN_TIMEOUT_SECONDS)
         with _reporting_bind_error("--grpc-port", ports.grpc):
-            grpc_port = await keda.start(host, ports.grpc, self._tls)
+            grpc_port = await keda_server.start(host, ports.grpc, self._tls_credentials)
         with _reporting_bind_error("--http-port", ports.http):
-            http_port = await http.listen(host, ports.http, app)
-        if self._tls is None or not await self._owns_external_metrics():
+            http_port = await http_server.listen(host, ports.http, app)
+        if self._tls_credentials is None or not await self._owns_external_metrics():
             return SignalsPorts(grpc_port, http_port, 0)
         with _reporting_bind_error("--https-port", ports.https):
-            https = await http.listen(host, ports.https, app, self._tls.context)
-        return SignalsPorts(grpc_port, http_port, https)
+            https_port = await http_server.listen(host, ports.https, app, self._tls_credentials.context)
+        return SignalsPorts(grpc_port, http_port, https_port)
 
     async def _create_direct_scaler(self) -> DirectScaler | None:
         """Return a `DirectScaler` for the Deployments in MESHQ_SIGNALS_DIRECT, or None if there are none.
@@ -231,25 +231,27 @@ class SignalsServer:
         """
         if not self._settings.targets:
             return None
-        drains = DrainTracker(
+        drain_tracker = DrainTracker(
             lambda name: get_topic_instances(self._sampler.snapshot, name), self._registry.request_drain, self._clock
         )
         try:
-            direct = DirectScaler(self._sampler, self._connect_kubernetes(), self._settings.targets, drains)
+            direct_scaler = DirectScaler(
+                self._sampler, self._connect_kubernetes(), self._settings.targets, drain_tracker
+            )
         except KubernetesApiError as error:
             raise InvalidSettingsError([SettingError("MESHQ_SIGNALS_DIRECT", str(error))]) from error
         try:
-            conflicts = await direct.find_conflicts()
+            conflicts = await direct_scaler.find_conflicts()
         except KubernetesApiError as error:
             logger.warning("failed to check for conflicting autoscalers: %s; checking again before scaling", error)
-            return direct
+            return direct_scaler
         if conflicts:
             raise InvalidSettingsError([SettingError("MESHQ_SIGNALS_DIRECT", conflict) for conflict in conflicts])
-        return direct
+        return direct_scaler
 
     def _connect_kubernetes(self) -> "KubernetesClient":
         cluster = self._connect_cluster(self._environment)
-        self._stack.push_async_callback(cluster.close)
+        self._exit_stack.push_async_callback(cluster.close)
         return cluster
 
     async def _owns_external_metrics(self) -> bool:
@@ -272,8 +274,8 @@ class SignalsServer:
         return not reason
 
 
-def get_topic_instances(snapshot: Snapshot, name: str) -> Sequence[Instance]:
-    service, major = parse_topic(name)
+def get_topic_instances(snapshot: Snapshot, topic: str) -> Sequence[Instance]:
+    service, major = parse_topic(topic)
     return snapshot.services[service].get_instances(major) if service in snapshot.services else []
 
 
@@ -283,11 +285,11 @@ def _create_stats_source(settings: SignalsSettings, clock: Clock) -> tuple[ListQ
     Raises:
         ValueError: A URL in the settings is invalid.
     """
-    broker = settings.server.broker_url
+    broker_url = settings.server.broker_url
     if settings.prometheus_urls:
-        prometheus = PrometheusQueueStats(broker, settings.prometheus_urls, clock)
-        return prometheus.queues, lambda: prometheus.error
-    return ManagementQueueStats(broker, settings.management_url, clock).queues, lambda: ""
+        prometheus_stats = PrometheusQueueStats(broker_url, settings.prometheus_urls, clock)
+        return prometheus_stats.queues, lambda: prometheus_stats.error
+    return ManagementQueueStats(broker_url, settings.management_url, clock).queues, lambda: ""
 
 
 @contextmanager
@@ -314,24 +316,24 @@ def run(host: str, ports: SignalsPorts) -> bool:
 
 
 async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> bool:
-    stop = create_shutdown_event()
+    shutdown_event = create_shutdown_event()
     server = SignalsServer(settings, SystemClock())
     try:
-        bound = await server.start(host, ports)
-        https = f", HTTPS on {bound.https}" if bound.https else ""
+        bound_ports = await server.start(host, ports)
+        https_suffix = f", HTTPS on {bound_ports.https}" if bound_ports.https else ""
         logger.info(
             "autoscaling service for mesh %s is listening: KEDA on %s:%d, HTTP on %d%s",
             settings.server.mesh,
             host,
-            bound.grpc,
-            bound.http,
-            https,
+            bound_ports.grpc,
+            bound_ports.http,
+            https_suffix,
         )
         for target in settings.targets:
             logger.info("scaling Deployment %s directly, based on the load of topic %s", target.name, target.topic)
         for task in server.background_tasks:  # stop on a crash, rather than silently serving frozen values
-            task.add_done_callback(lambda _: stop.set())
-        await stop.wait()
+            task.add_done_callback(lambda _: shutdown_event.set())
+        await shutdown_event.wait()
         logger.info("shutting down the autoscaling service")
         return not any(task.done() for task in server.background_tasks)
     finally:

@@ -36,7 +36,7 @@ ReportsByInstance = Mapping[tuple[str, str], LoadReport]
 """Load reports by (service, instance ID)."""
 
 
-class SharedCounts(NamedTuple):
+class SharedQueueCounts(NamedTuple):
     """Message counts for the queues that all replicas of a workload consume.
 
     A count is None if it is unknown for any of those queues.
@@ -52,7 +52,7 @@ class SharedCounts(NamedTuple):
     """Message count by queue, for queues that deliver to one replica at a time."""
 
 
-UNKNOWN_COUNTS = SharedCounts(None, None, None)
+UNKNOWN_COUNTS = SharedQueueCounts(None, None, None)
 
 
 class MeshStats:
@@ -61,14 +61,14 @@ class MeshStats:
     Args:
         queues: Statistics of all broker queues; None if the broker did not respond.
         reports: The instances' load reports; None if the registry did not respond.
-        events: Statistics of the durable subscription queues, attributed to topics.
+        subscription_stats: Statistics of the durable subscription queues, attributed to topics.
     """
 
     def __init__(
         self,
         queues: Iterable[QueueStats] | None,
         reports: ReportsByInstance | None,
-        events: Iterable[AttributedStats] = (),
+        subscription_stats: Iterable[AttributedStats] = (),
     ) -> None:
         self.reports = reports
         self.has_queue_stats = queues is not None
@@ -78,31 +78,31 @@ class MeshStats:
         """Queues that belong to a single instance, by topic."""
         self.result_queues: dict[str, QueueStats] = {}
         """The results queue of each service."""
-        self.awaited_by: dict[str, str] = {}
+        self.waiting_service_by_topic: dict[str, str] = {}
         """Maps a topic to a service that is waiting for an instance of that topic before it starts."""
         self.other_queues: dict[str, QueueStats] = {}
         """Statistics of event logs and of queues and streams outside the mesh, by queue name."""
-        self.calls: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
+        self.call_stats_by_topic: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
         """Request-reply call statistics by target topic and calling instance."""
-        self.spooled: Counter[str] = Counter()
+        self.spooled_count_by_topic: Counter[str] = Counter()
         """Number of spooled messages by target topic."""
-        self.requeued: dict[str, dict[str, float]] = defaultdict(dict)
+        self.requeued_counts_by_topic: dict[str, dict[str, float]] = defaultdict(dict)
         """Cumulative requeued request-reply calls by topic and instance, including draining instances."""
         for queue in queues or ():
             self._add_queue(queue)
-        for topic_name, queue in events:
+        for topic_name, queue in subscription_stats:
             self.shared_queues[topic_name].append(queue)
         for (service, instance_id), report in (reports or {}).items():
             self._add_report(service, instance_id, report)
 
     def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
-        self.awaited_by |= dict.fromkeys(report.awaited_topics, service)
-        self.spooled.update(report.spooled)
-        for topic_name, counts in report.outbound.items():
-            self.calls[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
-        for topic_name, stats in report.inbound.items():
+        self.waiting_service_by_topic |= dict.fromkeys(report.awaited_topics, service)
+        self.spooled_count_by_topic.update(report.spooled_counts)
+        for topic_name, counts in report.outbound_stats.items():
+            self.call_stats_by_topic[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
+        for topic_name, stats in report.inbound_stats.items():
             if topic_name.rpartition(".v")[0] == service:
-                self.requeued[topic_name][f"{instance_id} {topic_name}"] = stats.requeued
+                self.requeued_counts_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats.requeued
 
     def _add_queue(self, queue: QueueStats) -> None:
         name = parse_queue_name(queue.queue)
@@ -114,23 +114,25 @@ class MeshStats:
             (self.instance_queues if is_broadcast_queue(queue.queue) else self.shared_queues)[name.topic].append(queue)
 
 
-def count_shared_messages(workload: Workload, mesh: MeshStats, external_queues: Iterable[str] = ()) -> SharedCounts:
+def count_shared_messages(
+    workload: Workload, mesh_stats: MeshStats, external_queues: Iterable[str] = ()
+) -> SharedQueueCounts:
     """Count the messages that the workload's replicas share.
 
     A topic without queues counts as empty, or as unknown if it has a ready instance.
 
     Args:
         workload: The workload to count for.
-        mesh: The statistics of the current sample.
+        mesh_stats: The statistics of the current sample.
         external_queues: Names of the non-meshq queues that the workload consumes.
     """
-    if not mesh.has_queue_stats:
+    if not mesh_stats.has_queue_stats:
         return UNKNOWN_COUNTS
-    queues = [queue for name in workload.served_topics for queue in mesh.shared_queues.get(name, ())]
+    queues = [queue for name in workload.served_topics for queue in mesh_stats.shared_queues.get(name, ())]
     if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
         return UNKNOWN_COUNTS
-    queues += [mesh.other_queues[name] for name in external_queues if name in mesh.other_queues]
-    return SharedCounts(
+    queues += [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
+    return SharedQueueCounts(
         _sum_if_known(queue.ready for queue in queues),
         _sum_if_known(queue.in_flight for queue in queues),
         None
@@ -141,50 +143,56 @@ def count_shared_messages(workload: Workload, mesh: MeshStats, external_queues: 
     )
 
 
-def describe_other_work(workload: Workload, mesh: MeshStats, external_queues: Iterable[str] = ()) -> str | None:
+def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queues: Iterable[str] = ()) -> str | None:
     """Describe any work, other than shared messages, that requires the workload to keep one instance.
 
     Args:
         workload: The workload to check.
-        mesh: The statistics of the current sample.
+        mesh_stats: The statistics of the current sample.
         external_queues: Names of the non-meshq queues that the workload consumes. Their messages cannot activate a
             workload, so consuming any counts as work.
 
     Returns:
         A description for the decision's reason; empty if there is no such work; None if unknown.
     """
-    if not mesh.has_queue_stats or mesh.reports is None:
+    if not mesh_stats.has_queue_stats or mesh_stats.reports is None:
         return None
     for name in workload.served_topics:
-        if service := mesh.awaited_by.get(name):
+        if service := mesh_stats.waiting_service_by_topic.get(name):
             return f"{service} is waiting for it to start"
-    queues_by_description = {"events are waiting for individual instances": mesh.instance_queues.get(workload.name, [])}
-    if workload.is_primary and workload.service in mesh.result_queues:
-        queues_by_description["results of its calls are waiting"] = [mesh.result_queues[workload.service]]
+    queues_by_description = {
+        "events are waiting for individual instances": mesh_stats.instance_queues.get(workload.name, [])
+    }
+    if workload.is_primary and workload.service in mesh_stats.result_queues:
+        queues_by_description["results of its calls are waiting"] = [mesh_stats.result_queues[workload.service]]
     for description, queues in queues_by_description.items():
         count = _sum_if_known((*(queue.ready for queue in queues), *(queue.in_flight for queue in queues)))
         if count != 0:
             return None if count is None else description
-    for log, copied in _iter_replay_progress(workload, mesh):
-        if log in mesh.other_queues and mesh.other_queues[log].ready != copied:
-            return None if mesh.other_queues[log].ready is None else f"{log} has events that were not replayed"
+    for log_queue, copied_count in _iter_replay_progress(workload, mesh_stats):
+        if log_queue in mesh_stats.other_queues and mesh_stats.other_queues[log_queue].ready != copied_count:
+            return (
+                None
+                if mesh_stats.other_queues[log_queue].ready is None
+                else f"{log_queue} has events that were not replayed"
+            )
     if any(item.load.in_flight for item in workload.instances):
         return "its instances have messages in flight"
-    reports = [mesh.reports.get((workload.service, item.id), LoadReport()) for item in workload.instances]
-    if any(any(item.spooled.values()) for item in reports):
+    reports = [mesh_stats.reports.get((workload.service, item.id), LoadReport()) for item in workload.instances]
+    if any(any(item.spooled_counts.values()) for item in reports):
         return "its instances have spooled messages to send"
-    if any(any(item.retrying.values()) for item in reports):
+    if any(any(item.retrying_counts.values()) for item in reports):
         return "messages are waiting for a retry"
     return next((f"it consumes the external queue {name}" for name in external_queues), "")
 
 
-def _iter_replay_progress(workload: Workload, mesh: MeshStats) -> Iterable[tuple[str, int]]:
+def _iter_replay_progress(workload: Workload, mesh_stats: MeshStats) -> Iterable[tuple[str, int]]:
     """Yield each event log that a subscription is replaying, with the number of events copied from it so far.
 
     Removed subscriptions are skipped, because they have no queue.
     """
-    reports = mesh.reports or {}
-    for queue in mesh.shared_queues.get(workload.name, ()):
+    reports = mesh_stats.reports or {}
+    for queue in mesh_stats.shared_queues.get(workload.name, ()):
         if (report := reports.get((workload.service, f":{queue.queue}"))) is not None:
             yield from report.replay_progress.items()
 

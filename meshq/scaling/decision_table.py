@@ -17,7 +17,7 @@ MAX_PAST_DECISIONS = 30
 
 
 @dataclass(slots=True)
-class _Row:
+class _TopicState:
     workload: Workload
     policy: ScalingPolicy
     sample: Sample
@@ -26,7 +26,7 @@ class _Row:
     decision: Decision = INITIAL_DECISION
     past_decisions: deque[DecisionRecord] = field(default_factory=lambda: deque(maxlen=MAX_PAST_DECISIONS))
     startup_times: StartupTimeTracker = field(default_factory=StartupTimeTracker)
-    activated: bool = False
+    was_activated: bool = False
     """Whether a message has scaled the topic from zero since the last sample."""
 
 
@@ -42,9 +42,9 @@ class DecisionTable:
 
     def __init__(self, get_policy: Callable[[Workload], ScalingPolicy], initially_zero: Collection[str] = ()) -> None:
         self._get_policy = get_policy
-        self._initially_zero = initially_zero
-        self._rows: dict[str, _Row] = {}
-        self._rows_by_served_topic: dict[str, list[_Row]] = {}
+        self._initially_zero_topics = initially_zero
+        self._rows: dict[str, _TopicState] = {}
+        self._rows_by_served_topic: dict[str, list[_TopicState]] = {}
         """For each topic, the rows of the workloads that consume its messages."""
 
     def get_startup_seconds(self, topic: str) -> float | None:
@@ -59,9 +59,13 @@ class DecisionTable:
             sample, policy = samples[workload.name], self._get_policy(workload)
             row = self._rows.get(workload.name)
             if row is None:
-                history = ScalingHistory(desired=0) if workload.name in self._initially_zero else EMPTY_HISTORY
-                row = _Row(workload, policy, sample, at_ms, history)
-            row.workload, row.policy, row.sample, row.at_ms, row.activated = workload, policy, sample, at_ms, False
+                history = (
+                    ScalingHistory(desired_replicas=0)
+                    if workload.name in self._initially_zero_topics
+                    else EMPTY_HISTORY
+                )
+                row = _TopicState(workload, policy, sample, at_ms, history)
+            row.workload, row.policy, row.sample, row.at_ms, row.was_activated = workload, policy, sample, at_ms, False
             row.history, row.decision = recommender.recommend(row.history, sample, policy)
             row.startup_times.record(sample.at, row.decision.desired, sample.ready)
             rows[workload.name] = row
@@ -76,12 +80,12 @@ class DecisionTable:
         Returns:
             The name of the first activated workload, or None if none was scaled to zero.
         """
-        inactive = [row for row in self._rows_by_served_topic.get(topic, ()) if not row.history.desired]
-        for row in inactive:
+        inactive_rows = [row for row in self._rows_by_served_topic.get(topic, ()) if not row.history.desired_replicas]
+        for row in inactive_rows:
             row.history, row.decision = recommender.activate(row.history, now, row.policy)
-            row.at_ms, row.activated = at_ms, True
+            row.at_ms, row.was_activated = at_ms, True
             row.startup_times.record(now, row.decision.desired, None)
-        return inactive[0].workload.name if inactive else None
+        return inactive_rows[0].workload.name if inactive_rows else None
 
     def record_decisions(self) -> None:
         """Add each topic's latest decision to its past decisions if the current or desired replica count changed.
@@ -118,14 +122,18 @@ class DecisionTable:
         A topic that was scaled from zero since the last sample keeps its decision, because the other replica may not
         have seen the activating message yet.
         """
-        changed = set()
-        for name, desired in desired_by_topic.items():
+        changed_topics = set()
+        for name, desired_replicas in desired_by_topic.items():
             row = self._rows.get(name)
-            if row is not None and not row.activated and (row.decision.desired != desired or row.decision.stale):
-                row.history = replace(row.history, desired=desired)
-                row.decision = build_adopted_decision(row.decision, desired)
-                changed.add(name)
-        return changed
+            if (
+                row is not None
+                and not row.was_activated
+                and (row.decision.desired != desired_replicas or row.decision.stale)
+            ):
+                row.history = replace(row.history, desired_replicas=desired_replicas)
+                row.decision = build_adopted_decision(row.decision, desired_replicas)
+                changed_topics.add(name)
+        return changed_topics
 
     def get_signal(self, topic: str) -> ScalingSignal | None:
         row = self._rows.get(topic)
@@ -138,7 +146,7 @@ class DecisionTable:
         return [_to_signal(row) for row in rows if service in (None, row.workload.service)]
 
 
-def _to_signal(row: _Row) -> ScalingSignal:
+def _to_signal(row: _TopicState) -> ScalingSignal:
     workload = row.workload
     return ScalingSignal(
         workload.service,

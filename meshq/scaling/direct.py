@@ -31,7 +31,7 @@ from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.signals import SignalSource
 from meshq.tasks import wait_for_event
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 TARGET_FORMAT = "<namespace>/<deployment>=<service>.v<major>"
 _TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:\s]+)(:.*)?", re.ASCII)
 _NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
@@ -58,7 +58,7 @@ def parse_target(text: str) -> ScaledDeployment:
     match = _TARGET_PATTERN.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:120]!r} is not a valid scaling target: expected {TARGET_FORMAT}")
-    namespace, deployment, topic, bounds = match.groups()
+    namespace, deployment, topic, bounds_suffix = match.groups()
     for name in (namespace, deployment):
         if len(name) > 253 or _NAME_PATTERN.fullmatch(name) is None:
             raise ValueError(f"{name[:80]!r} is not a valid namespace or Deployment name")
@@ -66,9 +66,9 @@ def parse_target(text: str) -> ScaledDeployment:
         validate_service_name(parse_topic(topic)[0])
     except InvalidNameError as error:
         raise ValueError(f"{text[:120]!r}: {error}") from error
-    if bounds:
+    if bounds_suffix:
         raise ValueError(
-            f"{text[:120]!r}: remove {bounds[:20]!r}, and set scale.min and scale.max in the service's route policy "
+            f"{text[:120]!r}: remove {bounds_suffix[:20]!r}, and set scale.min and scale.max in the service's route policy "
             "(`meshq route set SERVICE --file FILE`)"
         )
     return ScaledDeployment(namespace, deployment, topic)
@@ -82,9 +82,9 @@ def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:
     """
     targets = tuple(parse_target(part) for part in text.split(",") if part.strip())
     names = [target.name for target in targets]
-    duplicate = next((name for name in names if names.count(name) > 1), None)
-    if duplicate is not None:
-        raise ValueError(f"{duplicate} is listed twice, but a Deployment can be scaled by only one topic")
+    duplicate_name = next((name for name in names if names.count(name) > 1), None)
+    if duplicate_name is not None:
+        raise ValueError(f"{duplicate_name} is listed twice, but a Deployment can be scaled by only one topic")
     return targets
 
 
@@ -120,7 +120,7 @@ class DirectScaler:
         self._signals = signals
         self._cluster = cluster
         self._targets = targets
-        self._drains = drains
+        self._drain_tracker = drains
         self._last_replicas: dict[str, int] = {}
         """The replica count of each Deployment after the last reconciliation pass."""
         self._last_errors: dict[str, str] = {}
@@ -153,12 +153,12 @@ class DirectScaler:
         If any topics have new decisions, the pass covers only their Deployments and the Deployments whose topic has no
         scaling signal. Otherwise it covers all Deployments.
         """
-        changed, self._changed_topics = self._changed_topics, set()
+        changed_topics, self._changed_topics = self._changed_topics, set()
         self._change_event.clear()
         for target in self._targets:
             if not self._signals.is_leader:
                 self._last_replicas.clear()  # another leader may change the replica counts
-            elif not changed or target.topic in changed or self._signals.get_signal(target.topic) is None:
+            elif not changed_topics or target.topic in changed_topics or self._signals.get_signal(target.topic) is None:
                 await self._reconcile_target(target)
 
     def _on_change(self, topic: str) -> None:
@@ -178,7 +178,7 @@ class DirectScaler:
         except KubernetesApiError as error:
             if self._last_errors.get(target.name) != str(error):
                 self._last_errors[target.name] = str(error)
-                log.warning(
+                logger.warning(
                     "failed to scale Deployment %s: %s; retrying every %g s",
                     target.name,
                     error,
@@ -186,22 +186,22 @@ class DirectScaler:
                 )
         else:
             if self._last_errors.pop(target.name, None) is not None:
-                log.info("resumed scaling Deployment %s", target.name)
+                logger.info("resumed scaling Deployment %s", target.name)
 
-    async def _scale_to(self, target: ScaledDeployment, desired: int, stale: bool) -> None:
+    async def _scale_to(self, target: ScaledDeployment, desired_replicas: int, stale: bool) -> None:
         scale = await self._cluster.get_scale(target.namespace, target.deployment)
-        if stale and desired <= scale.replicas:
+        if stale and desired_replicas <= scale.replicas:
             return
         if scale.replicas != self._last_replicas.get(target.name):
             await self._on_external_change(target, scale.replicas)
-        plan = await self._plan(target, scale, desired)
-        for pod_instance in plan.to_drain:
+        plan = await self._plan_scaling_steps(target, scale, desired_replicas)
+        for pod_instance in plan.instances_to_drain:
             await self._drain(target, pod_instance)
         for pod, cost in plan.deletion_costs.items():
             await self._cluster.set_deletion_cost(target.namespace, pod, cost)
         if plan.replicas != scale.replicas:
             await self._cluster.set_replicas(target.namespace, target.deployment, plan.replicas, scale.resource_version)
-            log.info(
+            logger.info(
                 "scaled Deployment %s to %d replicas (previous=%d, topic=%s)",
                 target.name,
                 plan.replicas,
@@ -210,21 +210,23 @@ class DirectScaler:
             )
         self._last_replicas[target.name] = plan.replicas
 
-    async def _plan(self, target: ScaledDeployment, scale: DeploymentScale, desired: int) -> ScalingSteps:
-        pod_instances = self._drains.get_pod_instances(target.topic)
-        if desired >= scale.replicas and not any(instance.draining for instance in pod_instances):
-            return plan_without_drain(desired)
+    async def _plan_scaling_steps(
+        self, target: ScaledDeployment, scale: DeploymentScale, desired_replicas: int
+    ) -> ScalingSteps:
+        pod_instances = self._drain_tracker.get_pod_instances(target.topic)
+        if desired_replicas >= scale.replicas and not any(instance.draining for instance in pod_instances):
+            return plan_without_drain(desired_replicas)
         pods = await self._cluster.list_pods(target.namespace, scale.selector)
-        return plan_scaling(pods, pod_instances, scale.replicas, desired)
+        return plan_scaling(pods, pod_instances, scale.replicas, desired_replicas)
 
     async def _drain(self, target: ScaledDeployment, pod_instance: PodInstance) -> None:
         try:
-            await self._drains.start_drain(target.topic, pod_instance)
+            await self._drain_tracker.start_drain(target.topic, pod_instance)
         except RegistryUnavailableError as error:
             raise KubernetesApiError(
                 f"failed to request a drain of instance {pod_instance.id}, so no pod is removed: {error}"
             ) from error
-        log.info(
+        logger.info(
             "scaling down Deployment %s: draining instance %s (in_flight=%d)",
             target.name,
             pod_instance.id,
@@ -239,11 +241,13 @@ class DirectScaler:
         Raises:
             KubernetesApiError: Another autoscaler targets the Deployment, so the two would keep overwriting each other.
         """
-        expected = self._last_replicas.pop(target.name, None)
+        expected_replicas = self._last_replicas.pop(target.name, None)
         if conflict := await self._find_conflict(target):
             raise KubernetesApiError(conflict)
-        if expected is not None:
-            log.warning("Deployment %s was scaled externally from %d to %d replicas", target.name, expected, replicas)
+        if expected_replicas is not None:
+            logger.warning(
+                "Deployment %s was scaled externally from %d to %d replicas", target.name, expected_replicas, replicas
+            )
 
     async def _find_conflict(self, target: ScaledDeployment) -> str:
         """Return an error message if another autoscaler targets the Deployment, otherwise an empty string."""

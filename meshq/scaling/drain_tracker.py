@@ -8,7 +8,7 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.scaling.deployment import PodInstance
 from meshq.interfaces import Clock
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 DRAIN_TIMEOUT_SECONDS = 21 * 60.0
@@ -21,7 +21,7 @@ class _DrainProgress:
     """Time at which the drain was requested, or the instance was first seen draining."""
     first_heartbeat_ms: int | None = None
     """The timestamp of the instance's most recent heartbeat at the moment when it was first seen draining."""
-    overdue_logged: bool = False
+    is_timeout_logged: bool = False
     """Whether the warning that this drain timed out has already been logged."""
 
     def is_done(self, instance: Instance, now: float) -> bool:
@@ -39,9 +39,9 @@ class _DrainProgress:
                 and instance.last_seen_ms > self.first_heartbeat_ms
                 and not in_flight
             )
-        if in_flight and not self.overdue_logged:
-            self.overdue_logged = True
-            log.warning(
+        if in_flight and not self.is_timeout_logged:
+            self.is_timeout_logged = True
+            logger.warning(
                 "drain of instance %s timed out with %d messages in flight after %g min; "
                 "removing its pod, and the messages will be redelivered to other replicas",
                 instance.id,
@@ -72,15 +72,15 @@ class DrainTracker:
     """Drain progress by topic and (instance ID, generation)."""
 
     def get_pod_instances(self, topic: str) -> list[PodInstance]:
-        previous, now = self._drains.get(topic, {}), self.clock.monotonic()
+        previous_drains, now = self._drains.get(topic, {}), self.clock.monotonic()
         drains = self._drains[topic] = {}
         pod_instances = []
         for instance in self.get_instances(topic):
             if instance.state is InstanceState.DOWN:
                 continue
             key = instance.id, instance.generation
-            if key in previous or instance.commands.drain or instance.state is InstanceState.DRAINING:
-                drains[key] = previous.get(key) or _DrainProgress(now)
+            if key in previous_drains or instance.commands.drain or instance.state is InstanceState.DRAINING:
+                drains[key] = previous_drains.get(key) or _DrainProgress(now)
             host = instance.address.rpartition(":")[0].strip("[]")
             is_drained = key in drains and drains[key].is_done(instance, now)
             pod_instances.append(

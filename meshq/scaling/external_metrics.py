@@ -26,17 +26,17 @@ from meshq.scaling.label_selector import LabelRequirement, matches_selector, par
 from meshq.scaling.models import CamelCaseModel
 from meshq.scaling.signals import LABELS, SignalSource, describe_unknown_value, get_gauge_values, get_label_values
 
-GROUP = "external.metrics.k8s.io"
-VERSION = "v1beta1"
-GROUP_VERSION = f"{GROUP}/{VERSION}"
+API_GROUP = "external.metrics.k8s.io"
+API_VERSION = "v1beta1"
+GROUP_VERSION = f"{API_GROUP}/{API_VERSION}"
 
 _BASE_PATH = f"/apis/{GROUP_VERSION}"
 _KIND = "ExternalMetricValueList"
 _KUBERNETES_PATH = re.compile(r"/(apis|openapi)(/|\Z)")
 """Matches the URL paths that the kube-apiserver requests from an aggregated API server."""
-_REASONS = {400: "BadRequest", 404: "NotFound", 405: "MethodNotAllowed", 503: "ServiceUnavailable"}
+_REASON_BY_STATUS_CODE = {400: "BadRequest", 404: "NotFound", 405: "MethodNotAllowed", 503: "ServiceUnavailable"}
 
-METRICS = {
+GAUGE_BY_METRIC_NAME = {
     "meshq-desired-replicas": "desired_replicas",
     "meshq-waiting-messages": "ready_messages",
     "meshq-arrival-rate": "arrival_rate",
@@ -82,7 +82,7 @@ class StatusError(Exception):
 
     def __init__(self, code: int, message: str, details: dict[str, str] | None = None) -> None:
         super().__init__(message)
-        self.status = Status(message=message, reason=_REASONS[code], code=code, details=details)
+        self.status = Status(message=message, reason=_REASON_BY_STATUS_CODE[code], code=code, details=details)
 
 
 def add_routes(app: FastAPI, signals: SignalSource) -> None:
@@ -91,9 +91,9 @@ def add_routes(app: FastAPI, signals: SignalSource) -> None:
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
 
     async def discover(request: Request) -> dict[str, Any]:
-        return _DISCOVERY[request.scope["route"].path.rstrip("/")]
+        return _DISCOVERY_DOCUMENTS[request.scope["route"].path.rstrip("/")]
 
-    for path in _DISCOVERY:  # Kubernetes clients differ in whether they append a slash
+    for path in _DISCOVERY_DOCUMENTS:  # Kubernetes clients differ in whether they append a slash
         router.get(path, include_in_schema=False)(discover)
         router.get(f"{path}/", include_in_schema=False)(discover)
 
@@ -130,9 +130,11 @@ def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -
     Raises:
         StatusError: The selector is invalid (400), the metric does not exist (404) or a value is unavailable (503).
     """
-    if metric not in METRICS:
-        details = {"name": metric[:100], "group": GROUP, "kind": "externalmetrics"}
-        raise StatusError(404, f"{metric[:100]!r} is not a meshq metric; choose from {', '.join(METRICS)}", details)
+    if metric not in GAUGE_BY_METRIC_NAME:
+        details = {"name": metric[:100], "group": API_GROUP, "kind": "externalmetrics"}
+        raise StatusError(
+            404, f"{metric[:100]!r} is not a meshq metric; choose from {', '.join(GAUGE_BY_METRIC_NAME)}", details
+        )
     try:
         selector = parse_label_selector(label_selector)
     except ValueError as error:
@@ -141,16 +143,16 @@ def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -
     for signal in signals.list_signals():
         metric_labels = dict(zip(LABELS, get_label_values(signal), strict=True))
         if matches_selector(selector, metric_labels):
-            value = get_gauge_values(signal).get(METRICS[metric])
+            value = get_gauge_values(signal).get(GAUGE_BY_METRIC_NAME[metric])
             if value is None:
                 raise StatusError(503, f"{metric} is unknown for {describe_unknown_value(signals, signal)}")
             items.append(
                 _build_metric_value(metric, metric_labels, datetime.fromtimestamp(signal.at_ms // 1000, UTC), value)
             )
-    if not items and METRICS[metric] == "desired_replicas":
-        required = _required_labels(selector)
-        if (name := _topic_from_labels(required)) and needs_first_start(signals, name):
-            items.append(_build_metric_value(metric, required, datetime.now(UTC).replace(microsecond=0), 1))
+    if not items and GAUGE_BY_METRIC_NAME[metric] == "desired_replicas":
+        required_labels = _get_required_labels(selector)
+        if (name := _topic_from_labels(required_labels)) and needs_first_start(signals, name):
+            items.append(_build_metric_value(metric, required_labels, datetime.now(UTC).replace(microsecond=0), 1))
     if not items and signals.error:
         raise StatusError(503, signals.error)
     return items
@@ -164,29 +166,31 @@ def _build_metric_value(
     )
 
 
-def _required_labels(selector: Sequence[LabelRequirement]) -> dict[str, str]:
+def _get_required_labels(selector: Sequence[LabelRequirement]) -> dict[str, str]:
     """Return the selector's labels if it requires exactly one value for each key, otherwise an empty dict."""
-    required = {
+    required_labels = {
         requirement.key: min(requirement.values)
         for requirement in selector
         if requirement.values and len(requirement.values) == 1
     }
-    return required if len(required) == len(selector) and matches_selector(selector, required) else {}
+    return (
+        required_labels if len(required_labels) == len(selector) and matches_selector(selector, required_labels) else {}
+    )
 
 
-def _topic_from_labels(required: Mapping[str, str]) -> str:
+def _topic_from_labels(required_labels: Mapping[str, str]) -> str:
     """Return the topic or service name that the labels identify, or "" if no scaling signal can have those labels."""
     try:
-        if "topic" in required:
-            service, major = parse_topic(required["topic"])
-        elif "version" in required:
-            service, major = required.get("service", ""), parse_major(required["version"])
+        if "topic" in required_labels:
+            service, major = parse_topic(required_labels["topic"])
+        elif "version" in required_labels:
+            service, major = required_labels.get("service", ""), parse_major(required_labels["version"])
         else:
-            return validate_service_name(required["service"]) if required.keys() == {"service"} else ""
+            return validate_service_name(required_labels["service"]) if required_labels.keys() == {"service"} else ""
         name = topic_name(validate_service_name(service), major)
     except InvalidNameError:
         return ""
-    return name if required.items() <= set(zip(LABELS, (service, str(major), name), strict=True)) else ""
+    return name if required_labels.items() <= set(zip(LABELS, (service, str(major), name), strict=True)) else ""
 
 
 def format_quantity(value: float) -> str:
@@ -195,11 +199,11 @@ def format_quantity(value: float) -> str:
     return f"{thousandths}m" if thousandths % 1000 else str(thousandths // 1000)
 
 
-_VERSION_INFO = {"groupVersion": GROUP_VERSION, "version": VERSION}
-_GROUP_INFO = {"name": GROUP, "versions": [_VERSION_INFO], "preferredVersion": _VERSION_INFO}
-_DISCOVERY: dict[str, dict[str, Any]] = {
+_VERSION_INFO = {"groupVersion": GROUP_VERSION, "version": API_VERSION}
+_GROUP_INFO = {"name": API_GROUP, "versions": [_VERSION_INFO], "preferredVersion": _VERSION_INFO}
+_DISCOVERY_DOCUMENTS: dict[str, dict[str, Any]] = {
     "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": [_GROUP_INFO]},
-    f"/apis/{GROUP}": {"kind": "APIGroup", "apiVersion": "v1", **_GROUP_INFO},
+    f"/apis/{API_GROUP}": {"kind": "APIGroup", "apiVersion": "v1", **_GROUP_INFO},
     _BASE_PATH: {
         "kind": "APIResourceList",
         "apiVersion": "v1",

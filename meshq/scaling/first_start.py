@@ -25,15 +25,17 @@ def needs_first_start(signals: SignalSource, topic: str, *, only_from_zero: bool
             waiting for running instances to register again.
     """
     # A registry that has just become available may have lost its data, and instances need time to register again.
-    available_for = signals.registry_available_for
-    needed = available_for is not None and (only_from_zero or available_for >= REREGISTRATION_WINDOW_SECONDS)
-    if needed:
-        _log_once(topic)
-    return needed
+    registry_available_seconds = signals.registry_available_for
+    is_needed = registry_available_seconds is not None and (
+        only_from_zero or registry_available_seconds >= REREGISTRATION_WINDOW_SECONDS
+    )
+    if is_needed:
+        _log_first_start_once(topic)
+    return is_needed
 
 
 @lru_cache(maxsize=1000)
-def _log_once(topic: str) -> None:
+def _log_first_start_once(topic: str) -> None:
     logger.warning(
         "%s is not in the registry; requesting one replica so that it can register and subscribe. "
         "If it is already running, correct the service name and version in its autoscaler",

@@ -23,34 +23,36 @@ class Readiness(BaseModel):
     leader: str | None
 
 
-def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metrics_type: str) -> FastAPI:
-    """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_type`."""
+def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metrics_content_type: str) -> FastAPI:
+    """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_content_type`."""
     app = web.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(web.deny_by_default)])
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
-    errors: dict[int | str, Any] = {"default": {"description": "An error", "content": {"application/problem+json": {}}}}
+    error_responses: dict[int | str, Any] = {
+        "default": {"description": "An error", "content": {"application/problem+json": {}}}
+    }
     is_ready = False
 
-    @router.get("/v1/scale", responses=errors)
+    @router.get("/v1/scale", responses=error_responses)
     async def list_decisions() -> list[ScaleStatus]:
         """Return the desired replica count of every major version, or 503 if there are no statistics yet."""
-        latest = signals.list_signals()
-        if not latest and signals.error:
+        latest_signals = signals.list_signals()
+        if not latest_signals and signals.error:
             raise problem_error(Code.UNAVAILABLE, signals.error)
-        return [build_status(signal) for signal in latest]
+        return [build_status(signal) for signal in latest_signals]
 
-    @router.get("/v1/scale/{service:path}", responses=errors)
+    @router.get("/v1/scale/{service:path}", responses=error_responses)
     async def explain_decisions(service: str) -> list[ScaleExplanation]:
         """Return the scaling decision and its inputs for each major version of a service, or 404 if it is unknown."""
-        latest = signals.list_service_signals(service)
-        if not latest:
+        latest_signals = signals.list_service_signals(service)
+        if not latest_signals:
             code = Code.UNAVAILABLE if signals.error else Code.UNKNOWN_SERVICE
             raise problem_error(code, describe_missing_signal(signals, service[:60], None))
-        return [build_explanation(signal) for signal in latest]
+        return [build_explanation(signal) for signal in latest_signals]
 
     @router.get("/metrics", response_class=PlainTextResponse)
     async def metrics() -> Response:
         """Return the scaling decisions as Prometheus gauges."""
-        return Response(render_metrics(), media_type=metrics_type)
+        return Response(render_metrics(), media_type=metrics_content_type)
 
     @router.get("/livez", response_class=PlainTextResponse)
     async def liveness() -> str:

@@ -62,7 +62,7 @@ def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
     """
     values = {key.removesuffix(FROM_ENV_SUFFIX): text for key, value in metadata.items() if (text := value.strip())}
     reader = MappingReader(values, tuple(values), "{service: orders}")
-    reader.errors += [(key[:40], error) for key in metadata if (error := _key_error(key))]
+    reader.errors += [(key[:40], error) for key in metadata if (error := _describe_key_error(key))]
     if "service" not in values:
         reader.errors.append(("service", "is required: the name of a service, such as orders"))
     trigger = Trigger(
@@ -73,19 +73,19 @@ def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
     return trigger
 
 
-def _key_error(key: str) -> str:
+def _describe_key_error(key: str) -> str:
     """Return an error message if a trigger key belongs in the scaling policy or is misspelled, else "".
 
     Other unknown keys are allowed, because they may be KEDA's own.
     """
     key = key.removesuffix(FROM_ENV_SUFFIX)
-    similar = get_close_matches(key.lower(), TRIGGER_KEYS + POLICY_KEYS, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
-    if key in TRIGGER_KEYS or not similar:
+    similar_keys = get_close_matches(key.lower(), TRIGGER_KEYS + POLICY_KEYS, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
+    if key in TRIGGER_KEYS or not similar_keys:
         return ""
-    if similar[0] in TRIGGER_KEYS:
-        return f"is not a key of this trigger; did you mean {similar[0]}?"
+    if similar_keys[0] in TRIGGER_KEYS:
+        return f"is not a key of this trigger; did you mean {similar_keys[0]}?"
     return (
-        f"belongs to the scaling policy. Remove it from the trigger and set scale.{similar[0]} in the service's route "
+        f"belongs to the scaling policy. Remove it from the trigger and set scale.{similar_keys[0]} in the service's route "
         "policy (`meshq route set SERVICE --file FILE`)"
     )
 
@@ -113,16 +113,16 @@ class KedaScaler:
         An entry exists only while a `watch_activity` stream is waiting for it.
         """
         self._closing = False
-        self._unwatch = signals.on_change(self._on_change)
+        self._unsubscribe_from_changes = signals.on_change(self._on_change)
 
     def close(self) -> None:
         """End all `watch_activity` streams."""
         if self._closing:
             return
         self._closing = True
-        self._unwatch()
-        for changed in self._change_events.values():
-            changed.set()
+        self._unsubscribe_from_changes()
+        for change_event in self._change_events.values():
+            change_event.set()
 
     def validate_metadata(self, metadata: Mapping[str, str]) -> None:
         """Validate a trigger's metadata. Nothing is returned, because the metric spec is the same for every trigger."""
@@ -153,25 +153,27 @@ class KedaScaler:
         Nothing is yielded while the desired replica count is unknown.
         """
         trigger = parse_trigger(metadata)
-        last_sent: bool | None = None
+        last_sent_is_active: bool | None = None
         while not self._closing:
             # Get the event before reading the signal, so that a change in between is not missed.
-            changed = self._change_events.setdefault(trigger.service, asyncio.Event())
+            change_event = self._change_events.setdefault(trigger.service, asyncio.Event())
             if (signal := self._signals.get_signal(trigger.topic)) is not None:
-                active = _is_active(signal)
-                if active is not None and (active is not last_sent or _is_awaiting_first_replica(signal)):
-                    last_sent = active
-                    yield active
+                is_active = _is_active(signal)
+                if is_active is not None and (
+                    is_active is not last_sent_is_active or _is_awaiting_first_replica(signal)
+                ):
+                    last_sent_is_active = is_active
+                    yield is_active
             elif needs_first_start(self._signals, trigger.topic, only_from_zero=True):
-                last_sent = True
+                last_sent_is_active = True
                 yield True
             await wait_for_event(
-                changed, SAMPLE_INTERVAL_SECONDS if signal is None else None
+                change_event, SAMPLE_INTERVAL_SECONDS if signal is None else None
             )  # a topic without a signal reports no changes
 
     def _on_change(self, topic_name: str) -> None:
-        if changed := self._change_events.pop(topic_name.partition(".")[0], None):
-            changed.set()
+        if change_event := self._change_events.pop(topic_name.partition(".")[0], None):
+            change_event.set()
 
 
 def _is_active(signal: ScalingSignal) -> bool | None:

@@ -6,15 +6,15 @@ from typing import NamedTuple
 
 MAX_SELECTOR_LENGTH = 4096
 
-_KEY = r"(?:[a-zA-Z0-9.-]{1,253}/)?[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
-_VALUE = r"(?:[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?)?"
-_REQUIREMENT = re.compile(
-    rf"\s*(?:(?P<absent>!)\s*(?P<missing>{_KEY})"
-    rf"|(?P<key>{_KEY})(?:\s*(?P<compare>==|!=|=)\s*(?P<value>{_VALUE})|\s+(?P<set>in|notin)\s*\((?P<values>[^()]*)\))?)"
+_LABEL_KEY_REGEX = r"(?:[a-zA-Z0-9.-]{1,253}/)?[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
+_LABEL_VALUE_REGEX = r"(?:[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?)?"
+_REQUIREMENT_PATTERN = re.compile(
+    rf"\s*(?:(?P<absent>!)\s*(?P<missing>{_LABEL_KEY_REGEX})"
+    rf"|(?P<key>{_LABEL_KEY_REGEX})(?:\s*(?P<compare>==|!=|=)\s*(?P<value>{_LABEL_VALUE_REGEX})|\s+(?P<set>in|notin)\s*\((?P<values>[^()]*)\))?)"
     r"\s*(?:,|\Z)",
     re.ASCII,
 )
-_VALUE_PATTERN = re.compile(_VALUE, re.ASCII)
+_VALUE_PATTERN = re.compile(_LABEL_VALUE_REGEX, re.ASCII)
 
 
 class LabelRequirement(NamedTuple):
@@ -49,7 +49,7 @@ def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
         return ()
     requirements, position, has_more = [], 0, True
     while has_more:
-        match = _REQUIREMENT.match(text, position)
+        match = _REQUIREMENT_PATTERN.match(text, position)
         if match is None:
             raise ValueError(
                 f"{text[position : position + 60]!r} is not a label selector such as service=orders,version in (1,2)"
@@ -64,8 +64,8 @@ def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
         return LabelRequirement(match["missing"], None, negated=True)
     if match["set"]:
         allowed_values = frozenset(value.strip() for value in match["values"].split(","))
-        if invalid := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
-            raise ValueError(f"{invalid[0][:60]!r} is not a valid label value")
+        if invalid_values := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
+            raise ValueError(f"{invalid_values[0][:60]!r} is not a valid label value")
         return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
     if match["compare"]:
         return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")

@@ -16,14 +16,16 @@ API_SERVICE = "v1beta1.external.metrics.k8s.io"
 COMMENT_WIDTH = 110
 
 # The Kubernetes versions in which an HPA feature became available behind a feature gate, or enabled by default.
-TOLERANCE_ALPHA, TOLERANCE_ENABLED, SCALE_TO_ZERO_ENABLED = (1, 33), (1, 35), (1, 37)
+TOLERANCE_ALPHA_VERSION, TOLERANCE_ENABLED_VERSION, SCALE_TO_ZERO_ENABLED_VERSION = (1, 33), (1, 35), (1, 37)
 
 _LABEL_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _SERVICE_PATTERN = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _ADDRESS_PATTERN = re.compile(r"([a-z0-9.-]{1,253}|\[[0-9a-f:.]+\]):([0-9]{1,5})", re.ASCII)
 _KUBERNETES_VERSION_PATTERN = re.compile(r"v?(1)\.([0-9]{1,3})(\..*)?", re.ASCII)
 _YAML_KEYWORDS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
-_OMIT_REPLICAS = "Omit `replicas` from the Deployment's manifest, or each `kubectl apply` resets the replica count."
+_OMIT_REPLICAS_NOTE = (
+    "Omit `replicas` from the Deployment's manifest, or each `kubectl apply` resets the replica count."
+)
 
 
 class ManifestOptionError(ValueError):
@@ -65,7 +67,7 @@ class ManifestOptions:
         return f"meshq-{self.service}" if self.major is None else f"meshq-{self.service}-v{self.major}"
 
     @property
-    def workload(self) -> str:
+    def workload_description(self) -> str:
         """A description of the Deployment and the service version that it runs, for manifest comments."""
         version = self.service if self.major is None else topic_name(self.service, self.major)
         return f"Deployment {self.namespace}/{self.deployment} ({version})"
@@ -161,13 +163,13 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
     if options.major is None:
         raise ManifestOptionError("--version", f"specify the major version that {options.deployment} runs: --version 2")
     header = _format_header(
-        f"Permissions for `meshq signals` to scale {options.workload} directly.",
+        f"Permissions for `meshq signals` to scale {options.workload_description} directly.",
         "Set this variable for `meshq signals` (separate Deployments with commas): "
         f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={topic_name(options.service, options.major)}",
         _policy_hint(options),
         "To scale down, it drains the least busy instances and marks their pods for deletion when they are idle.",
         "It does not scale a Deployment that an HPA or a ScaledObject also targets.",
-        _OMIT_REPLICAS,
+        _OMIT_REPLICAS_NOTE,
     )
     rules = f"""\
 - apiGroups: [apps]
@@ -189,11 +191,11 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
 
 def _render_scaled_object(options: ManifestOptions) -> str:
     header = _format_header(
-        f"KEDA scales {options.workload} to the replica count that meshq computes.",
+        f"KEDA scales {options.workload_description} to the replica count that meshq computes.",
         _policy_hint(options),
         f"Apply this once `meshq signals` is reachable at {options.scaler_address}. Otherwise KEDA may create and keep "
         f"an HPA for 80 % CPU (keda#7729); delete the HPA keda-hpa-{options.name} to have it recreated.",
-        _OMIT_REPLICAS,
+        _OMIT_REPLICAS_NOTE,
         f"No other autoscaler may target {options.deployment}: no HPA, other ScaledObject or direct scaling.",
         "`fallback` is omitted on purpose. While its statistics are stale, meshq returns UNAVAILABLE and KEDA keeps "
         "the replica count; a fallback would replace it with a fixed number. A fallback does not apply when meshq is "
@@ -238,13 +240,13 @@ def _render_hpa(options: ManifestOptions) -> str:
     selector = quote(",".join(f"{label}={value}" for label, value in options.labels.items()))
     path = f"/apis/external.metrics.k8s.io/v1beta1/namespaces/{options.namespace}/{METRIC}?labelSelector={selector}"
     header = _format_header(
-        f"An HPA scales {options.workload} to the replica count that meshq computes.",
+        f"An HPA scales {options.workload_description} to the replica count that meshq computes.",
         _policy_hint(options),
         "It queries the External Metrics API, which has one server per cluster. If KEDA is installed, KEDA is that "
         "server: use --for keda. If there is none, --with-apiservice registers `meshq signals`.",
         "While its statistics are stale, meshq returns 503 and the HPA keeps the replica count.",
         f"To read the metric: kubectl get --raw '{path}'",
-        _OMIT_REPLICAS,
+        _OMIT_REPLICAS_NOTE,
         "Without --version, the HPA adds up all major versions. Specify it if each version has its own Deployment."
         if options.major is None
         else "",
@@ -282,46 +284,48 @@ spec:
 def _render_min_replicas(options: ManifestOptions) -> str:
     if options.min:
         return f"minReplicas: {options.min}\n"
-    if options.scale_to_zero or options.kubernetes >= SCALE_TO_ZERO_ENABLED:
-        delay = "Scaling from zero takes up to 15 s, the HPA's polling interval. KEDA and direct scaling do not wait."
-        return f"{_format_comment(delay)}minReplicas: 0\n"
-    gate = "0 needs the feature gate HPAScaleToZero, which is disabled by default before Kubernetes 1.37."
+    if options.scale_to_zero or options.kubernetes >= SCALE_TO_ZERO_ENABLED_VERSION:
+        delay_note = (
+            "Scaling from zero takes up to 15 s, the HPA's polling interval. KEDA and direct scaling do not wait."
+        )
+        return f"{_format_comment(delay_note)}minReplicas: 0\n"
+    feature_gate_note = "0 needs the feature gate HPAScaleToZero, which is disabled by default before Kubernetes 1.37."
     if options.min == 0:
         raise ManifestOptionError(
-            "--min", f"{gate} Add --scale-to-zero if it is enabled, or use --for keda or --for direct"
+            "--min", f"{feature_gate_note} Add --scale-to-zero if it is enabled, or use --for keda or --for direct"
         )
-    return f"{_format_comment(gate)}minReplicas: 1\n"
+    return f"{_format_comment(feature_gate_note)}minReplicas: 1\n"
 
 
 def _render_behavior(options: ManifestOptions) -> str:
     """Render the HPA's `behavior` section, which turns off its stabilization, tolerance and scaling rate limits."""
-    ignored = "a change of 10 % or less is ignored, such as one replica more or less above 10"
-    if options.kubernetes >= TOLERANCE_ENABLED:
-        advice = f"Without a tolerance of 0, {ignored}."
-    elif options.kubernetes >= TOLERANCE_ALPHA:
+    tolerance_effect_text = "a change of 10 % or less is ignored, such as one replica more or less above 10"
+    if options.kubernetes >= TOLERANCE_ENABLED_VERSION:
+        advice = f"Without a tolerance of 0, {tolerance_effect_text}."
+    elif options.kubernetes >= TOLERANCE_ALPHA_VERSION:
         advice = (
             "WARNING: in Kubernetes 1.33 and 1.34, `tolerance` needs the feature gate HPAConfigurableTolerance. "
-            f"Without it, the field is dropped and {ignored}."
+            f"Without it, the field is dropped and {tolerance_effect_text}."
         )
     else:
         advice = (
-            f"WARNING: Kubernetes before 1.33 has no `tolerance`, so {ignored}. Run kube-controller-manager with "
+            f"WARNING: Kubernetes before 1.33 has no `tolerance`, so {tolerance_effect_text}. Run kube-controller-manager with "
             "--horizontal-pod-autoscaler-tolerance=0, or use --for direct."
         )
-    tolerance = '  tolerance: "0"\n' if options.kubernetes >= TOLERANCE_ALPHA else ""
+    tolerance_line = '  tolerance: "0"\n' if options.kubernetes >= TOLERANCE_ALPHA_VERSION else ""
     return f"""\
 # meshq has its own stabilization window. The HPA's default would delay scaling down by another 5 min.
 {_format_comment(advice)}\
 scaleUp:
   stabilizationWindowSeconds: 0
-{tolerance}\
+{tolerance_line}\
   policies: # in one step; the default adds 4 pods or doubles them every 15 s
   - type: Pods
     value: {options.max_replicas}
     periodSeconds: 15
 scaleDown:
   stabilizationWindowSeconds: 0
-{tolerance}\
+{tolerance_line}\
   policies:
   - type: Percent
     value: 100
@@ -335,8 +339,8 @@ def _render_api_service(server: ObjectRef) -> str:
         f"`meshq install` creates the Service {server.namespace}/{server.name}. Its port 443 is open only if "
         "MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY are set.",
     )
-    read_metrics = '- apiGroups: [external.metrics.k8s.io]\n  resources: ["*"]\n  verbs: [get, list]\n'
-    read_api_service = f"""\
+    read_metrics_rules = '- apiGroups: [external.metrics.k8s.io]\n  resources: ["*"]\n  verbs: [get, list]\n'
+    read_api_service_rules = f"""\
 - apiGroups: [apiregistration.k8s.io]
   resources: [apiservices]
   resourceNames: [{API_SERVICE}]
@@ -362,18 +366,18 @@ spec:
     port: 443
 ---
 # Lets the HPA controller read external metrics. Many clusters already allow this.
-{_render_rbac("meshq-external-metrics", read_metrics, ObjectRef("horizontal-pod-autoscaler", "kube-system"))}\
+{_render_rbac("meshq-external-metrics", read_metrics_rules, ObjectRef("horizontal-pod-autoscaler", "kube-system"))}\
 ---
 # Lets `meshq signals` check which Service serves the External Metrics API.
-{_render_rbac("meshq-signals", read_api_service, server)}"""
+{_render_rbac("meshq-signals", read_api_service_rules, server)}"""
 
 
 def _render_rbac(role: str, rules: str, account: ObjectRef, namespace: str = "") -> str:
     """Render a Role and RoleBinding in `namespace`, or their cluster-wide equivalents if it is empty."""
-    scope, namespace_line = ("", f"  namespace: {_format_scalar(namespace)}\n") if namespace else ("Cluster", "")
+    kind_prefix, namespace_line = ("", f"  namespace: {_format_scalar(namespace)}\n") if namespace else ("Cluster", "")
     return f"""\
 apiVersion: rbac.authorization.k8s.io/v1
-kind: {scope}Role
+kind: {kind_prefix}Role
 metadata:
   name: {role}
 {namespace_line}\
@@ -381,13 +385,13 @@ rules:
 {rules}\
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: {scope}RoleBinding
+kind: {kind_prefix}RoleBinding
 metadata:
   name: {role}
 {namespace_line}\
 roleRef:
   apiGroup: rbac.authorization.k8s.io
-  kind: {scope}Role
+  kind: {kind_prefix}Role
   name: {role}
 subjects:
 - kind: ServiceAccount

@@ -79,14 +79,16 @@ def build_status(signal: ScalingSignal) -> ScaleStatus:
 
 def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
     sample, decision = signal.sample, signal.decision
-    parts = (sample.dequeued, sample.waiting, sample.in_flight)
+    arrival_count_parts = (sample.dequeued, sample.waiting, sample.in_flight)
     return ScaleExplanation(
         **dict(build_status(signal)),
         limited_by=decision.limited_by,
         oldest_age_is_bound=sample.age_is_upper_bound,
         policy=policy_as_json(signal.policy),
         counts=ScaleCounts(
-            arrived=None if sample.counted_at is None or None in parts else sum(part or 0 for part in parts),
+            arrived=None
+            if sample.counted_at is None or None in arrival_count_parts
+            else sum(part or 0 for part in arrival_count_parts),
             handled=sample.handled,
             busy_seconds=sample.busy_seconds,
             busy_squares=sample.busy_squares,

@@ -30,7 +30,7 @@ class OnDemandSampler:
         self._tasks = BackgroundTasks()
         self._last_request_at = 0.0
         self._sampling_task: asyncio.Task[None] | None = None
-        self._ready = asyncio.Event()
+        self._samples_ready_event = asyncio.Event()
         """An event that is set once `MIN_SAMPLES` samples have been taken, or when sampling stops before that."""
 
     async def get_rows(self, service: str | None) -> list[dict[str, Any]]:
@@ -44,10 +44,10 @@ class OnDemandSampler:
         self._last_request_at = self._clock.monotonic()
         if not self._already_running:
             if self._sampling_task is None or self._sampling_task.done():
-                self._ready = ready = asyncio.Event()
+                self._samples_ready_event = samples_ready_event = asyncio.Event()
                 self._sampling_task = self._tasks.start(self._sample_until_idle(), "sample the queues")
-                self._sampling_task.add_done_callback(lambda _: ready.set())
-            await self._ready.wait()
+                self._sampling_task.add_done_callback(lambda _: samples_ready_event.set())
+            await self._samples_ready_event.wait()
         sampler = self._sampler
         signals = sampler.list_signals() if service is None else sampler.list_service_signals(service)
         if not signals and sampler.error:
@@ -58,10 +58,10 @@ class OnDemandSampler:
         await self._tasks.close()
 
     async def _sample_until_idle(self) -> None:
-        samples = 0
+        sample_count = 0
         while self._clock.monotonic() - self._last_request_at < IDLE_TIMEOUT_SECONDS:
             await self._sampler.evaluate()
-            samples += 1
-            if samples == MIN_SAMPLES:
-                self._ready.set()
+            sample_count += 1
+            if sample_count == MIN_SAMPLES:
+                self._samples_ready_event.set()
             await asyncio.sleep(self._sampler.interval)

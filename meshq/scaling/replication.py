@@ -15,7 +15,7 @@ from typing import NamedTuple
 from meshq.core.scaling.model import STALE_AFTER_SECONDS
 from meshq.interfaces import BROADCAST_START, BroadcastChannel, Clock, Registry, RegistryUnavailableError
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 MAX_INHERITED_AGE_SECONDS = 600.0
 """A new replica ignores broadcast decisions that are older than this."""
@@ -31,10 +31,10 @@ class DecisionBroadcast(NamedTuple):
     """Mesh time at which the sender began sampling."""
     sender: str
     at_ms: int
-    desired: DesiredReplicas
+    desired_by_topic: DesiredReplicas
 
     @property
-    def rank(self) -> tuple[int, str]:
+    def seniority_rank(self) -> tuple[int, str]:
         """A sort key that puts the replica that has been sampling longest first. The others follow that replica."""
         return self.sampling_since_ms, self.sender
 
@@ -53,14 +53,14 @@ class DecisionReplicator:
         self._registry = registry
         self._clock = clock
         self._name = name
-        self._publishes = publishes
+        self._should_publish = publishes
         self._sampling_since_ms: int | None = None
         self._last_sample_ms = 0
         self._last_broadcast: DecisionBroadcast | None = None
         """The last broadcast from another replica."""
         self._last_broadcast_at = 0.0
         """Local monotonic time at which `_last_broadcast` was published."""
-        self._position = ""
+        self._stream_position = ""
 
     def on_sample(self) -> None:
         """Record that a sample is being taken.
@@ -81,17 +81,17 @@ class DecisionReplicator:
         if self._sampling_since_ms == self._last_sample_ms:  # this is the first sample
             return broadcast if self._clock.mesh_ms() - broadcast.at_ms <= MAX_INHERITED_AGE_SECONDS * 1000 else None
         is_stale = self._clock.monotonic() - self._last_broadcast_at > STALE_AFTER_SECONDS
-        return None if is_stale or broadcast.rank > (self._sampling_since_ms, self._name) else broadcast
+        return None if is_stale or broadcast.seniority_rank > (self._sampling_since_ms, self._name) else broadcast
 
-    async def publish(self, desired: DesiredReplicas) -> None:
+    async def publish(self, desired_by_topic: DesiredReplicas) -> None:
         """Broadcast the desired replica counts, unless this autoscaler replica is using another replica's decisions."""
-        if not self._publishes or self._sampling_since_ms is None or self.followed_broadcast is not None:
+        if not self._should_publish or self._sampling_since_ms is None or self.followed_broadcast is not None:
             return
-        broadcast = DecisionBroadcast(self._sampling_since_ms, self._name, self._clock.mesh_ms(), desired)
+        broadcast = DecisionBroadcast(self._sampling_since_ms, self._name, self._clock.mesh_ms(), desired_by_topic)
         try:
             await self._registry.broadcast(BroadcastChannel.SCALING_DECISIONS, [_encode_broadcast(broadcast)])
         except RegistryUnavailableError as error:
-            log.debug("failed to broadcast decisions to other replicas: %s", error)
+            logger.debug("failed to broadcast decisions to other replicas: %s", error)
 
     async def receive(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for another replica's broadcast, and return whether one arrived.
@@ -99,9 +99,9 @@ class DecisionReplicator:
         Raises:
             RegistryUnavailableError: The registry is unreachable.
         """
-        is_first_read = not self._position
-        self._position, payloads = await self._registry.read_broadcasts(
-            BroadcastChannel.SCALING_DECISIONS, self._position or BROADCAST_START, timeout
+        is_first_read = not self._stream_position
+        self._stream_position, payloads = await self._registry.read_broadcasts(
+            BroadcastChannel.SCALING_DECISIONS, self._stream_position or BROADCAST_START, timeout
         )
         broadcast = _decode_broadcast(payloads[-1]) if payloads else None
         if broadcast is None or broadcast.sender == self._name:
@@ -120,9 +120,9 @@ def _encode_broadcast(broadcast: DecisionBroadcast) -> str:
 def _decode_broadcast(text: str) -> DecisionBroadcast | None:
     """Decode a broadcast, or return None if it is malformed or from another version of meshq."""
     try:
-        sampling_since_ms, sender, at_ms, desired = json.loads(text)
+        sampling_since_ms, sender, at_ms, desired_by_topic = json.loads(text)
         return DecisionBroadcast(
-            sampling_since_ms, sender, at_ms, {topic: int(count) for topic, count in desired.items()}
+            sampling_since_ms, sender, at_ms, {topic: int(count) for topic, count in desired_by_topic.items()}
         )
     except (ValueError, TypeError, AttributeError):
         return None

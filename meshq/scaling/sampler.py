@@ -72,8 +72,8 @@ class Sampler:
         self._registry_available_since: float | None = None
         self._sample_builder = SampleBuilder()
         self._aggregator = SampleAggregator()
-        self._scale_to_zero = ScaleToZeroTracker()
-        self._table = DecisionTable(self._get_policy, self.initially_zero)
+        self._scale_to_zero_tracker = ScaleToZeroTracker()
+        self._decision_table = DecisionTable(self._get_policy, self.initially_zero)
         self._recovery = SnapshotRecovery()
         self._restorer = RegistryRestorer(self.registry)
         self._replicator = DecisionReplicator(
@@ -81,17 +81,17 @@ class Sampler:
         )
         self._errors: dict[str, str] = {}
         """The current error message of each failing data source."""
-        self._callbacks: list[Callable[[str], None]] = []
+        self._change_callbacks: list[Callable[[str], None]] = []
         self._on_evaluation: Callable[[float], None] = lambda seconds: None
 
     def get_signal(self, topic: str) -> ScalingSignal | None:
-        return self._table.get_signal(topic)
+        return self._decision_table.get_signal(topic)
 
     def list_service_signals(self, service: str) -> list[ScalingSignal]:
-        return self._table.list_signals(service)
+        return self._decision_table.list_signals(service)
 
     def list_signals(self) -> list[ScalingSignal]:
-        return self._table.list_signals()
+        return self._decision_table.list_signals()
 
     @property
     def error(self) -> str:
@@ -117,8 +117,8 @@ class Sampler:
         return self._recovery.snapshot
 
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
-        self._callbacks.append(callback)
-        return lambda: self._callbacks.remove(callback)
+        self._change_callbacks.append(callback)
+        return lambda: self._change_callbacks.remove(callback)
 
     def on_evaluation(self, callback: Callable[[float], None]) -> None:
         """Set the callback that receives each evaluation's duration in seconds, replacing any earlier one."""
@@ -126,10 +126,10 @@ class Sampler:
 
     def activate(self, topic: str) -> None:
         """Keep at least one replica of the topic for its idle timeout, as if a message had arrived."""
-        self._table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
+        self._decision_table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
 
     def _notify(self, topic: str) -> None:
-        for callback in tuple(self._callbacks):
+        for callback in tuple(self._change_callbacks):
             callback(topic)
 
     async def run(self) -> None:
@@ -139,11 +139,11 @@ class Sampler:
             group.create_task(self._follow_decisions())
 
     async def _evaluation_loop(self) -> None:
-        next_at = self.clock.monotonic()
+        next_evaluation_at = self.clock.monotonic()
         while True:
             await self.evaluate()
-            next_at = max(next_at + self.interval, self.clock.monotonic())
-            await asyncio.sleep(next_at - self.clock.monotonic())
+            next_evaluation_at = max(next_evaluation_at + self.interval, self.clock.monotonic())
+            await asyncio.sleep(next_evaluation_at - self.clock.monotonic())
 
     async def evaluate(self) -> None:
         started_at = self.clock.monotonic()
@@ -158,21 +158,25 @@ class Sampler:
             self._recovery.on_snapshot(snapshot, self.clock.monotonic())
         if snapshot is None or self._registry_available_since is None:
             self._registry_available_since = None if snapshot is None else self.clock.monotonic()
-        self._decide(queues, snapshot, reports)
+        self._compute_decisions(queues, snapshot, reports)
         if (broadcast := self._replicator.followed_broadcast) is not None:
-            self._table.adopt(broadcast.desired)  # before any await, so no client sees this replica's own decision
+            self._decision_table.adopt(
+                broadcast.desired_by_topic
+            )  # before any await, so no client sees this replica's own decision
         else:
-            await run_with_timeout(self._replicator.publish(self._table.get_fresh_decisions()), QUERY_TIMEOUT_SECONDS)
-        self._table.record_decisions()
+            await run_with_timeout(
+                self._replicator.publish(self._decision_table.get_fresh_decisions()), QUERY_TIMEOUT_SECONDS
+            )
+        self._decision_table.record_decisions()
         self.evaluation_seconds = self.clock.monotonic() - started_at
         self._on_evaluation(self.evaluation_seconds)
-        for signal in self._table.list_signals():
+        for signal in self._decision_table.list_signals():
             self._notify(signal.topic)
         if snapshot is not None:
             await self._restorer.restore(self._recovery.lost_data)
             await self._update_scaled_to_zero()
 
-    def _decide(
+    def _compute_decisions(
         self, queues: Sequence[QueueStats] | None, snapshot: Snapshot | None, reports: Sequence[InstanceReport] | None
     ) -> None:
         workloads = list_workloads(self.snapshot)
@@ -180,21 +184,23 @@ class Sampler:
         samples = self._sample_builder.build_samples(
             workloads,
             observation,
-            {workload.name: self._table.get_startup_seconds(workload.name) for workload in workloads},
+            {workload.name: self._decision_table.get_startup_seconds(workload.name) for workload in workloads},
         )
         aggregates = list_aggregate_workloads(self.snapshot, workloads)
         samples |= self._aggregator.aggregate(aggregates, samples)
-        self._table.update([*workloads, *(aggregate for aggregate, _ in aggregates)], samples, self.clock.mesh_ms())
+        self._decision_table.update(
+            [*workloads, *(aggregate for aggregate, _ in aggregates)], samples, self.clock.mesh_ms()
+        )
 
     async def _update_scaled_to_zero(self) -> None:
         now = self.clock.monotonic()
         for name, service in self.snapshot.services.items():
-            desired = (
+            desired_replicas = (
                 None
                 if service.current is None
-                else self._table.get_desired_replicas(names.topic_name(name, service.current.major))
+                else self._decision_table.get_desired_replicas(names.topic_name(name, service.current.major))
             )
-            record = self._scale_to_zero.get_record_update(service, desired, now)
+            record = self._scale_to_zero_tracker.get_record_update(service, desired_replicas, now)
             if record is not None:
                 with suppress(RegistryUnavailableError):  # retried in the next evaluation
                     await self.registry.put_current_version(name, record)
@@ -225,26 +231,32 @@ class Sampler:
                 continue
             broadcast = self._replicator.followed_broadcast
             if received and broadcast is not None:
-                for topic in self._table.adopt(broadcast.desired):
+                for topic in self._decision_table.adopt(broadcast.desired_by_topic):
                     self._notify(topic)
 
     async def _follow_activations(self) -> None:
-        position = ""
+        stream_position = ""
         while True:
             try:
-                position, requested = await self.registry.read_broadcasts(
-                    BroadcastChannel.ACTIVATIONS, position, LONG_POLL_TIMEOUT_SECONDS
+                stream_position, requested_names = await self.registry.read_broadcasts(
+                    BroadcastChannel.ACTIVATIONS, stream_position, LONG_POLL_TIMEOUT_SECONDS
                 )
             except RegistryUnavailableError:
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            subscribers = partial(self._sample_builder.subscriptions.topics_to_activate, snapshot=self.snapshot)
-            for topic in (subscriber for name in requested for subscriber in subscribers(name) or [name]):
-                activated = self._table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
-                if activated is not None:
+            get_subscriber_topics = partial(
+                self._sample_builder.subscriptions.topics_to_activate, snapshot=self.snapshot
+            )
+            for topic in (
+                subscriber for name in requested_names for subscriber in get_subscriber_topics(name) or [name]
+            ):
+                activated_workload_name = self._decision_table.activate(
+                    topic, self.clock.monotonic(), self.clock.mesh_ms()
+                )
+                if activated_workload_name is not None:
                     logger.info("scaling %s from zero because a message arrived", topic)
-                    self._notify(activated)
-                    await self._replicator.publish(self._table.get_fresh_decisions())
+                    self._notify(activated_workload_name)
+                    await self._replicator.publish(self._decision_table.get_fresh_decisions())
 
     def _get_policy(self, workload: Workload) -> ScalingPolicy:
         policy = self.snapshot.get_policy(workload.service)

@@ -18,32 +18,34 @@ class ScaleToZeroTracker:
         """Maps each service to the monotonic time since which its current major version has been waiting for a replica.
         """
 
-    def get_record_update(self, service: ServiceRecord, desired: int | None, now: float) -> CurrentVersionRecord | None:
+    def get_record_update(
+        self, service: ServiceRecord, desired_replicas: int | None, now: float
+    ) -> CurrentVersionRecord | None:
         """Return the updated record to write to the registry, or None if the stored one is correct.
 
         Args:
             service: The service's registry record.
-            desired: Desired replica count of its current major version; None if unknown.
+            desired_replicas: Desired replica count of its current major version; None if unknown.
             now: Monotonic time, in seconds.
         """
-        current = service.current
-        if current is None or desired is None:
+        current_version = service.current
+        if current_version is None or desired_replicas is None:
             return None
-        has_instances = bool(service.get_instances(current.major))
-        if has_instances or not desired:
+        has_instances = bool(service.get_instances(current_version.major))
+        if has_instances or not desired_replicas:
             self._activated_at.pop(service.name, None)
-        if not desired:  # mark it before the last replica stops, if another major version could become current
-            scaled_to_zero = current.scaled_to_zero or not has_instances or len(service.majors) > 1
+        if not desired_replicas:  # mark it before the last replica stops, if another major version could become current
+            scaled_to_zero = current_version.scaled_to_zero or not has_instances or len(service.majors) > 1
         elif has_instances:
             scaled_to_zero = False
         else:
             elapsed = now - self._activated_at.setdefault(service.name, now)
             has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
-            scaled_to_zero = current.scaled_to_zero and not (
+            scaled_to_zero = current_version.scaled_to_zero and not (
                 has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
             )
         return (
             None
-            if scaled_to_zero == current.scaled_to_zero
-            else current._replace(revision=current.revision + 1, scaled_to_zero=scaled_to_zero)
+            if scaled_to_zero == current_version.scaled_to_zero
+            else current_version._replace(revision=current_version.revision + 1, scaled_to_zero=scaled_to_zero)
         )

@@ -31,9 +31,9 @@ class SubscriptionBacklogs:
     """Splits the statistics of subscription queues among topics. Call `attribute` with every sample."""
 
     def __init__(self) -> None:
-        self._stopped: dict[str, StoppedVersions] = defaultdict(StoppedVersions)
+        self._stopped_versions_by_service: dict[str, StoppedVersions] = defaultdict(StoppedVersions)
         """The stopped major versions of each service."""
-        self._unconsumed_samples: Counter[tuple[str, str]] = Counter()
+        self._samples_without_consumer: Counter[tuple[str, str]] = Counter()
         """The number of consecutive samples in which a queue had no consumer, by (topic, queue).
 
         The count is retained while the topic has no replicas.
@@ -56,34 +56,34 @@ class SubscriptionBacklogs:
 
         `now` is monotonic time, in seconds.
         """
-        by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
-        consuming = set()
+        queues_by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
+        consuming_topics = set()
         for stats in queues:
-            if (parsed := topology.parse_subscription_queue(stats.queue)) is not None:
-                by_service[parsed.service][stats.queue] = parsed, stats
+            if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
+                queues_by_service[subscription_queue.service][stats.queue] = subscription_queue, stats
             elif stats.consumers and (name := topology.parse_queue_name(stats.queue)) and name.kind in ("call", "work"):
-                consuming.add(name.topic)
-        attributed: list[AttributedStats] = []
-        for service, service_queues in by_service.items():
+                consuming_topics.add(name.topic)
+        attributed_stats: list[AttributedStats] = []
+        for service, service_queues in queues_by_service.items():
             if service in snapshot.services:
                 routes = self._update_routes(snapshot, service, [stats for _, stats in service_queues.values()], now)
-                for parsed, stats in service_queues.values():
-                    attributed += self._split_by_major(parsed, stats, routes, service_queues, now)
+                for subscription_queue, stats in service_queues.values():
+                    attributed_stats += self._split_by_major(subscription_queue, stats, routes, service_queues, now)
         self._depths |= {
             queue: _depth(stats)
-            for service_queues in by_service.values()
+            for service_queues in queues_by_service.values()
             for queue, (_, stats) in service_queues.items()
         }
-        self._forget_deleted({(topic, stats.queue) for topic, stats in attributed}, now)
-        for topic, stats in attributed:
+        self._forget_deleted_queues({(topic, stats.queue) for topic, stats in attributed_stats}, now)
+        for topic, stats in attributed_stats:
             if stats.consumers:
-                del self._unconsumed_samples[topic, stats.queue]
-            elif stats.consumers == 0 and topic in consuming:
-                self._unconsumed_samples[topic, stats.queue] += 1
+                del self._samples_without_consumer[topic, stats.queue]
+            elif stats.consumers == 0 and topic in consuming_topics:
+                self._samples_without_consumer[topic, stats.queue] += 1
         return [
             (topic, stats)
-            for topic, stats in attributed
-            if self._unconsumed_samples[topic, stats.queue] < ABANDONED_AFTER_SAMPLES
+            for topic, stats in attributed_stats
+            if self._samples_without_consumer[topic, stats.queue] < ABANDONED_AFTER_SAMPLES
         ]
 
     def topics_to_activate(self, queue: str, snapshot: Snapshot) -> list[str]:
@@ -92,66 +92,80 @@ class SubscriptionBacklogs:
         A stopped version is activated along with the version that takes over its events, because it may just be slow to
         start.
         """
-        parsed = topology.parse_subscription_queue(queue)
-        if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
+        subscription_queue = topology.parse_subscription_queue(queue)
+        if subscription_queue is None or (service := snapshot.services.get(subscription_queue.service)) is None:
             return []
-        policy, stopped = snapshot.get_policy(service.name), self._stopped[service.name].majors
+        policy, stopped_versions = (
+            snapshot.get_policy(service.name),
+            self._stopped_versions_by_service[service.name].majors,
+        )
         majors = {
-            major for excluded in ((), stopped) for major in EventRoutes(service, policy, excluded).consumers(queue)
+            major
+            for excluded_majors in ((), stopped_versions)
+            for major in EventRoutes(service, policy, excluded_majors).consumers(queue)
         }
         topics = (names.topic_name(service.name, major) for major in sorted(majors))
-        return [topic for topic in topics if self._unconsumed_samples[topic, queue] < ABANDONED_AFTER_SAMPLES]
+        return [topic for topic in topics if self._samples_without_consumer[topic, queue] < ABANDONED_AFTER_SAMPLES]
 
     def _update_routes(self, snapshot: Snapshot, name: str, queues: Sequence[QueueStats], now: float) -> EventRoutes:
-        service, policy, stopped = snapshot.services[name], snapshot.get_policy(name), self._stopped[name]
-        routes = EventRoutes(service, policy, stopped.majors)
-        stopped.update(
+        service, policy, stopped_versions = (
+            snapshot.services[name],
+            snapshot.get_policy(name),
+            self._stopped_versions_by_service[name],
+        )
+        routes = EventRoutes(service, policy, stopped_versions.majors)
+        stopped_versions.update(
             service, {m for stats in queues if stats.ready for m in routes.absent_consumers(stats.queue)}, now
         )
-        return EventRoutes(service, policy, stopped.majors)
+        return EventRoutes(service, policy, stopped_versions.majors)
 
     def _split_by_major(
         self,
-        parsed: SubscriptionQueue,
+        subscription_queue: SubscriptionQueue,
         stats: QueueStats,
         routes: EventRoutes,
         service_queues: dict[str, tuple[SubscriptionQueue, QueueStats]],
         now: float,
     ) -> Iterator[AttributedStats]:
         weights: Weights = routes.consumers(stats.queue)
-        dequeued = self._counters[stats.queue].update(
+        dequeue_delta = self._counters[stats.queue].update(
             now, None if stats.dequeued_total is None else {"": stats.dequeued_total}
         )
-        is_known = stats.dequeued_total is not None and (dequeued is None or dequeued.is_exact)
-        is_counted_in_base = parsed.major in routes.consumers(parsed.base)
+        is_total_known = stats.dequeued_total is not None and (dequeue_delta is None or dequeue_delta.is_exact)
+        is_counted_in_base_queue = subscription_queue.major in routes.consumers(subscription_queue.base_name)
         for major, weight in weights.items():
-            topic, share = names.topic_name(parsed.service, major), weight / sum(weights.values())
-            consumed = 0.0 if dequeued is None or is_counted_in_base else share * dequeued.amount
+            topic, share = names.topic_name(subscription_queue.service, major), weight / sum(weights.values())
+            consumed_count = 0.0 if dequeue_delta is None or is_counted_in_base_queue else share * dequeue_delta.amount
             # Events forwarded to the version queue count as consumed only when they leave that queue.
-            if (forwarded := service_queues.get(topology.version_queue(stats.queue, major))) is not None:
-                depth = _depth(forwarded[1])
-                consumed -= depth - self._depths.get(forwarded[1].queue, depth)
-            total = self._consumed_totals.get((topic, stats.queue), 0.0) + max(0.0, consumed)
+            if (version_queue_entry := service_queues.get(topology.version_queue(stats.queue, major))) is not None:
+                depth = _depth(version_queue_entry[1])
+                consumed_count -= depth - self._depths.get(version_queue_entry[1].queue, depth)
+            total = self._consumed_totals.get((topic, stats.queue), 0.0) + max(0.0, consumed_count)
             self._consumed_totals[topic, stats.queue] = total
-            ready, in_flight = (
+            ready_count, in_flight = (
                 None if n is None else ceil(round(share * n, 6)) for n in (stats.ready, stats.in_flight)
             )
-            yield topic, stats._replace(ready=ready, in_flight=in_flight, dequeued_total=total if is_known else None)
+            yield (
+                topic,
+                stats._replace(
+                    ready=ready_count, in_flight=in_flight, dequeued_total=total if is_total_known else None
+                ),
+            )
 
-    def _forget_deleted(self, assigned: set[tuple[str, str]], now: float) -> None:
+    def _forget_deleted_queues(self, assigned_queues: set[tuple[str, str]], now: float) -> None:
         """Drop the state of queues that have been absent for `COUNTER_TTL_SECONDS`.
 
         A queue can be missing from a few samples without being deleted, for example while its node restarts.
         """
-        self._sampled_at |= {queue: now for _, queue in assigned}
+        self._sampled_at |= {queue: now for _, queue in assigned_queues}
         queues = self._sampled_at = {
             queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS
         }
         self._depths = {queue: depth for queue, depth in self._depths.items() if queue in queues}
         self._consumed_totals = {key: total for key, total in self._consumed_totals.items() if key[1] in queues}
-        for key in self._unconsumed_samples.keys() - assigned:
+        for key in self._samples_without_consumer.keys() - assigned_queues:
             if queues.get(key[1], now) == now:  # deleted, or assigned to another topic
-                del self._unconsumed_samples[key]
+                del self._samples_without_consumer[key]
         for queue in self._counters.keys() - queues.keys():
             del self._counters[queue]
 

@@ -47,15 +47,17 @@ def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) ->
     """Yield the workloads of a service. `pinned_major` is the route policy's `current`, if set."""
     replicas = [instance for instance in service.instances if instance.state in REPLICA_STATES and instance.majors]
     serving_majors = {major: _get_serving_major(service, major, replicas) for major in sorted(service.majors)}
-    current = current_major(service, pinned_major) if service.majors else 0
+    current_major_version = current_major(service, pinned_major) if service.majors else 0
     running_majors = {get_workload_major(instance) for instance in replicas}
-    primary = current if current in running_majors or not running_majors else max(running_majors)
-    for major, lowest in sorted(service.majors.items()):
+    primary_major = (
+        current_major_version if current_major_version in running_majors or not running_majors else max(running_majors)
+    )
+    for major, lowest_version in sorted(service.majors.items()):
         instances = tuple(instance for instance in replicas if get_workload_major(instance) == major)
-        version = str(max((instance.version for instance in instances), key=Version.sort_key, default=lowest))
+        version = str(max((instance.version for instance in instances), key=Version.sort_key, default=lowest_version))
         served_topics = tuple(
-            names.topic_name(service.name, other)
-            for other, serving_major in serving_majors.items()
+            names.topic_name(service.name, served_major)
+            for served_major, serving_major in serving_majors.items()
             if serving_major == major
         )
         yield Workload(
@@ -65,7 +67,7 @@ def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) ->
             version,
             instances,
             served_topics,
-            major == primary,
+            major == primary_major,
         )
 
 
@@ -81,11 +83,11 @@ def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[In
     That is `major` itself if it has instances, or else the newest version that also serves it, or else the version that
     served it last.
     """
-    serving = {get_workload_major(instance) for instance in replicas if major in instance.majors}
-    if not serving:
-        last = service.majors[major].major
-        return last if last in service.majors else major
-    return major if major in serving else max(serving)
+    serving_majors = {get_workload_major(instance) for instance in replicas if major in instance.majors}
+    if not serving_majors:
+        last_serving_major = service.majors[major].major
+        return last_serving_major if last_serving_major in service.majors else major
+    return major if major in serving_majors else max(serving_majors)
 
 
 # --- aggregate workloads ---
@@ -103,20 +105,20 @@ AggregateWorkload = tuple[Workload, Sequence[Workload]]
 
 
 def list_aggregate_workloads(snapshot: Snapshot, workloads: Sequence[Workload]) -> list[AggregateWorkload]:
-    by_service: dict[str, list[Workload]] = defaultdict(list)
+    workloads_by_service: dict[str, list[Workload]] = defaultdict(list)
     for workload in workloads:
-        by_service[workload.service].append(workload)
-    return [_build_aggregate(snapshot, service, parts) for service, parts in by_service.items()]
+        workloads_by_service[workload.service].append(workload)
+    return [_build_aggregate(snapshot, service, parts) for service, parts in workloads_by_service.items()]
 
 
 def _build_aggregate(snapshot: Snapshot, name: str, workloads: list[Workload]) -> AggregateWorkload:
     service = snapshot.services[name]
-    current = current_major(service, snapshot.get_policy(name).current)
-    rollout_majors = get_rollout_majors(service, current)
-    parts = [topic for topic in workloads if topic.major in rollout_majors]
-    (current_workload,) = (topic for topic in parts if topic.major == current)
+    current_major_version = current_major(service, snapshot.get_policy(name).current)
+    rollout_majors = get_rollout_majors(service, current_major_version)
+    parts = [workload for workload in workloads if workload.major in rollout_majors]
+    (current_workload,) = (workload for workload in parts if workload.major == current_major_version)
     instances = tuple(instance for part in parts for instance in part.instances)
-    served_topics = tuple(topic for part in parts for topic in part.served_topics)
+    served_topics = tuple(workload for part in parts for workload in part.served_topics)
     return current_workload._replace(name=name, instances=instances, served_topics=served_topics), parts
 
 
@@ -134,15 +136,15 @@ class SampleAggregator:
 
     def aggregate(self, aggregates: Iterable[AggregateWorkload], samples: Mapping[str, Sample]) -> dict[str, Sample]:
         """Return the merged sample of each aggregate workload, given the current `samples` of all topics."""
-        merged = {}
+        merged_samples = {}
         for workload, parts in aggregates:
             part_samples = {part.name: samples[part.name] for part in parts}
             counters = {counter: self._update_total(workload.name, counter, part_samples) for counter in COUNTER_FIELDS}
-            merged[workload.name] = _merge_samples(list(part_samples.values()), counters)
+            merged_samples[workload.name] = _merge_samples(list(part_samples.values()), counters)
         self._last_values = {
             name: self._last_values.get(name, {}) | _get_counters(sample) for name, sample in samples.items()
         }
-        return merged
+        return merged_samples
 
     def _update_total(self, service: str, counter: str, parts: Mapping[str, Sample]) -> float | None:
         """Add the increase of `counter` in each per-version sample to the service's total, and return that total.
@@ -161,30 +163,32 @@ def _get_counters(sample: Sample) -> dict[str, float]:
     return {counter: value for counter in COUNTER_FIELDS if (value := getattr(sample, counter)) is not None}
 
 
-def _merge_samples(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
+def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
     """Merge the samples of topics that are scaled together. A value is unknown if it is unknown for any part."""
-    with_backlog = [part for part in parts if part.waiting]
-    other_work = [part.other_work for part in parts]
-    slots = [part.slots for part in parts if part.slots]
+    samples_with_backlog = [sample for sample in version_samples if sample.waiting]
+    other_work = [sample.other_work for sample in version_samples]
+    slots = [sample.slots for sample in version_samples if sample.slots]
     return replace(
-        parts[0],
+        version_samples[0],
         **counters,
-        counted_at=_combine_if_known(min, (part.counted_at for part in parts)),
-        waiting=_combine_if_known(sum, (part.waiting for part in parts)),
-        in_flight=_combine_if_known(sum, (part.in_flight for part in parts)),
-        reported_at=_combine_if_known(min, (part.reported_at for part in parts)),
-        replicas=_combine_if_known(sum, (part.replicas for part in parts)),
-        ready=_combine_if_known(sum, (part.ready for part in parts)),
+        counted_at=_combine_if_known(min, (sample.counted_at for sample in version_samples)),
+        waiting=_combine_if_known(sum, (sample.waiting for sample in version_samples)),
+        in_flight=_combine_if_known(sum, (sample.in_flight for sample in version_samples)),
+        reported_at=_combine_if_known(min, (sample.reported_at for sample in version_samples)),
+        replicas=_combine_if_known(sum, (sample.replicas for sample in version_samples)),
+        ready=_combine_if_known(sum, (sample.ready for sample in version_samples)),
         slots=sum(slots) / len(slots) if slots else None,
-        spooled=sum(part.spooled for part in parts),
-        startup_seconds=max((part.startup_seconds for part in parts if part.startup_seconds is not None), default=None),
+        spooled=sum(sample.spooled for sample in version_samples),
+        startup_seconds=max(
+            (sample.startup_seconds for sample in version_samples if sample.startup_seconds is not None), default=None
+        ),
         other_work=next((description for description in other_work if description), None if None in other_work else ""),
-        serial_queues=sum(part.serial_queues for part in parts),
-        parallel_share=min(part.parallel_share for part in parts),
-        age_is_upper_bound=any(part.age_is_upper_bound for part in parts),
-        oldest_call_seconds=_combine_if_known(max, (part.oldest_call_seconds for part in with_backlog)),
-        queues_changed=any(part.queues_changed for part in parts),
-        starting=any(part.starting for part in parts),
+        serial_queues=sum(sample.serial_queues for sample in version_samples),
+        parallel_share=min(sample.parallel_share for sample in version_samples),
+        age_is_upper_bound=any(sample.age_is_upper_bound for sample in version_samples),
+        oldest_call_seconds=_combine_if_known(max, (sample.oldest_call_seconds for sample in samples_with_backlog)),
+        queues_changed=any(sample.queues_changed for sample in version_samples),
+        starting=any(sample.starting for sample in version_samples),
     )
 
 

@@ -35,7 +35,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
     Raises:
         Exception: Whatever the application's startup or shutdown raised.
     """
-    inbox, outbox = asyncio.Queue[Message](), asyncio.Queue[Message]()
+    messages_to_app, messages_from_app = asyncio.Queue[Message](), asyncio.Queue[Message]()
     scope: Scope = {
         "type": "lifespan",
         "asgi": {"version": "3.0", "spec_version": "2.0"},
@@ -45,16 +45,16 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
 
     async def run_app() -> None:
         try:
-            await app(scope, inbox.get, outbox.put)
+            await app(scope, messages_to_app.get, messages_from_app.put)
         except Exception as error:  # noqa: BLE001 - re-raised below, unless the lifespan protocol is unsupported
             errors.append(error)
         finally:
-            outbox.put_nowait({"type": "returned"})
+            messages_from_app.put_nowait({"type": "returned"})
 
     async def run_phase(phase: str) -> bool:
         """Send the lifespan `startup` or `shutdown` message, and return whether the app completed that phase."""
-        inbox.put_nowait({"type": f"lifespan.{phase}"})
-        reply = await outbox.get()
+        messages_to_app.put_nowait({"type": f"lifespan.{phase}"})
+        reply = await messages_from_app.get()
         if reply["type"] == f"lifespan.{phase}.failed":
             raise errors[0] if errors else RuntimeError(f"the application's {phase} failed: {reply.get('message', '')}")
         return bool(reply["type"] == f"lifespan.{phase}.complete")
@@ -62,24 +62,28 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
     errors: list[Exception] = []
     task = asyncio.get_running_loop().create_task(run_app(), name="lifespan")
     try:
-        if not (supported := await run_phase("startup")) and errors:
+        if not (supports_lifespan := await run_phase("startup")) and errors:
             logger.info("lifespan startup raised %r; assuming that the application has no lifespan support", errors[0])
         try:
             yield scope["state"]
         finally:
-            if supported:
+            if supports_lifespan:
                 await run_phase("shutdown")
     finally:
         task.cancel()
         await asyncio.wait((task,))
 
 
-def build_http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
+def build_http_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
     """Return the ASGI scope of a request.
 
     Adds `Host` and `Content-Length`, which frameworks need and the link may omit.
     """
-    headers = [(lowered, value) for name, value in request.headers if (lowered := name.lower()) not in _FRAMING_HEADERS]
+    headers = [
+        (lowercase_name, value)
+        for name, value in request.headers
+        if (lowercase_name := name.lower()) not in _FRAMING_HEADERS
+    ]
     if get_header(headers, b"host") is None:
         headers.append((b"host", b"localhost"))
     if request.body is not None:
@@ -98,7 +102,7 @@ def build_http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
         "headers": headers,
         "client": ("127.0.0.1", 0),
         "server": ("127.0.0.1", 80),
-        "state": state.copy(),
+        "state": lifespan_state.copy(),
         LINK_SCOPE_KEY: True,
     }
 

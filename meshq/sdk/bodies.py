@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from meshq.sdk.errors import INVALID, UNPROCESSABLE, Problem, format_validation_errors
+from meshq.sdk.errors import INVALID_CODE, UNPROCESSABLE_STATUS, Problem, format_validation_errors
 
-JSON = "application/json"
-MSGPACK = "application/msgpack"
-BYTES = "application/octet-stream"
-TEXT = "text/plain; charset=utf-8"
-_MSGPACK_TYPES = frozenset({MSGPACK, "application/x-msgpack", "application/vnd.msgpack"})
-_JSON_TYPES = (dict, list, str, int, float, bool, type(None))
+JSON_CONTENT_TYPE = "application/json"
+MSGPACK_CONTENT_TYPE = "application/msgpack"
+BINARY_CONTENT_TYPE = "application/octet-stream"
+TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
+_MSGPACK_CONTENT_TYPES = frozenset({MSGPACK_CONTENT_TYPE, "application/x-msgpack", "application/vnd.msgpack"})
+_JSON_NATIVE_TYPES = (dict, list, str, int, float, bool, type(None))
 
 MAX_BODY_BYTES = 16 * 2**20
 """Maximum size of a body that the SDK reads or sends, in bytes. A sidecar's own limit (MESHQ_MAX_BODY) is lower."""
@@ -46,11 +46,13 @@ def build_validation_error(errors: list[dict[str, Any]]) -> InvalidBodyError:
     Args:
         errors: Each item has `loc`, `msg` and `type`, as in pydantic. The error's `detail` describes the first item.
     """
-    return InvalidBodyError(INVALID, format_validation_errors(errors), status=UNPROCESSABLE, fields={"errors": errors})
+    return InvalidBodyError(
+        INVALID_CODE, format_validation_errors(errors), status=UNPROCESSABLE_STATUS, fields={"errors": errors}
+    )
 
 
 def is_msgpack(content_type: str) -> bool:
-    return content_type.partition(";")[0].strip().lower() in _MSGPACK_TYPES
+    return content_type.partition(";")[0].strip().lower() in _MSGPACK_CONTENT_TYPES
 
 
 def encode(value: Any, content_type: str | None = None) -> EncodedBody:
@@ -72,7 +74,7 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
         EncodedBody(body=None, content_type='')
     """
     if isinstance(value, bytes | bytearray | memoryview):
-        return EncodedBody(bytes(value), content_type or BYTES)
+        return EncodedBody(bytes(value), content_type or BINARY_CONTENT_TYPE)
     if content_type is not None and is_msgpack(content_type):
         return EncodedBody(_to_msgpack(value), content_type)
     if content_type is not None and not _is_json(content_type):
@@ -82,8 +84,8 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     if value is None:
         return EncodedBody(None, "")
     if isinstance(value, str) and content_type is None:
-        return EncodedBody(value.encode(), TEXT)
-    return EncodedBody(to_json(value), content_type or JSON)
+        return EncodedBody(value.encode(), TEXT_CONTENT_TYPE)
+    return EncodedBody(to_json(value), content_type or JSON_CONTENT_TYPE)
 
 
 def select_content_type(value: Any, content_type_header: bytes | None) -> str | None:
@@ -94,7 +96,7 @@ def select_content_type(value: Any, content_type_header: bytes | None) -> str | 
     """
     if content_type_header is None or isinstance(value, bytes | str | None):
         return None
-    return MSGPACK if is_msgpack(content_type_header.decode("latin-1")) else JSON
+    return MSGPACK_CONTENT_TYPE if is_msgpack(content_type_header.decode("latin-1")) else JSON_CONTENT_TYPE
 
 
 def to_json(value: Any) -> bytes:
@@ -103,7 +105,7 @@ def to_json(value: Any) -> bytes:
     Raises:
         TypeError: The value has no JSON representation, for example because it contains NaN.
     """
-    if type(value) in _JSON_TYPES:
+    if type(value) in _JSON_NATIVE_TYPES:
         try:
             return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
         except TypeError:
@@ -116,27 +118,31 @@ def to_json(value: Any) -> bytes:
 def _dump_with_pydantic(value: Any, expected_type: Any) -> bytes:
     adapter = get_type_adapter(expected_type)
     try:
-        encoded = bytes(adapter.dump_json(value, by_alias=True))
+        json_bytes = bytes(adapter.dump_json(value, by_alias=True))
     except ValueError as error:
         raise TypeError(f"the value cannot be encoded as JSON: {error}") from error
     # pydantic encodes NaN and infinity as null, which the receiver would treat as a missing value.
-    if b"null" in encoded and _has_floats(expected_type) and _has_non_finite(adapter.dump_python(value)):
+    if (
+        b"null" in json_bytes
+        and _may_contain_floats(expected_type)
+        and _contains_non_finite_float(adapter.dump_python(value))
+    ):
         raise TypeError("the value cannot be encoded as JSON: it contains NaN or infinity")
-    return encoded
+    return json_bytes
 
 
 @cache
-def _has_floats(expected_type: Any) -> bool:
+def _may_contain_floats(expected_type: Any) -> bool:
     schema = repr(get_type_adapter(expected_type).core_schema)
     return "'float'" in schema or "'any'" in schema
 
 
-def _has_non_finite(value: Any) -> bool:
+def _contains_non_finite_float(value: Any) -> bool:
     if isinstance(value, float):
         return not math.isfinite(value)
     if isinstance(value, Mapping):
-        return any(map(_has_non_finite, value.values()))
-    return isinstance(value, list | tuple | set | frozenset) and any(map(_has_non_finite, value))
+        return any(map(_contains_non_finite_float, value.values()))
+    return isinstance(value, list | tuple | set | frozenset) and any(map(_contains_non_finite_float, value))
 
 
 def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
@@ -165,7 +171,7 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     if body is None or (body == b"" and not content_type):
         return None if expected_type is Any else _validate(expected_type, None)
     if is_msgpack(content_type):
-        return _validate(expected_type, _parse(_unpack, body, "msgpack"))
+        return _validate(expected_type, _parse(_unpack_msgpack, body, "msgpack"))
     is_json_type = _is_json(content_type)
     if expected_type is Any and not is_json_type:
         return _parse(bytes.decode, body, "UTF-8") if content_type.startswith("text/") else body
@@ -179,8 +185,8 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     except InvalidBodyError as error:
         if is_json_type or not _is_malformed(error):
             raise
-    detail = f"the body (content type {content_type or 'unknown'}) is not valid JSON: send {JSON} or {MSGPACK}"
-    raise InvalidBodyError(INVALID, detail, status=UNSUPPORTED_MEDIA_TYPE)
+    detail = f"the body (content type {content_type or 'unknown'}) is not valid JSON: send {JSON_CONTENT_TYPE} or {MSGPACK_CONTENT_TYPE}"
+    raise InvalidBodyError(INVALID_CODE, detail, status=UNSUPPORTED_MEDIA_TYPE)
 
 
 def _validate(expected_type: Any, value: Any) -> Any:
@@ -251,16 +257,18 @@ def _to_msgpack_value(value: Any) -> Any:
         raise TypeError(f"the value cannot be encoded as msgpack: {error}") from error
 
 
-_unpack = partial(msgpack.unpackb, strict_map_key=False)
+_unpack_msgpack = partial(msgpack.unpackb, strict_map_key=False)
 
 
 def _parse(parse: Callable[[bytes], Any], body: bytes, format_name: str) -> Any:
     try:
         return parse(body)
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError, OverflowError) as error:
-        raise InvalidBodyError(INVALID, f"the body is not {format_name}: {error}", status=UNPROCESSABLE) from None
+        raise InvalidBodyError(
+            INVALID_CODE, f"the body is not {format_name}: {error}", status=UNPROCESSABLE_STATUS
+        ) from None
 
 
 def _is_json(content_type: str) -> bool:
     media_type = content_type.partition(";")[0].strip().lower()
-    return media_type == JSON or media_type.endswith("+json")
+    return media_type == JSON_CONTENT_TYPE or media_type.endswith("+json")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 from urllib.parse import unquote
 
 from meshq.core.http import HttpRequest
-from meshq.sdk.errors import REJECTED, UNPROCESSABLE, Problem
+from meshq.sdk.errors import REJECTED_CODE, UNPROCESSABLE_STATUS, Problem
 from meshq.sdk.propagation import NestedCalls
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.times import Seconds
@@ -52,7 +52,7 @@ class Context:
         self.request = request
         self.finished = False
         """Whether the handler has finished."""
-        self.instance = ""
+        self.broadcast_instance_id = ""
         """A random ID of this service instance if the message is a broadcast event, otherwise empty.
 
         It gives each instance its own idempotency keys for the calls that the handler makes.
@@ -176,13 +176,13 @@ class Context:
         Raises:
             Problem: Always.
         """
-        self.raised_problem = Problem(REJECTED, reason, status=UNPROCESSABLE, retryable=False)
+        self.raised_problem = Problem(REJECTED_CODE, reason, status=UNPROCESSABLE_STATUS, retryable=False)
         raise self.raised_problem
 
     @cached_property
     def nested(self) -> NestedCalls:
         """The tracker that derives the headers and idempotency keys of this handler's calls. Internal."""
-        return NestedCalls(self.request, self.headers, self.instance)
+        return NestedCalls(self.request, self.headers, self.broadcast_instance_id)
 
 
 if TYPE_CHECKING:

@@ -13,19 +13,19 @@ from meshq.core.errors import CODE_INFO, Code
 from meshq.core.http import PROBLEM_TYPE_PREFIX, HttpResponse, get_error_code, get_header
 from meshq.sdk.times import Seconds, to_seconds
 
-APP_ERROR = "app-error"
+APP_ERROR_CODE = "app-error"
 """The error code for an app's error response that has no code of its own."""
-INVALID = "invalid"
+INVALID_CODE = "invalid"
 """The error code for a body or parameter that fails validation."""
-REJECTED = "rejected"
+REJECTED_CODE = "rejected"
 """The error code that `Context.reject` uses."""
-HANDLER_FAILED = "handler-failed"
+HANDLER_FAILED_CODE = "handler-failed"
 """The error code for a handler that raised an exception other than `Problem`."""
 
-UNPROCESSABLE = 422
+UNPROCESSABLE_STATUS = 422
 _INFO_BY_CODE = {code.value: info for code, info in CODE_INFO.items()}
-RETRYABLE_STATUS = frozenset({408, 425, 429, 500, 502, 503, 504, 507})
-_PROBLEM_JSON = (b"Content-Type", b"application/problem+json")
+RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504, 507})
+_PROBLEM_CONTENT_TYPE_HEADER = (b"Content-Type", b"application/problem+json")
 
 
 class Problem(Exception):
@@ -74,10 +74,10 @@ class Problem(Exception):
         self.code = str(code)
         self.detail = detail
         if status is None:
-            status = info.status if info else UNPROCESSABLE if retryable is False else 500
+            status = info.status if info else UNPROCESSABLE_STATUS if retryable is False else 500
         self.status = status
         if retryable is None:
-            retryable = info.retryable if info else self.status in RETRYABLE_STATUS
+            retryable = info.retryable if info else self.status in RETRYABLE_STATUSES
         self.retryable = retryable
         if not 400 <= self.status <= 999:
             raise ValueError(f"{self.status} is not an error status: use 400 to 999")
@@ -107,12 +107,12 @@ class Problem(Exception):
             "code": self.code,
             "retryable": self.retryable,
         }
-        headers = [_PROBLEM_JSON]
+        headers = [_PROBLEM_CONTENT_TYPE_HEADER]
         if self.retry_after is not None:
             headers.append((b"Retry-After", b"%d" % ceil(self.retry_after)))
         if self.retry_state:
             headers.append((b"Meshq-Retry-State", self.retry_state.encode()))
-        elif self.retryable is not (self.status in RETRYABLE_STATUS):  # otherwise the sidecar decides by the status
+        elif self.retryable is not (self.status in RETRYABLE_STATUSES):  # otherwise the sidecar decides by the status
             headers.append((b"Meshq-Retry", b"yes" if self.retryable else b"no"))
         return HttpResponse(self.status, headers, json.dumps(body, default=str, skipkeys=True).encode())
 
@@ -174,7 +174,7 @@ def build_handler_failure(error: BaseException) -> Problem:
     """
     cause = _flatten_exceptions(error)[0]
     retry_after = cause.retry_after if isinstance(cause, CallError) else None
-    return Problem(HANDLER_FAILED, "the handler failed; see the application's log", retry_after=retry_after)
+    return Problem(HANDLER_FAILED_CODE, "the handler failed; see the application's log", retry_after=retry_after)
 
 
 def format_validation_errors(errors: list[dict[str, Any]]) -> str:
@@ -199,8 +199,8 @@ def parse_call_error(response: HttpResponse) -> CallError | None:
     body = _parse_problem_body(response)
     match body.get("detail"):
         case [{"loc": list(), "msg": str()}, *_] as errors:  # FastAPI's validation error
-            body = {"code": INVALID, **body, "detail": format_validation_errors(errors), "errors": errors}
-    code = mesh_code or str(body.get("code") or APP_ERROR)
+            body = {"code": INVALID_CODE, **body, "detail": format_validation_errors(errors), "errors": errors}
+    code = mesh_code or str(body.get("code") or APP_ERROR_CODE)
     retryable = body.get("retryable")
     error_class = AppError if not mesh_code else CallTimeout if code == Code.DEADLINE else MeshError
     return error_class(
@@ -213,11 +213,9 @@ def parse_call_error(response: HttpResponse) -> CallError | None:
     )
 
 
-def no_sidecar_error(url: str, elapsed: float, cause: object) -> MeshError:
-    """Return the error for a sidecar that was not reachable within `elapsed` seconds."""
-    detail = (
-        f"no sidecar is reachable at {url} after {elapsed:g} s ({cause}): start it, or set MESHQ_URL to its address"
-    )
+def no_sidecar_error(url: str, elapsed_seconds: float, cause: object) -> MeshError:
+    """Return the error for a sidecar that was not reachable within `elapsed_seconds` seconds."""
+    detail = f"no sidecar is reachable at {url} after {elapsed_seconds:g} s ({cause}): start it, or set MESHQ_URL to its address"
     return MeshError(Code.UNAVAILABLE, detail)
 
 

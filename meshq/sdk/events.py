@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
 from typing import Any, NamedTuple
 
 from meshq.core.http import HttpResponse, get_header
-from meshq.sdk.bodies import JSON, encode
+from meshq.sdk.bodies import JSON_CONTENT_TYPE, encode
 from meshq.sdk.errors import MeshError
 
 MAX_BATCH_EVENTS = 500
@@ -36,7 +36,7 @@ class Published(NamedTuple):
 class EventBatch(NamedTuple):
     """An encoded batch of events."""
 
-    size: int
+    event_count: int
     """The number of events."""
     body: bytes
     """The batch as `application/cloudevents-batch+json`. The sidecar fills in missing attributes."""
@@ -61,14 +61,14 @@ async def iter_batches(
         TypeError: An item cannot be encoded.
     """
     encoded_events: list[bytes] = []
-    size = 0
+    batch_bytes = 0
     async for item in _iterate(items):
         encoded_event = _encode_event(item, key, id)
-        if encoded_events and (len(encoded_events) == MAX_BATCH_EVENTS or size + len(encoded_event) > max_bytes):
+        if encoded_events and (len(encoded_events) == MAX_BATCH_EVENTS or batch_bytes + len(encoded_event) > max_bytes):
             yield EventBatch(len(encoded_events), b"[%b]" % b",".join(encoded_events))
-            encoded_events, size = [], 0
+            encoded_events, batch_bytes = [], 0
         encoded_events.append(encoded_event)
-        size += len(encoded_event)
+        batch_bytes += len(encoded_event)
     if encoded_events:
         yield EventBatch(len(encoded_events), b"[%b]" % b",".join(encoded_events))
 
@@ -82,21 +82,21 @@ async def _iterate(items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[
             yield item
 
 
-def _encode_event(item: Any, key: Callable[[Any], str] | None, id: Callable[[Any], str] | None) -> bytes:
+def _encode_event(item: Any, get_key: Callable[[Any], str] | None, get_id: Callable[[Any], str] | None) -> bytes:
     body, content_type = encode(item)
     attributes: dict[str, str] = {"specversion": "1.0"}
-    if id is not None:
-        attributes["id"] = id(item)
-    if key is not None:
-        attributes["partitionkey"] = key(item)
-    if content_type and content_type != JSON:
+    if get_id is not None:
+        attributes["id"] = get_id(item)
+    if get_key is not None:
+        attributes["partitionkey"] = get_key(item)
+    if content_type and content_type != JSON_CONTENT_TYPE:
         attributes["datacontenttype"] = content_type
-    head = json.dumps(attributes, ensure_ascii=False).encode()
+    attributes_json = json.dumps(attributes, ensure_ascii=False).encode()
     if body is None:
-        return head
-    if content_type == JSON:
-        return b'%b,"data":%b}' % (head[:-1], body)
-    return b'%b,"data_base64":"%b"}' % (head[:-1], base64.b64encode(body))
+        return attributes_json
+    if content_type == JSON_CONTENT_TYPE:
+        return b'%b,"data":%b}' % (attributes_json[:-1], body)
+    return b'%b,"data_base64":"%b"}' % (attributes_json[:-1], base64.b64encode(body))
 
 
 def parse_batch_outcomes(response: HttpResponse) -> list[Published] | None:

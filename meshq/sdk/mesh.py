@@ -32,7 +32,7 @@ from meshq.sdk.retry import Retry, call_with_retry
 from meshq.sdk.ticket import Ticket
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport import manager
-from meshq.sdk.transport.loop_thread import retain_inherited
+from meshq.sdk.transport.loop_thread import retain_inherited_objects
 from meshq.sdk.transport.manager import SidecarConnection, Transport
 from meshq.sdk.views import ServiceView, parse_service_view
 
@@ -85,8 +85,8 @@ class Mesh:
     ) -> None:
         self._sidecar = manager.resolve_sidecar_address(os.environ, url, token, health_timeout)
         self._transports: dict[asyncio.AbstractEventLoop, Transport] = {}
-        self._requests = SidecarRequestBuilder(self._sidecar.token)
-        _meshes.add(self)
+        self._request_builder = SidecarRequestBuilder(self._sidecar.token)
+        _live_mesh_clients.add(self)
 
     @property
     def url(self) -> str:
@@ -143,7 +143,7 @@ class Mesh:
     def _after_fork(self) -> None:
         """In a forked child process, abandon the parent's connections without writing to them."""
         for loop, transport in self._transports.items():
-            retain_inherited(loop, transport)
+            retain_inherited_objects(loop, transport)
             transport.detach_after_fork()
         self._transports = {}
 
@@ -208,15 +208,15 @@ class Mesh:
             order = await mesh.call("orders", "GET /orders/{id}", params={"id": 7}, returns=Order)
         """
         headers, encoded_body = build_headers_and_body(body, **options)
-        request, inherited_key = self._requests.build_call(
+        request, derived_idempotency_key = self._request_builder.build_call(
             address, operation, params, headers, encoded_body, idempotency_key, retry, request_reply=True
         )
-        attempt = partial(self._attempt_call, request, None if timeout is None else _to_positive_seconds(timeout))
+        make_attempt = partial(self._attempt_call, request, None if timeout is None else _to_positive_seconds(timeout))
         context = get_current_context()
         if context is not None:
-            context.nested.on_call_started(inherited_key)
+            context.nested.on_call_started(derived_idempotency_key)
         try:
-            response = await _run_with_retry(attempt, retry)
+            response = await _run_with_retry(make_attempt, retry)
         except CallError as error:
             error.add_note(f"while calling {operation} on {address}")
             raise
@@ -227,12 +227,14 @@ class Mesh:
             response, returns, is_head=request.method == b"HEAD", host=get_header(headers, b"meshq-host")
         )
 
-    async def _attempt_call(self, request: HttpRequest, timeout: float | None, remaining: float) -> HttpResponse:
-        """Make one attempt at a request-reply call. `remaining` is the seconds left for this and later attempts."""
+    async def _attempt_call(
+        self, request: HttpRequest, timeout: float | None, remaining_seconds: float
+    ) -> HttpResponse:
+        """Make one attempt at a request-reply call. `remaining_seconds` is the seconds left for this and later attempts."""
         if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
-            return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining))
+            return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining_seconds))
         now = asyncio.get_running_loop().time
-        attempt_deadline, retry_deadline = now() + min(timeout, remaining), now() + remaining
+        attempt_deadline, retry_deadline = now() + min(timeout, remaining_seconds), now() + remaining_seconds
         if self.transport.connection is None:
             await self.transport.open(attempt_deadline - now())
         attempt_timeout = max(0.001, attempt_deadline - now())
@@ -244,9 +246,9 @@ class Mesh:
             min(attempt_timeout + TIMEOUT_GRACE_SECONDS, retry_deadline - now() + RETRY_LIMIT_GRACE_SECONDS),
         )
 
-    async def _submit(self, request: HttpRequest, remaining: float) -> HttpResponse:
+    async def _submit(self, request: HttpRequest, remaining_seconds: float) -> HttpResponse:
         """Make one attempt to submit a durable call or an event to the sidecar."""
-        return await self._request_or_raise(request, min(SIDECAR_API_TIMEOUT_SECONDS, remaining))
+        return await self._request_or_raise(request, min(SIDECAR_API_TIMEOUT_SECONDS, remaining_seconds))
 
     # --- Durable calls ---
 
@@ -311,7 +313,7 @@ class Mesh:
             option_headers.append((b"Meshq-Delay", format_duration_header(delay)))
         if callback is not None:
             option_headers.append(encode_header("Meshq-Callback", callback))
-        request, _ = self._requests.build_call(
+        request, _ = self._request_builder.build_call(
             address,
             operation,
             params,
@@ -389,7 +391,7 @@ class Mesh:
         ]
         if delay is not None:
             option_headers.append((b"Meshq-Delay", format_duration_header(delay)))
-        request = self._requests.build_event(
+        request = self._request_builder.build_event(
             event, merge_headers(headers, option_headers), body, idempotency_key, retry
         )
         return Published.from_response(await _run_with_retry(partial(self._submit, request), retry))
@@ -436,7 +438,7 @@ class Mesh:
                     continue
                 except MeshError as error:
                     batch_error = error  # later batches are not sent: they would overtake this one
-            outcomes += [Published("", None, batch_error)] * batch.size
+            outcomes += [Published("", None, batch_error)] * batch.event_count
         first_error = next((outcome.problem for outcome in outcomes if outcome.problem is not None), None)
         if first_error is not None and not partial:
             first_error.fields["published"] = sum(outcome.problem is None for outcome in outcomes)
@@ -447,7 +449,7 @@ class Mesh:
         """Publish one batch and return the outcome of each event. Raise `MeshError` if the whole batch failed."""
         headers: Headers = [(b"Content-Type", b"application/cloudevents-batch+json")]
         response = await self.transport.request(
-            self._requests.build_event(event, headers, body, None, None), MAX_CALL_SECONDS
+            self._request_builder.build_event(event, headers, body, None, None), MAX_CALL_SECONDS
         )
         outcomes = parse_batch_outcomes(response)
         if outcomes is None:
@@ -463,7 +465,7 @@ class Mesh:
         Raises:
             MeshError: The sidecar is unreachable or returned an error.
         """
-        response = await self._request_or_raise(self._requests.build_request("GET", b"/v1/services", [], None))
+        response = await self._request_or_raise(self._request_builder.build_request("GET", b"/v1/services", [], None))
         return [
             parse_service_view(raw_service, response) for raw_service in decode(response.body, "application/json", list)
         ]
@@ -499,9 +501,11 @@ class Mesh:
                 print(orders.ready)
         """
         validate_service_name(service)
-        previous: ServiceView | None = None
+        previous_view: ServiceView | None = None
         while True:
-            query = b"" if previous is None else b"?wait=%ds&index=%d" % (WATCH_TIMEOUT_SECONDS, previous.index)
+            query = (
+                b"" if previous_view is None else b"?wait=%ds&index=%d" % (WATCH_TIMEOUT_SECONDS, previous_view.index)
+            )
             try:
                 view = await self._fetch_service(service, query)
             except CallError as problem:
@@ -509,12 +513,12 @@ class Mesh:
                     raise
                 await asyncio.sleep(problem.retry_after or WATCH_RETRY_DELAY_SECONDS)
                 continue
-            if previous is None or view.versions != previous.versions:
+            if previous_view is None or view.versions != previous_view.versions:
                 yield view
-            previous = view
+            previous_view = view
 
     async def _fetch_service(self, name: str, query: bytes) -> ServiceView:
-        request = self._requests.build_request("GET", b"/v1/services/" + quote_segment(name) + query, [], None)
+        request = self._request_builder.build_request("GET", b"/v1/services/" + quote_segment(name) + query, [], None)
         response = await self._request_or_raise(request, WATCH_TIMEOUT_SECONDS + SIDECAR_API_TIMEOUT_SECONDS)
         return parse_service_view(decode(response.body, "application/json", dict), response)
 
@@ -594,7 +598,9 @@ class Mesh:
         headers, encoded_body = build_headers_and_body(body)
         headers.append((b"Meshq-Api", b"1"))
         return decode_response(
-            await self._request_or_raise(self._requests.build_request(method, path.encode(), headers, encoded_body)),
+            await self._request_or_raise(
+                self._request_builder.build_request(method, path.encode(), headers, encoded_body)
+            ),
             Any,
         )
 
@@ -605,7 +611,7 @@ class Mesh:
             MeshError: No response arrived.
         """
         return await self.transport.request(
-            self._requests.build_request("GET", path.encode(), [], None), SIDECAR_API_TIMEOUT_SECONDS
+            self._request_builder.build_request("GET", path.encode(), [], None), SIDECAR_API_TIMEOUT_SECONDS
         )
 
     async def _request_or_raise(
@@ -618,11 +624,11 @@ class Mesh:
         return response
 
 
-_meshes: WeakSet[Mesh] = WeakSet()
+_live_mesh_clients: WeakSet[Mesh] = WeakSet()
 
 
 def _reset_after_fork() -> None:
-    for mesh in _meshes:
+    for mesh in _live_mesh_clients:
         mesh._after_fork()
 
 
@@ -631,9 +637,9 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def _run_with_retry(
-    attempt: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None
+    make_attempt: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None
 ) -> Awaitable[HttpResponse]:
-    return attempt(math.inf) if retry is None else call_with_retry(attempt, retry)
+    return make_attempt(math.inf) if retry is None else call_with_retry(make_attempt, retry)
 
 
 def _to_positive_seconds(timeout: Seconds) -> float:

@@ -36,44 +36,44 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
     context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh)
-    from_mesh, durable = (name in context.headers for name in ("meshq-message-id", "meshq-durable"))
-    buffered: list[Message] = []
-    status = size = 0
-    started = False
+    is_from_mesh, is_durable = (name in context.headers for name in ("meshq-message-id", "meshq-durable"))
+    buffered_messages: list[Message] = []
+    status = body_size = 0
+    response_started = False
 
     async def flush() -> None:
-        nonlocal started
-        started = True
-        while buffered:
-            await send(buffered.pop(0))
+        nonlocal response_started
+        response_started = True
+        while buffered_messages:
+            await send(buffered_messages.pop(0))
 
-    async def check(status: int) -> None:
+    async def check_handler_outcome(status: int) -> None:
         if context.raised_problem is not None and status != context.raised_problem.status:
             raise context.raised_problem
         if status < 400 and "nested" in vars(context):
             await context.nested.check_all_awaited()
 
     async def checked_send(message: Message) -> None:
-        nonlocal status, size
+        nonlocal status, body_size
         if message["type"] == "http.response.start":
-            await check(message["status"])
-            status, size = message["status"], 0
-            buffered.clear()  # middleware may respond to an exception that was raised after the first response
-        buffered.append(message)
-        size += len(message.get("body", b""))
+            await check_handler_outcome(message["status"])
+            status, body_size = message["status"], 0
+            buffered_messages.clear()  # middleware may respond to an exception that was raised after the first response
+        buffered_messages.append(message)
+        body_size += len(message.get("body", b""))
         # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
-        if not durable or status >= 400 or (size > MAX_BODY_BYTES and message.get("more_body")):
+        if not is_durable or status >= 400 or (body_size > MAX_BODY_BYTES and message.get("more_body")):
             await flush()
-        if not durable and message["type"] == "http.response.body" and not message.get("more_body"):
+        if not is_durable and message["type"] == "http.response.body" and not message.get("more_body"):
             context.finished = True  # background tasks must not inherit the caller's deadline
 
     try:
-        with use_context(context), _extra_thread() if from_mesh else nullcontext():
+        with use_context(context), _extra_thread() if is_from_mesh else nullcontext():
             await app(scope, receive, checked_send)
-            if buffered:  # background tasks and dependency cleanup have run since the first check
-                await check(status)
+            if buffered_messages:  # background tasks and dependency cleanup have run since the first check
+                await check_handler_outcome(status)
     except Exception:
-        if context.raised_problem is None or started:
+        if context.raised_problem is None or response_started:
             raise
         await problem_response(context.raised_problem)(scope, receive, send)
     else:
@@ -100,9 +100,9 @@ def _extra_thread() -> Iterator[None]:
     although another instance could handle them.
     """
     limiter = current_default_thread_limiter()
-    extra = int(limiter.total_tokens < MAX_THREADS)
-    limiter.total_tokens += extra
+    added_threads = int(limiter.total_tokens < MAX_THREADS)
+    limiter.total_tokens += added_threads
     try:
         yield
     finally:
-        limiter.total_tokens = max(1, limiter.total_tokens - extra)
+        limiter.total_tokens = max(1, limiter.total_tokens - added_threads)

@@ -57,23 +57,23 @@ def apply_params(path: str, params: Mapping[str, object]) -> str:
     """
     query_params = dict(params)
 
-    def fill(match: re.Match[str]) -> str:
+    def fill_path_parameter(match: re.Match[str]) -> str:
         value = query_params.pop(match[1], None)
         if value is None or value == "":
             raise ValueError(f"{path}: `params` has no value for the path parameter {match[1]}")
-        quoted = quote(_format_param(value), safe="/" if match[2] else "")
-        if {".", ".."}.intersection(quoted.split("/")):
+        quoted_value = quote(_format_param(value), safe="/" if match[2] else "")
+        if {".", ".."}.intersection(quoted_value.split("/")):
             raise ValueError(f"{path}: {value!r} is not allowed as a path parameter: it has a '.' or '..' segment")
-        return quoted
+        return quoted_value
 
-    filled = _PATH_PARAMETER_PATTERN.sub(fill, path)
-    pairs = [
+    filled_path = _PATH_PARAMETER_PATTERN.sub(fill_path_parameter, path)
+    query_pairs = [
         (name, _format_param(item))
         for name, value in query_params.items()
         for item in (value if isinstance(value, list | tuple | set | frozenset) else [value])
         if item is not None
     ]
-    return f"{filled}{'&' if '?' in filled else '?'}{urlencode(pairs)}" if pairs else filled
+    return f"{filled_path}{'&' if '?' in filled_path else '?'}{urlencode(query_pairs)}" if query_pairs else filled_path
 
 
 def _format_param(value: object) -> str:

@@ -43,11 +43,11 @@ class NestedCalls:
     def __init__(self, request: HttpRequest, headers: Mapping[str, str], instance: str = "") -> None:
         self._request = request
         self._headers = headers
-        self._instance = instance
-        self._call_counts: Counter[str] = Counter()
+        self._instance_id = instance
+        self._identical_call_counts: Counter[str] = Counter()
         self._tracked_calls: list[CoroutineType[Any, Any, Any]] = []
         """Calls that the handler made, and may have forgotten to await."""
-        self._in_flight = 0
+        self._in_flight_count = 0
         self._last_call_key = ""
         """The idempotency key of the handler's latest call. Empty if that call had none, or overlapped other calls."""
 
@@ -59,13 +59,13 @@ class NestedCalls:
         return headers
 
     @property
-    def is_repeatable(self) -> bool:
+    def may_be_redelivered(self) -> bool:
         """Whether the message may be redelivered: it is durable, or has an idempotency key or an idempotent method."""
         if "idempotency-key" in self._headers or "meshq-durable" in self._headers:
             return True
         return "meshq-message-id" in self._headers and self._request.method.decode("latin-1") in IDEMPOTENT_METHODS
 
-    def derive_key(self, call_description: str, body: bytes | None) -> str:
+    def derive_idempotency_key(self, call_description: str, body: bytes | None) -> str:
         """Derive the idempotency key of a nested call.
 
         The same call gets the same key on every attempt at the message. The key is a hash of the message identity, the
@@ -79,7 +79,7 @@ class NestedCalls:
         Returns:
             The key, or an empty string if the message is never redelivered.
         """
-        if not self.is_repeatable:
+        if not self.may_be_redelivered:
             return ""
         from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
 
@@ -87,8 +87,8 @@ class NestedCalls:
         for part in (call_description.encode(), body or b""):
             digest.update(len(part).to_bytes(8, "big") + part)
         base_key = digest.hexdigest()
-        self._call_counts[base_key] += 1
-        key = f"{base_key}-{self._call_counts[base_key]}"
+        self._identical_call_counts[base_key] += 1
+        key = f"{base_key}-{self._identical_call_counts[base_key]}"
         retry_count = self._retry_counts[key]
         return f"{key}+{retry_count}" if retry_count else key
 
@@ -105,7 +105,7 @@ class NestedCalls:
 
             caller = get_header("meshq-caller") or get_header("meshq-caller-claimed", "")
             parts = [self._headers["idempotency-key"].encode(), caller.encode(), get_principal(self._request.headers)]
-        parts += [self._request.method, self._request.target, self._instance.encode()]
+        parts += [self._request.method, self._request.target, self._instance_id.encode()]
         return b"".join(len(part).to_bytes(8, "big") + part for part in parts)
 
     @cached_property
@@ -115,12 +115,12 @@ class NestedCalls:
 
     def on_call_started(self, key: str) -> None:
         """Record the start of a request-reply call. `key` is its derived idempotency key, or empty."""
-        self._in_flight += 1
+        self._in_flight_count += 1
         # With concurrent calls it is unknown which one causes a retry, so all of them keep their stored responses.
-        self._last_call_key = key.partition("+")[0] if self._in_flight == 1 else ""
+        self._last_call_key = key.partition("+")[0] if self._in_flight_count == 1 else ""
 
     def on_call_finished(self) -> None:
-        self._in_flight -= 1
+        self._in_flight_count -= 1
 
     def build_retry_state(self) -> str:
         """Return the `Meshq-Retry-State` value that `Context.retry` passes to the next attempt."""
@@ -129,7 +129,7 @@ class NestedCalls:
     def track_call(self, call: "CoroutineType[Any, Any, Any]") -> None:
         """Register a call that the handler must await before it returns."""
         if len(self._tracked_calls) >= MAX_TRACKED_CALLS:
-            self._tracked_calls = self._find_unawaited()
+            self._tracked_calls = self._find_unawaited_calls()
         self._tracked_calls.append(call)
 
     async def check_all_awaited(self) -> None:
@@ -138,15 +138,15 @@ class NestedCalls:
         Raises:
             TypeError: A call was never awaited, and so was never sent.
         """
-        if self._find_unawaited():
+        if self._find_unawaited_calls():
             await asyncio.sleep(0)  # lets tasks that the handler created start
-        if forgotten := self._find_unawaited():
-            for call in forgotten:
+        if unawaited_calls := self._find_unawaited_calls():
+            for call in unawaited_calls:
                 call.close()
-            names = ", ".join(f"mesh.{call.cr_code.co_name}(...)" for call in forgotten[:3])
+            names = ", ".join(f"mesh.{call.cr_code.co_name}(...)" for call in unawaited_calls[:3])
             raise TypeError(f"the handler did not await {names}, so nothing was sent")
 
-    def _find_unawaited(self) -> "list[CoroutineType[Any, Any, Any]]":
+    def _find_unawaited_calls(self) -> "list[CoroutineType[Any, Any, Any]]":
         return [call for call in self._tracked_calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
 
 

@@ -31,9 +31,9 @@ class Reply(Generic[Body]):
     content_type: str | None
 
 
-def get_body_type(declared: Any) -> Any:
+def get_body_type(reply_type: Any) -> Any:
     """Return the body type of a `Reply` annotation: `Order` for `Reply[Order]`, and `Any` for a bare `Reply`."""
-    return get_args(declared)[0] if get_origin(declared) is Reply else Any
+    return get_args(reply_type)[0] if get_origin(reply_type) is Reply else Any
 
 
 def decode_response(
@@ -80,10 +80,10 @@ class CaseInsensitiveHeaders(dict[str, str]):
     """
 
     def __missing__(self, name: str) -> str:
-        lowered = name.lower()
-        if lowered == name:
+        lowercase_name = name.lower()
+        if lowercase_name == name:
             raise KeyError(name)
-        return self[lowered]
+        return self[lowercase_name]
 
     def __contains__(self, name: object) -> bool:
         return super().__contains__(name.lower() if isinstance(name, str) else name)

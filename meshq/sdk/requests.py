@@ -96,22 +96,24 @@ def merge_headers(*layers: Headers) -> Headers:
     >>> merge_headers([(b"A", b"1"), (b"B", b"2")], [(b"a", b"3")])
     [(b'B', b'2'), (b'a', b'3')]
     """
-    merged: Headers = []
+    merged_headers: Headers = []
     for layer in filter(None, layers):
-        if merged:
+        if merged_headers:
             names = {name.lower() for name, _ in layer}
-            merged = [item for item in merged if item[0].lower() not in names]
-        merged += layer
-    return merged
+            merged_headers = [item for item in merged_headers if item[0].lower() not in names]
+        merged_headers += layer
+    return merged_headers
 
 
 def _filter_caller_headers(headers: Mapping[str, str]) -> Headers:
     """Encode the caller's headers, dropping hop-by-hop headers and renaming `Host` to `Meshq-Host`."""
-    end_to_end, control, inspected = split_headers([encode_header(name, value) for name, value in headers.items()])
-    control.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK may mark a key as generated
-    if b"host" in inspected:  # the sidecar validates Host itself, to protect against DNS rebinding
-        control[b"meshq-host"] = inspected[b"host"]
-    return [*(item for item in end_to_end if item[0].lower() != b"host"), *control.items()]
+    end_to_end_headers, meshq_headers, inspected_headers = split_headers(
+        [encode_header(name, value) for name, value in headers.items()]
+    )
+    meshq_headers.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK may mark a key as generated
+    if b"host" in inspected_headers:  # the sidecar validates Host itself, to protect against DNS rebinding
+        meshq_headers[b"meshq-host"] = inspected_headers[b"host"]
+    return [*(item for item in end_to_end_headers if item[0].lower() != b"host"), *meshq_headers.items()]
 
 
 def build_headers_and_body(
@@ -130,10 +132,10 @@ def build_headers_and_body(
         ValueError: An option is malformed.
     """
     caller_headers = _filter_caller_headers(headers) if headers else []
-    encoded = encode(body, content_type or select_content_type(body, get_header(caller_headers, b"content-type")))
+    encoded_body = encode(body, content_type or select_content_type(body, get_header(caller_headers, b"content-type")))
     option_headers: Headers = []
-    if encoded.content_type and (content_type or get_header(caller_headers, b"content-type") is None):
-        option_headers.append(encode_header("Content-Type", encoded.content_type))
+    if encoded_body.content_type and (content_type or get_header(caller_headers, b"content-type") is None):
+        option_headers.append(encode_header("Content-Type", encoded_body.content_type))
     if key is not None:
         option_headers.append(encode_header("Meshq-Key", key))
         if not 0 < len(key) <= MAX_ORDERING_KEY_LENGTH:
@@ -142,7 +144,7 @@ def build_headers_and_body(
         option_headers.append(encode_header("Meshq-Priority", priority))
     if deadline is not None:
         option_headers.append((b"Meshq-Deadline", b"%d" % (to_unix_time(deadline) * 1000)))
-    return merge_headers(caller_headers, option_headers), encoded.body
+    return merge_headers(caller_headers, option_headers), encoded_body.body
 
 
 def format_duration_header(duration: Seconds) -> bytes:
@@ -169,8 +171,8 @@ def check_size_limits(request: HttpRequest) -> HttpRequest:
     if request.body is not None and len(request.body) > MAX_BODY_BYTES:
         detail = f"the body is over {MAX_BODY_BYTES} bytes, more than any sidecar accepts"
         raise mesh_error(Code.TOO_LARGE, detail)
-    size = sum(len(name) + len(value) for name, value in request.headers)
-    if size > MAX_HEADER_BYTES or len(request.headers) > MAX_HTTP_HEADERS:
+    header_bytes = sum(len(name) + len(value) for name, value in request.headers)
+    if header_bytes > MAX_HEADER_BYTES or len(request.headers) > MAX_HTTP_HEADERS:
         raise ValueError(f"the request has more than {MAX_HTTP_HEADERS} headers or {MAX_HEADER_BYTES} bytes of headers")
     return request
 
@@ -205,23 +207,23 @@ class SidecarRequestBuilder:
         method, path = parse_operation(operation)
         if params is not None or "{" in path:
             path = apply_params(path, params or {})
-        inherited_key = ""
-        if _needs_key(headers, idempotency_key) and method not in IDEMPOTENT_METHODS:
-            inherited_key, idempotency_key = _generate_key(f"{address} {method} {path}", body, retry)
+        derived_key = ""
+        if _needs_idempotency_key(headers, idempotency_key) and method not in IDEMPOTENT_METHODS:
+            derived_key, idempotency_key = _generate_idempotency_key(f"{address} {method} {path}", body, retry)
             if idempotency_key:
                 headers.append((_KEY_GENERATED_HEADER, b"1"))
-        headers = _with_key(headers, idempotency_key)
+        headers = _with_idempotency_key(headers, idempotency_key)
         target = b"/v1/call/" + quote_segment(address) + path.encode()
-        return self.build_request(method, target, headers, body, request_reply=request_reply), inherited_key
+        return self.build_request(method, target, headers, body, request_reply=request_reply), derived_key
 
     def build_event(
         self, event: str, headers: Headers, body: bytes | None, idempotency_key: str | None, retry: Retry | None
     ) -> HttpRequest:
         """Build the request that publishes an event or a batch. See `Mesh.publish` for the arguments."""
-        if _needs_key(headers, idempotency_key):
-            _, idempotency_key = _generate_key(f"publish {event}", body, retry)
+        if _needs_idempotency_key(headers, idempotency_key):
+            _, idempotency_key = _generate_idempotency_key(f"publish {event}", body, retry)
         return self.build_request(
-            "POST", b"/v1/publish/" + quote_segment(event), _with_key(headers, idempotency_key), body
+            "POST", b"/v1/publish/" + quote_segment(event), _with_idempotency_key(headers, idempotency_key), body
         )
 
     def build_request(
@@ -234,27 +236,29 @@ class SidecarRequestBuilder:
             target: The path and query string.
             headers: Headers that take precedence over the inherited ones.
             body: The encoded body, or None.
-            request_reply: Whether the caller waits for the response. Only such calls inherit the handler's deadline.
+            request_reply_client: Whether the caller waits for the response. Only such calls inherit the handler's deadline.
 
         Raises:
             MeshError: The body is too large (`too-large`).
             ValueError: The headers are too many or too large.
         """
         context = get_current_context()
-        inherited = [] if context is None else context.nested.get_inherited_headers(request_reply=request_reply)
-        defaults = merge_headers(inherited, tracing.get_trace_headers())
-        if defaults and get_header(headers, b"traceparent") is not None:  # a tracestate belongs to its own traceparent
-            defaults = [item for item in defaults if item[0] != b"tracestate"]
+        inherited_headers = [] if context is None else context.nested.get_inherited_headers(request_reply=request_reply)
+        default_headers = merge_headers(inherited_headers, tracing.get_trace_headers())
+        if (
+            default_headers and get_header(headers, b"traceparent") is not None
+        ):  # a tracestate belongs to its own traceparent
+            default_headers = [item for item in default_headers if item[0] != b"tracestate"]
         return check_size_limits(
-            HttpRequest(method.encode(), target, merge_headers(self._auth_headers + defaults, headers), body)
+            HttpRequest(method.encode(), target, merge_headers(self._auth_headers + default_headers, headers), body)
         )
 
 
-def _needs_key(headers: Headers, idempotency_key: str | None) -> bool:
+def _needs_idempotency_key(headers: Headers, idempotency_key: str | None) -> bool:
     return idempotency_key is None and get_header(headers, b"idempotency-key") is None
 
 
-def _with_key(headers: Headers, idempotency_key: str | None) -> Headers:
+def _with_idempotency_key(headers: Headers, idempotency_key: str | None) -> Headers:
     """Set the Idempotency-Key header. An empty key removes it, and None leaves it unchanged."""
     if idempotency_key is None:
         return headers
@@ -262,7 +266,7 @@ def _with_key(headers: Headers, idempotency_key: str | None) -> Headers:
     return [*other_headers, encode_header("Idempotency-Key", idempotency_key)] if idempotency_key else other_headers
 
 
-def _generate_key(call_description: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
+def _generate_idempotency_key(call_description: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
     """Generate an idempotency key for a call that has none.
 
     Returns:
@@ -270,5 +274,5 @@ def _generate_key(call_description: str, body: bytes | None, retry: Retry | None
         except that a call with `retry` and no derived key sends a random key.
     """
     context = get_current_context()
-    inherited_key = "" if context is None else context.nested.derive_key(call_description, body)
-    return inherited_key, inherited_key or ("" if retry is None else os.urandom(16).hex())
+    derived_key = "" if context is None else context.nested.derive_idempotency_key(call_description, body)
+    return derived_key, derived_key or ("" if retry is None else os.urandom(16).hex())

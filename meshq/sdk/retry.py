@@ -91,14 +91,14 @@ async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry) -
     now = asyncio.get_running_loop().time
     deadline = math.inf if retry.within is None else now() + to_seconds(retry.within)
     context = get_current_context()
-    handler_seconds = None if context is None else context.time_left
-    latest_start = deadline if handler_seconds is None else min(deadline, now() + handler_seconds)
+    handler_time_left = None if context is None else context.time_left
+    last_attempt_deadline = deadline if handler_time_left is None else min(deadline, now() + handler_time_left)
     attempt, previous_error = 1, ""
     while True:
         try:
             return await call(max(0.0, deadline - now()))
         except Problem as problem:
-            delay = retry.compute_delay(attempt, problem, latest_start - now(), random.random)
+            delay = retry.compute_delay(attempt, problem, last_attempt_deadline - now(), random.random)
             if delay is None:
                 if previous_error:  # the last attempt may have failed only because little time was left
                     problem.add_note(f"attempt {attempt - 1} failed with {previous_error}")

@@ -90,17 +90,19 @@ class LinkServer:
         self._app = app
         self._service = service = app if isinstance(app, MeshApplication) else None
         self._mesh = mesh or (service.mesh if service else Mesh())
-        self._has_port = has_port
+        self._has_app_port = has_port
         self.name = service.name if service else "the application"
         self.ready = asyncio.Event()
         """Set once the link is open and the subscriptions exist."""
         self.drain_timed_out = False
         """Whether a handler was still running when the drain timed out."""
-        self._state: dict[str, Any] = {}
+        self._lifespan_state: dict[str, Any] = {}
         self._handler_tasks: set[asyncio.Task[None]] = set()
         self._link_lost = asyncio.Event()
-        self._context = copy_context()
-        link_factory = partial(LinkConnection, handle=self._accept, on_end=self._link_lost.set, has_port=has_port)
+        self._base_contextvars = copy_context()
+        link_factory = partial(
+            LinkConnection, handle=self._accept_request, on_close=self._link_lost.set, has_port=has_port
+        )
         self._serving_mesh = _ServingMesh(self._mesh, link_factory)
 
     async def serve(self) -> None:
@@ -110,7 +112,7 @@ class LinkServer:
             CallError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or it rejects the link or a subscription.
         """
         # The lifespan may make calls until its very end, so the mesh is closed last.
-        async with self._mesh, lifespan(self._app) as self._state, self._serving_mesh:
+        async with self._mesh, lifespan(self._app) as self._lifespan_state, self._serving_mesh:
             try:
                 await self._stay_connected()
             except asyncio.CancelledError:
@@ -125,16 +127,16 @@ class LinkServer:
         """
         task = asyncio.get_running_loop().create_task(self.serve(), name=f"serve {self.name}")
         task.add_done_callback(self._log_failure)
-        ready = asyncio.get_running_loop().create_task(self.ready.wait())
+        ready_task = asyncio.get_running_loop().create_task(self.ready.wait())
         try:
-            await asyncio.wait((task, ready), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((task, ready_task), return_when=asyncio.FIRST_COMPLETED)
             if task.done():
                 await task
             yield
         finally:
-            ready.cancel()
+            ready_task.cancel()
             task.cancel()
-            await asyncio.gather(task, ready, return_exceptions=True)
+            await asyncio.gather(task, ready_task, return_exceptions=True)
         if not task.cancelled():
             task.result()
 
@@ -161,36 +163,40 @@ class LinkServer:
                 logger.info("serving %s through the sidecar at %s", self.name, self._serving_mesh.url)
                 self.ready.set()
                 if self._service:
-                    await self._check_identity(self._service)
+                    await self._warn_on_name_or_version_mismatch(self._service)
             await self._link_lost.wait()
             logger.info("lost the link to the sidecar; reconnecting")
 
-    async def _check_identity(self, service: MeshApplication) -> None:
+    async def _warn_on_name_or_version_mismatch(self, service: MeshApplication) -> None:
         """Log a warning if the sidecar is configured with a different service name or version than the `Service`."""
         status: dict[str, Any] = {}
         with suppress(CallError):
             status = await self._serving_mesh.self()
-        for setting, key, expected in (
+        for setting, key, declared_value in (
             ("MESHQ_SERVICE", "service", service.name),
             ("MESHQ_SERVICE_VERSION", "version", service.version if service.has_version else None),
         ):
-            if expected is not None and status.get(key, expected) != expected:
+            if declared_value is not None and status.get(key, declared_value) != declared_value:
                 logger.warning(
                     "this app is registered as %s %s, but its Service declares %s: check the sidecar's %s",
-                    *(status["service"], status["version"], expected, setting),
+                    *(status["service"], status["version"], declared_value, setting),
                 )
 
-    def _accept(self, exchange: LinkExchange) -> None:
-        scope = build_http_scope(exchange.request, self._state)
-        unhandled = self._has_port and self._service is not None and not self._service.has_route(scope)
-        call = AsgiRequestCycle(exchange, [UNHANDLED_HEADER] if unhandled else [])
+    def _accept_request(self, exchange: LinkExchange) -> None:
+        scope = build_http_scope(exchange.request, self._lifespan_state)
+        should_forward_to_app_port = (
+            self._has_app_port and self._service is not None and not self._service.has_route(scope)
+        )
+        request_cycle = AsgiRequestCycle(exchange, [UNHANDLED_HEADER] if should_forward_to_app_port else [])
         # Do not inherit the context variables of the task that opened the link, which may have been a handler.
-        task = asyncio.get_running_loop().create_task(call.run(self.handle, scope), context=self._context.copy())
+        task = asyncio.get_running_loop().create_task(
+            request_cycle.run(self.handle, scope), context=self._base_contextvars.copy()
+        )
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)
 
         def on_disconnect() -> None:
-            call.finished.set()
+            request_cycle.finished.set()
             if self.is_cancellable(scope):
                 task.cancel()
 
@@ -223,14 +229,14 @@ class LinkServer:
         await cancel_and_wait(*self._handler_tasks)
 
 
-served_by_test: WeakSet[ASGIApp] = WeakSet()
+apps_served_by_test_mesh: WeakSet[ASGIApp] = WeakSet()
 """The `Service` objects that a `TestMesh` is currently serving."""
 
 
 @asynccontextmanager
 async def serving(service: MeshApplication) -> AsyncIterator[None]:
     """Serve `service` over the link for the duration of the block. This is the implementation of `Service.serving`."""
-    if service in served_by_test:  # `with TestClient(app)` enters the lifespan on another event loop
+    if service in apps_served_by_test_mesh:  # `with TestClient(app)` enters the lifespan on another event loop
         yield
     else:
         async with LinkServer(service, has_port=True).in_background():
@@ -255,7 +261,7 @@ def run(app: ASGIApp) -> None:
     logging.basicConfig(format="%(levelname)s %(name)s: %(message)s", level=logging.INFO)
     server = LinkServer(app)
     # Python waits forever for a thread that hangs, both when it closes the loop and when it exits.
-    watchdog = threading.Timer(THREAD_TIMEOUT_SECONDS, _exit_without_threads)
+    watchdog = threading.Timer(THREAD_TIMEOUT_SECONDS, _force_exit)
     watchdog.daemon = True
     try:
         with asyncio.Runner(loop_factory=_new_loop) as runner:
@@ -268,7 +274,7 @@ def run(app: ASGIApp) -> None:
         watchdog.cancel()
 
 
-def _exit_without_threads() -> None:
+def _force_exit() -> None:
     logger.error("a handler thread did not finish in time; exiting without waiting for it")
     logging.shutdown()
     sys.stdout.flush()
@@ -288,29 +294,29 @@ async def _serve_until_signal(server: LinkServer) -> None:
     if threading.current_thread() is threading.main_thread():  # other threads get no signals, and end with the process
         for signal_number in _SHUTDOWN_SIGNALS:
             loop.add_signal_handler(signal_number, stop)
-        _signal_loops.add(loop)
+        _loops_with_signal_handlers.add(loop)
     await asyncio.wait((task,))
     if not task.cancelled():
         task.result()
 
 
-_signal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+_loops_with_signal_handlers: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 """The event loops on which the shutdown signal handlers are installed."""
 
 
 def _block_signals() -> None:
-    if _signal_loops:
+    if _loops_with_signal_handlers:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SHUTDOWN_SIGNALS)
 
 
 def _unblock_signals() -> None:
-    if _signal_loops:
+    if _loops_with_signal_handlers:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SHUTDOWN_SIGNALS)
 
 
 def _reset_signals_in_child() -> None:
     """Reset signal handling after a fork, so that a signal to the child does not stop the parent's service."""
-    if _signal_loops:
+    if _loops_with_signal_handlers:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)

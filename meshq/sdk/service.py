@@ -79,10 +79,10 @@ class Service(FastAPI):
         self._upgrades: list[Upgrade] = []
         self._app_token = os.environ.get("MESHQ_APP_TOKEN", "").encode()
         self._warned_about_token = False
-        self._instance = os.urandom(8).hex()
-        self.exception_handlers.setdefault(Problem, _on_problem)
-        self.exception_handlers.setdefault(ExceptionGroup, _on_problem)
-        self.exception_handlers.setdefault(Exception, _on_failure)
+        self._instance_id = os.urandom(8).hex()
+        self.exception_handlers.setdefault(Problem, _handle_problem)
+        self.exception_handlers.setdefault(ExceptionGroup, _handle_problem)
+        self.exception_handlers.setdefault(Exception, _handle_unexpected_exception)
 
     def __repr__(self) -> str:
         return f"<Service {self.name} {self.version}>"
@@ -104,7 +104,7 @@ class Service(FastAPI):
             event: An event name or pattern, with an optional major version (default: 1): `payments.settled@2` or
                 `payments.*`.
             mode: `shared` delivers each event to one instance of the service, and `broadcast` to every instance.
-                `ordered` handles one event at a time per ordering key, and `exclusive` one at a time in total. `replay`
+                `ordered` handles one event at a time per ordering key, and `exclusive` one at a time in total. `receive_buffered_first`
                 starts with past events.
             name: The subscription's name, shared by the service's instances. Default: derived from the event and mode.
             filter: Attribute and header values that an event must have to be delivered.
@@ -115,13 +115,18 @@ class Service(FastAPI):
             TypeError: The function is a generator, or more than one of its parameters could be the event.
         """
         subscription_name = "" if name is None else validate_subscription_name(name)
-        offset = None if start is None else parse_replay_start(start)
-        handler = partial(
-            EventHandler, parse_pattern(event), SubscriptionMode(mode), subscription_name, dict(filter or {}), offset
+        replay_start = None if start is None else parse_replay_start(start)
+        create_handler = partial(
+            EventHandler,
+            parse_pattern(event),
+            SubscriptionMode(mode),
+            subscription_name,
+            dict(filter or {}),
+            replay_start,
         )
 
         def register(function: F) -> F:
-            self._set_event_routes([*self._event_handlers, handler(function)], self._upgrades)
+            self._set_event_routes([*self._event_handlers, create_handler(function)], self._upgrades)
             return function
 
         return register
@@ -157,19 +162,19 @@ class Service(FastAPI):
 
     def _set_event_routes(self, handlers: list[EventHandler], upgrades: list[Upgrade]) -> None:
         """Add a route for each event subscription, and replace the routes that a new handler or upgrade has changed."""
-        planned, routes = plan_subscriptions(handlers, upgrades), self.router.routes
-        changed = [
+        planned_subscriptions, routes = plan_subscriptions(handlers, upgrades), self.router.routes
+        changed_subscriptions = [
             (subscription, subscription.endpoint())
-            for subscription in planned.values()
+            for subscription in planned_subscriptions.values()
             if self.subscriptions.get(subscription.name) != subscription
         ]
-        obsolete = {
+        obsolete_paths = {
             subscription.path
             for subscription in self.subscriptions.values()
-            if planned.get(subscription.name) != subscription
+            if planned_subscriptions.get(subscription.name) != subscription
         }
-        routes[:] = [route for route in routes if getattr(route, "path", None) not in obsolete]
-        for subscription, endpoint in changed:
+        routes[:] = [route for route in routes if getattr(route, "path", None) not in obsolete_paths]
+        for subscription, endpoint in changed_subscriptions:
             self.add_api_route(
                 subscription.path,
                 endpoint,
@@ -182,7 +187,7 @@ class Service(FastAPI):
                 operation_id=f"on-{subscription.name}",
             )
             routes.insert(0, routes.pop())  # before any catch-all route
-        self._event_handlers, self._upgrades, self.subscriptions = handlers, upgrades, planned
+        self._event_handlers, self._upgrades, self.subscriptions = handlers, upgrades, planned_subscriptions
 
     def run(self) -> None:
         """Serve over the link until SIGTERM or SIGINT. Equivalent to `meshq.run(self)`.
@@ -257,29 +262,30 @@ class Service(FastAPI):
         return True
 
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
-        message: context.Context = scope[CONTEXT_SCOPE_KEY]
+        message_context: context.Context = scope[CONTEXT_SCOPE_KEY]
         root, separator, name = scope["path"].partition(EVENTS_PATH)
         if is_event := bool(separator) and root in ("", scope.get("root_path")):
-            if message.message_id and "meshq-event" not in message.headers:
+            if message_context.message_id and "meshq-event" not in message_context.headers:
                 problem = Problem("denied", f"{EVENTS_PATH} receives only events, not calls", retryable=False)
                 return await problem_response(problem)(scope, receive, send)
-            if (subscription := self._find_subscription(name, message.topic)) is not None:
+            if (subscription := self._find_subscription(name, message_context.topic)) is not None:
                 scope["path"] = root + subscription.path
                 if subscription.handler.mode is SubscriptionMode.BROADCAST:
-                    message.instance = self._instance
+                    message_context.broadcast_instance_id = self._instance_id
             elif name in self.subscriptions:
                 logger.info(
-                    "skipping an event of topic %s: this app no longer has a handler for that topic", message.topic
+                    "skipping an event of topic %s: this app no longer has a handler for that topic",
+                    message_context.topic,
                 )
                 return await Response(status_code=204)(scope, receive, send)
             else:  # a catch-all route must not acknowledge the event
                 problem = Problem("not-found", f"subscription {name} has no handler", status=404)
                 return await problem_response(problem)(scope, receive, send)
-        if message.message_id and message.headers.get("content-type", _FORM_CONTENT_TYPE).startswith(
+        if message_context.message_id and message_context.headers.get("content-type", _FORM_CONTENT_TYPE).startswith(
             _FORM_CONTENT_TYPE
         ):
-            receive = await _detect_json(scope, receive)
-        if "meshq-durable" in message.headers:
+            receive = await _infer_json_content_type(scope, receive)
+        if "meshq-durable" in message_context.headers:
             send = partial(_reject_redirect, scope, send, is_event)
         return await super().__call__(scope, receive, send)
 
@@ -289,12 +295,20 @@ class Service(FastAPI):
         The subscription name alone is not enough: an earlier release of the app may have used that name for another
         event, or another name for this event.
         """
-        named, dotted = self.subscriptions.get(name), b"." + topic.encode()
+        named_subscription, dot_prefixed_topic = self.subscriptions.get(name), b"." + topic.encode()
         # If the SDK derived the name from the event, no other event can have used it.
-        if named is not None and (not named.handler.name or not topic or named.topics.fullmatch(dotted)):
-            return named
+        if named_subscription is not None and (
+            not named_subscription.handler.name
+            or not topic
+            or named_subscription.topic_regex.fullmatch(dot_prefixed_topic)
+        ):
+            return named_subscription
         return next(
-            (subscription for subscription in self.subscriptions.values() if subscription.topics.fullmatch(dotted)),
+            (
+                subscription
+                for subscription in self.subscriptions.values()
+                if subscription.topic_regex.fullmatch(dot_prefixed_topic)
+            ),
             None,
         )
 
@@ -315,7 +329,7 @@ async def _reject_redirect(scope: Scope, send: Send, is_event: bool, message: Me
 _FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
 
 
-async def _detect_json(scope: Scope, receive: Receive) -> Receive:
+async def _infer_json_content_type(scope: Scope, receive: Receive) -> Receive:
     """Set the content type to JSON if the body starts like JSON.
 
     This is used for requests with no content type, or with the form content type that `curl -d` sets. Otherwise a
@@ -325,23 +339,23 @@ async def _detect_json(scope: Scope, receive: Receive) -> Receive:
     Returns:
         A `receive` function that first returns the body chunk that was already read here.
     """
-    unread = [await receive()]
-    if unread[0].get("body", b"").lstrip()[:1] in (b"{", b"["):
+    buffered_messages = [await receive()]
+    if buffered_messages[0].get("body", b"").lstrip()[:1] in (b"{", b"["):
         other_headers = [item for item in scope["headers"] if item[0] != b"content-type"]
         scope["headers"] = [*other_headers, (b"content-type", b"application/json")]
 
-    async def replay() -> Message:
-        return unread.pop() if unread else await receive()
+    async def receive_buffered_first() -> Message:
+        return buffered_messages.pop() if buffered_messages else await receive()
 
-    return replay
+    return receive_buffered_first
 
 
-async def _on_problem(request: Request, error: Exception) -> Response:
+async def _handle_problem(request: Request, error: Exception) -> Response:
     if (problem := get_intended_problem(error)) is None:
         raise error
     return problem_response(problem)
 
 
-async def _on_failure(request: Request, error: Exception) -> Response:
+async def _handle_unexpected_exception(request: Request, error: Exception) -> Response:
     """Respond to an unhandled exception. It may be a Problem, because Starlette routes middleware errors here."""
     return problem_response(get_intended_problem(error) or build_handler_failure(error))

@@ -21,7 +21,7 @@ from pydantic import BeforeValidator
 from meshq.core.subscriptions.model import EventPattern, SubscriptionMode
 from meshq.core.subscriptions.parser import default_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
-from meshq.sdk.errors import INVALID, CallError, Problem
+from meshq.sdk.errors import INVALID_CODE, CallError, Problem
 from meshq.sdk.mesh import Mesh
 
 logger = logging.getLogger(__name__)
@@ -50,11 +50,11 @@ class EventHandler(NamedTuple):
 
 
 class Upgrade(NamedTuple):
-    """A function that converts an event from major version `old` to `new`, as registered with `Service.upgrade`."""
+    """A function that converts an event from major version `from_major` to `to_major`, as registered with `Service.upgrade`."""
 
     event: str
-    old: int
-    new: int
+    from_major: int
+    to_major: int
     function: Function
 
 
@@ -75,7 +75,7 @@ class Subscription:
         return EVENTS_PATH + self.name
 
     @cached_property
-    def topics(self) -> re.Pattern[bytes]:
+    def topic_regex(self) -> re.Pattern[bytes]:
         """A regular expression that matches the subscribed topics, with a leading dot: `.payments.card.settled.v1`."""
         label = r"\.[^.]+"
         wildcards = {"*": label, "#": f"(?:{label})*"}
@@ -89,8 +89,8 @@ class Subscription:
             "events" if self.pattern.has_wildcard else "event": str(self.pattern),
             "path": self.path,
         }
-        optional = {"mode": handler.mode.value, "filter": dict(handler.filter) or None, "from": handler.start}
-        return body | {key: value for key, value in optional.items() if value is not None}
+        optional_fields = {"mode": handler.mode.value, "filter": dict(handler.filter) or None, "from": handler.start}
+        return body | {key: value for key, value in optional_fields.items() if value is not None}
 
     def endpoint(self) -> Function:
         """Return the handler as a FastAPI endpoint.
@@ -98,10 +98,10 @@ class Subscription:
         Upgrade functions become chained FastAPI dependencies: each one's result is passed to the next, and the last
         one's to the handler.
         """
-        source = None
+        event_dependency = None
         for upgrade in self.upgrades:
-            source = _bind_event(upgrade.function, source)
-        function, handler = self.handler.function, _bind_event(self.handler.function, source)
+            event_dependency = _bind_event_parameter(upgrade.function, event_dependency)
+        function, handler = self.handler.function, _bind_event_parameter(self.handler.function, event_dependency)
 
         @wraps(handler)
         async def endpoint(**arguments: Any) -> Response | None:
@@ -129,50 +129,56 @@ def _parse_json(body: Any) -> Any:
     try:
         return json.loads(body) if isinstance(body, bytes) else body
     except (ValueError, RecursionError) as error:  # FastAPI cannot report a validation error about binary input
-        raise Problem(INVALID, f"the event's data is not JSON: {error}", retryable=False) from None
+        raise Problem(INVALID_CODE, f"the event's data is not JSON: {error}", retryable=False) from None
 
 
-def _bind_event(function: Function, source: Function | None) -> Function:
+def _bind_event_parameter(function: Function, event_dependency: Function | None) -> Function:
     """Wrap `function` so that FastAPI fills in the parameter that receives the event.
 
-    The value comes from the dependency `source`, or from the request body if `source` is None.
+    The value comes from the dependency `event_dependency`, or from the request body if `event_dependency` is None.
 
     Raises:
         TypeError: The function is a generator, or more than one parameter could be the event.
     """
-    if inspect.isgeneratorfunction(inner := inspect.unwrap(function)) or inspect.isasyncgenfunction(inner):
+    if inspect.isgeneratorfunction(unwrapped_function := inspect.unwrap(function)) or inspect.isasyncgenfunction(
+        unwrapped_function
+    ):
         raise TypeError(f"{function!r} cannot handle an event, because it is a generator")
     try:
         signature = inspect.signature(function, eval_str=True)
     except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
         signature = inspect.signature(function)
-    bound = function.keywords if isinstance(function, partial) else {}
-    parameters = {name: param for name, param in signature.parameters.items() if name not in bound}
+    bound_arguments = function.keywords if isinstance(function, partial) else {}
+    parameters = {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
     dependant = APIRoute("/", _with_parameters(function, parameters.values()), response_model=None).dependant
     # FastAPI takes a parameter of a scalar type from the query, but an event has no query.
-    optional = [param for param in dependant.query_params if not param.field_info.is_required()]
-    required = [param for param in dependant.query_params if param.field_info.is_required()]
-    fields = [*dependant.body_params, *required] or optional[:1]
-    if len(fields) > 1:
-        names = ", ".join(param.name for param in fields)
+    optional_params = [param for param in dependant.query_params if not param.field_info.is_required()]
+    required_params = [param for param in dependant.query_params if param.field_info.is_required()]
+    event_params = [*dependant.body_params, *required_params] or optional_params[:1]
+    if len(event_params) > 1:
+        names = ", ".join(param.name for param in event_params)
         raise TypeError(
             f"{function!r}: only one of the parameters {names} can receive the event; combine them in one model"
         )
-    for field in optional:
-        if field is not fields[0] and parameters[field.name].default is field.field_info.default:
+    for field in optional_params:
+        if field is not event_params[0] and parameters[field.name].default is field.field_info.default:
             del parameters[field.name]  # FastAPI would pass a deep copy of the default
-    for field in fields:
+    for field in event_params:
         event_type, constraints = field.field_info.annotation, field.field_info.metadata
-        source = source or (_read_raw_body if event_type is bytes else None)
+        event_dependency = event_dependency or (_read_raw_body if event_type is bytes else None)
         parameter = parameters[field.name]
-        if source is not None or not dependant.body_params:
-            origin = Body() if source is None else Depends(source)
-            annotation = Annotated[event_type, *constraints, origin]  # type: ignore[valid-type]
-            default = field.default if optional and field is optional[0] and not source else inspect.Parameter.empty
+        if event_dependency is not None or not dependant.body_params:
+            param_marker = Body() if event_dependency is None else Depends(event_dependency)
+            annotation = Annotated[event_type, *constraints, param_marker]  # type: ignore[valid-type]
+            default = (
+                field.default
+                if optional_params and field is optional_params[0] and not event_dependency
+                else inspect.Parameter.empty
+            )
             parameter = parameter.replace(annotation=annotation, default=default)
-        if source is None and event_type is Any:
+        if event_dependency is None and event_type is Any:
             parameter = parameter.replace(default=None)  # an event may have no data
-        elif source is None and dependant.body_params and not isinstance(parameter.annotation, str):
+        elif event_dependency is None and dependant.body_params and not isinstance(parameter.annotation, str):
             parameter = parameter.replace(annotation=Annotated[parameter.annotation, BeforeValidator(_parse_json)])
         parameters[field.name] = parameter
     return _with_parameters(function, parameters.values())
@@ -192,14 +198,14 @@ def _find_upgrade_paths(upgrades: Iterable[Upgrade], pattern: EventPattern) -> d
 
     Versions that cannot be converted are omitted.
     """
-    steps = [upgrade for upgrade in upgrades if upgrade.event == pattern.text]
+    event_upgrades = [upgrade for upgrade in upgrades if upgrade.event == pattern.text]
     paths: dict[int, tuple[Upgrade, ...]] = {pattern.major: ()}
     majors = [pattern.major]
     for major in majors:  # a breadth-first search: the list grows during the loop
-        for step in steps:
-            if step.new == major and step.old not in paths:
-                paths[step.old] = (step, *paths[major])
-                majors.append(step.old)
+        for step in event_upgrades:
+            if step.to_major == major and step.from_major not in paths:
+                paths[step.from_major] = (step, *paths[major])
+                majors.append(step.from_major)
     return {major: paths[major] for major in sorted(majors[1:])}
 
 
@@ -214,20 +220,22 @@ def plan_subscriptions(handlers: Sequence[EventHandler], upgrades: Sequence[Upgr
     """
     subscriptions: dict[str, Subscription] = {}
 
-    def add(handler: EventHandler, major: int, name: str, chain: tuple[Upgrade, ...]) -> None:
+    def add(handler: EventHandler, major: int, name: str, upgrade_chain: tuple[Upgrade, ...]) -> None:
         pattern = handler.pattern._replace(major=major)
-        mode = () if handler.mode is SubscriptionMode.SHARED else (handler.mode.value,)
-        numbered = (default_subscription_name(pattern, *mode, *((str(n),) if n > 1 else ())) for n in count(1))
-        name = name or next(candidate for candidate in numbered if candidate not in subscriptions)
+        mode_suffix = () if handler.mode is SubscriptionMode.SHARED else (handler.mode.value,)
+        candidate_names = (
+            default_subscription_name(pattern, *mode_suffix, *((str(n),) if n > 1 else ())) for n in count(1)
+        )
+        name = name or next(candidate for candidate in candidate_names if candidate not in subscriptions)
         if name in subscriptions:
             raise ValueError(f"two subscriptions are named {name!r}: give one of them another name")
-        subscriptions[name] = Subscription(name, pattern, handler, chain)
+        subscriptions[name] = Subscription(name, pattern, handler, upgrade_chain)
 
     for handler in sorted(handlers, key=lambda candidate: not candidate.name):
         add(handler, handler.pattern.major, handler.name, ())
     for handler in handlers:
-        for major, chain in _find_upgrade_paths(upgrades, handler.pattern).items():
-            add(handler, major, handler.name and f"{handler.name}-v{major}", chain)
+        for major, upgrade_chain in _find_upgrade_paths(upgrades, handler.pattern).items():
+            add(handler, major, handler.name and f"{handler.name}-v{major}", upgrade_chain)
     return subscriptions
 
 
@@ -237,13 +245,15 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
     Raises:
         CallError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is rejected.
     """
-    unnamed = Counter((entry.pattern, entry.handler.mode) for entry in subscriptions.values() if not entry.handler.name)
-    for (pattern, _), handlers in unnamed.items():
-        if handlers > 1:
+    unnamed_handler_counts = Counter(
+        (entry.pattern, entry.handler.mode) for entry in subscriptions.values() if not entry.handler.name
+    )
+    for (pattern, _), handler_count in unnamed_handler_counts.items():
+        if handler_count > 1:
             logger.warning(
                 "%d handlers of %s have subscriptions that are named only by handler order: pass name=... to each "
                 "handler, or reordering the handlers will swap their queued events",
-                *(handlers, pattern),
+                *(handler_count, pattern),
             )
     for subscription in subscriptions.values():
         await _create_subscription(mesh, subscription)

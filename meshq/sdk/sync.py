@@ -33,10 +33,10 @@ def make_blocking(
     """Return a blocking version of an async method, with the same signature and docstring."""
 
     @wraps(method)
-    def blocking(wrapper: BlockingWrapper[M_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def blocking_method(wrapper: BlockingWrapper[M_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs))
 
-    return blocking
+    return blocking_method
 
 
 class SyncTicket(Generic[Body]):
@@ -103,21 +103,21 @@ class SyncMesh:
         health_timeout: Seconds | None = None,
     ) -> None:
         self.mesh = Mesh(url, token=token, health_timeout=health_timeout)
-        self._loop = LoopThread()
+        self._loop_thread = LoopThread()
 
     @classmethod
     def from_mesh(cls, mesh: Mesh, loop: LoopThread) -> Self:
         """Return a SyncMesh that shares the connections and event loop of `mesh`. Used by `Context` and `TestMesh`."""
         sync_mesh = cls.__new__(cls)
-        sync_mesh.mesh, sync_mesh._loop = mesh, loop
+        sync_mesh.mesh, sync_mesh._loop_thread = mesh, loop
         return sync_mesh
 
     def use_loop(self, loop: LoopThread) -> Callable[[], None]:
         """Run calls on `loop`, and return a function that restores the previous loop. Used by `TestMesh`."""
-        previous_loop, self._loop = self._loop, loop
+        previous_loop, self._loop_thread = self._loop_thread, loop
 
         def restore() -> None:
-            self._loop = previous_loop
+            self._loop_thread = previous_loop
 
         return restore
 
@@ -139,9 +139,9 @@ class SyncMesh:
 
         Does nothing for `Context.mesh`, whose connections belong to the service.
         """
-        if self._loop.is_running:
+        if self._loop_thread.is_running:
             self._run(self.mesh.close)
-            self._loop.stop()
+            self._loop_thread.stop()
 
     call = make_blocking(Mesh.call)
     send = _make_blocking_send(Mesh.send)
@@ -180,4 +180,4 @@ class SyncMesh:
     drain = make_blocking(Mesh.drain)
 
     def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        return self._loop.run(coroutine_factory)
+        return self._loop_thread.run(coroutine_factory)

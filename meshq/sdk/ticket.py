@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
-from meshq.sdk.errors import APP_ERROR, AppError, CallError, mesh_error, parse_call_error
+from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, parse_call_error
 from meshq.sdk.reply import Body, decode_response
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
@@ -43,7 +43,7 @@ class Ticket(Generic[Body]):
         """The hexadecimal ID of the call. Only the service that sent the call can fetch its result."""
         self._path = f"/v1/requests/{quote(id, safe='')}"
         self._mesh = mesh
-        self._returns = returns
+        self._result_type = returns
 
     def __repr__(self) -> str:
         return f"<Ticket {self.id}>"
@@ -75,17 +75,17 @@ class Ticket(Generic[Body]):
             CallTimeout: The timeout expired. The call itself is not cancelled.
         """
         try:
-            async with asyncio.timeout(None if timeout is None else to_seconds(timeout)) as limit:
+            async with asyncio.timeout(None if timeout is None else to_seconds(timeout)) as timeout_scope:
                 response = await self._poll_until_finished()
         except TimeoutError as timeout_error:
-            if not limit.expired():
+            if not timeout_scope.expired():
                 raise
             raise mesh_error(
                 Code.DEADLINE, "timed out waiting for the result; the call is still pending"
             ) from timeout_error
         if (error := _get_result_error(response)) is not None:
             raise error
-        return cast(Body, decode_response(response, self._returns, "the result"))
+        return cast(Body, decode_response(response, self._result_type, "the result"))
 
     async def cancel(self) -> bool:
         """Cancel the call if it has not started.
@@ -109,7 +109,9 @@ class Ticket(Generic[Body]):
         while True:
             # The semaphore is held during the sleep only if the call is still pending, so finished calls release it
             # quickly.
-            async with self._mesh.transport.poll_slots if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext():
+            async with (
+                self._mesh.transport.result_poll_semaphore if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext()
+            ):
                 try:
                     response = await self._fetch_status()
                     if not _is_pending(response):
@@ -145,5 +147,5 @@ def _is_transient(error: CallError) -> bool:
 def _get_result_error(response: HttpResponse) -> CallError | None:
     error = parse_call_error(response)
     if error is None and get_header(response.headers, REQUEST_STATUS_HEADER) == b"failed":
-        return AppError(APP_ERROR, "the call was dead-lettered", retryable=False)
+        return AppError(APP_ERROR_CODE, "the call was dead-lettered", retryable=False)
     return error

@@ -7,12 +7,18 @@ import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING, fields
 
-from meshq.settings.loader import OTHER_COMPONENT_VARIABLES, VARIABLES, closest_variable, meshq_variables, variable_name
+from meshq.settings.loader import (
+    FIELD_BY_VARIABLE,
+    OTHER_COMPONENT_VARIABLES,
+    closest_variable,
+    meshq_variables,
+    variable_name,
+)
 from meshq.settings.model import SettingError, Settings
 
 logger = logging.getLogger(__name__)
 
-APP_VARIABLES = frozenset({"MESHQ_URL", "MESHQ_TOKEN", "MESHQ_HEALTH_TIMEOUT", "MESHQ_APP_TOKEN"})
+SDK_VARIABLES = frozenset({"MESHQ_URL", "MESHQ_TOKEN", "MESHQ_HEALTH_TIMEOUT", "MESHQ_APP_TOKEN"})
 """The variables that the SDK reads in the app's own process."""
 TLS_FIELDS = ("tls_ca", "tls_cert", "tls_key")
 
@@ -25,22 +31,25 @@ def log_warnings(warnings: Iterable[SettingError]) -> None:
 def find_unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingError]:
     """Yield a warning for each `MESHQ_*` variable that no component of meshq reads."""
     for variable in meshq_variables(environment):
-        if variable not in VARIABLES and variable not in OTHER_COMPONENT_VARIABLES:
-            suggestion = closest_variable(variable, [*VARIABLES, *OTHER_COMPONENT_VARIABLES])
+        if variable not in FIELD_BY_VARIABLE and variable not in OTHER_COMPONENT_VARIABLES:
+            suggestion = closest_variable(variable, [*FIELD_BY_VARIABLE, *OTHER_COMPONENT_VARIABLES])
             hint = f"did you mean {suggestion}?" if suggestion else "docs/settings.md lists all settings"
             yield SettingError(variable, f"is ignored, because there is no such setting; {hint}")
 
 
 def find_unused_variables(
-    environment: Mapping[str, str], command: str, used: Collection[str]
+    environment: Mapping[str, str], command: str, used_fields: Collection[str]
 ) -> Iterator[SettingError]:
     """Yield a warning for each `MESHQ_*` variable that `command` ignores.
 
-    These are unknown variables, and sidecar settings whose `Settings` field is not in `used`.
+    These are unknown variables, and sidecar settings whose `Settings` field is not in `used_fields`.
     """
     yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
-        if text and (variable == "MESHQ_CONFIG" or (variable in VARIABLES and VARIABLES[variable] not in used)):
+        if text and (
+            variable == "MESHQ_CONFIG"
+            or (variable in FIELD_BY_VARIABLE and FIELD_BY_VARIABLE[variable] not in used_fields)
+        ):
             yield SettingError(variable, f"is ignored, because it configures a sidecar and not `{command}`")
 
 
@@ -49,12 +58,14 @@ def find_misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[s
     for variable in app_environment:
         if (
             variable.startswith("MESHQ_")
-            and variable not in APP_VARIABLES
+            and variable not in SDK_VARIABLES
             and variable not in OTHER_COMPONENT_VARIABLES
         ):
-            suggestion = closest_variable(variable, VARIABLES, cutoff=0.9)  # an app may have MESHQ_* names of its own
+            suggestion = closest_variable(
+                variable, FIELD_BY_VARIABLE, cutoff=0.9
+            )  # an app may have MESHQ_* names of its own
             if suggestion:
-                yield variable, VARIABLES[suggestion]
+                yield variable, FIELD_BY_VARIABLE[suggestion]
 
 
 def find_non_default_fields(settings: Settings, names: Collection[str]) -> Iterator[str]:
@@ -68,12 +79,12 @@ def find_non_default_fields(settings: Settings, names: Collection[str]) -> Itera
 def find_ineffective_settings(settings: Settings) -> Iterator[SettingError]:
     """Yield a warning for each setting that has no effect because another setting is missing or off."""
     has_tls = settings.broker_url.startswith("amqps:") or settings.registry_url.startswith("rediss")
-    for names, applies, reason in (
+    for names, is_effective, reason in (
         (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),
         (("retry",), settings.durable, "while MESHQ_DURABLE is off"),
         (TLS_FIELDS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),
     ):
-        if not applies:
+        if not is_effective:
             yield from (
                 SettingError(variable_name(name), f"has no effect {reason}")
                 for name in find_non_default_fields(settings, names)

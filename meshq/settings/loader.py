@@ -10,7 +10,7 @@ from urllib.parse import unquote, urlsplit
 
 from meshq.core import names
 from meshq.core.names import Version, parse_event
-from meshq.core.registry.route_policy_codec import parse_retry
+from meshq.core.registry.route_policy_codec import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
 from meshq.core.subscriptions.parser import parse_subscriptions
 from meshq.core.traffic.sinks import parse_sinks, parse_workers
@@ -35,7 +35,7 @@ Item = TypeVar("Item")
 class SettingRule(NamedTuple):
     """The type and parser of one setting."""
 
-    kind: str
+    type_description: str
     """The type as shown in docs/settings.md."""
     parse: Callable[[Any], Any]
     """Parses a string or a YAML value. Raises ValueError with a description of the valid values."""
@@ -47,10 +47,10 @@ def _parse_text(value: Any) -> str:
     return value
 
 
-def _pattern_rule(pattern: str, meaning: str) -> SettingRule:
+def _pattern_rule(pattern: str, expected_format: str) -> SettingRule:
     def parse_value(value: Any) -> str:
         if not re.fullmatch(pattern, _parse_text(value), re.ASCII):
-            raise ValueError(f"expected {meaning}")
+            raise ValueError(f"expected {expected_format}")
         return str(value)
 
     return SettingRule("text", parse_value)
@@ -83,29 +83,29 @@ def _integer_parser(minimum: int, maximum: int) -> Callable[[Any], int]:
 
 
 def _duration_rule(maximum: float = math.inf) -> SettingRule:
-    bound = f" up to {format_duration_ms(round(maximum * 1000))}" if maximum < math.inf else ""
+    bound_text = f" up to {format_duration_ms(round(maximum * 1000))}" if maximum < math.inf else ""
 
     def parse_value(value: Any) -> float:
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         seconds = float(value) if is_number else parse_duration_ms(str(value)) / 1000
         if not 0 < seconds <= maximum or seconds == math.inf:
-            raise ValueError(f"expected a duration above 0{bound and ','}{bound}")
+            raise ValueError(f"expected a duration above 0{bound_text and ','}{bound_text}")
         return seconds
 
-    return SettingRule("duration" + bound, parse_value)
+    return SettingRule("duration" + bound_text, parse_value)
 
 
 def _size_rule(minimum: str = "", maximum: str = "") -> SettingRule:
-    bounds = (f" from {minimum}" if minimum else "") + (f" up to {maximum}" if maximum else "")
+    bounds_text = (f" from {minimum}" if minimum else "") + (f" up to {maximum}" if maximum else "")
     min_bytes, max_bytes = parse_size(minimum) if minimum else 1, parse_size(maximum) if maximum else math.inf
 
     def parse_value(value: Any) -> int:
         size = parse_size(str(value))
         if not min_bytes <= size <= max_bytes:
-            raise ValueError(f"expected a size{bounds or ' above 0'}")
+            raise ValueError(f"expected a size{bounds_text or ' above 0'}")
         return size
 
-    return SettingRule("size" + bounds, parse_value)
+    return SettingRule("size" + bounds_text, parse_value)
 
 
 def _url_rule(schemes: tuple[str, ...], example: str) -> SettingRule:
@@ -179,8 +179,8 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
 
 def _parse_host(text: str) -> str:
     """Return the host in lower case and without brackets, for comparison with the hosts of URLs."""
-    v6 = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
-    if not re.fullmatch(rf"([A-Za-z0-9._-]{{1,255}}|{v6}|\[{v6}\])(:\d{{1,5}})?", text, re.ASCII):
+    ipv6_pattern = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
+    if not re.fullmatch(rf"([A-Za-z0-9._-]{{1,255}}|{ipv6_pattern}|\[{ipv6_pattern}\])(:\d{{1,5}})?", text, re.ASCII):
         raise ValueError(f"{text[:40]!r} is not a host such as example.com or api.example.com:8080")
     return text.lower().replace("[", "").replace("]", "")
 
@@ -190,7 +190,7 @@ _LISTEN_PORT_RULE = SettingRule("port", _integer_parser(0, 65535))
 _PATH_RULE = SettingRule("path", lambda value: Path(_parse_text(value)))
 _FLAG_RULE = SettingRule("`0` or `1`", _parse_flag)
 
-RULES = {
+SETTING_RULES = {
     "service": SettingRule("text", lambda value: names.validate_service_name(_parse_text(value))),
     "service_version": SettingRule("version", lambda value: names.parse_version(str(value))),
     "broker_url": _url_rule(BROKER_SCHEMES, "amqp://user:password@host1,host2,host3/vhost"),
@@ -219,7 +219,7 @@ RULES = {
     "max_body": _size_rule(maximum="15 MiB"),
     "max_header": _size_rule(maximum="120 KiB"),
     "max_memory": _size_rule(minimum="16 MiB"),
-    "retry": SettingRule("attempts and delays", parse_retry),
+    "retry": SettingRule("attempts and delays", parse_retry_policy),
     "instance": SettingRule("text", lambda value: names.sanitize_instance_id(_parse_text(value))),
     "workload": _pattern_rule(r"[A-Za-z0-9._/-]{0,253}", "the name of a Deployment"),
     "wait_for": SettingRule("list of services", _parse_addresses),
@@ -247,10 +247,12 @@ def variable_name(name: str) -> str:
     return f"MESHQ_{name.upper()}"
 
 
-VARIABLES = {variable_name(name): name for name in RULES}
+FIELD_BY_VARIABLE = {variable_name(name): name for name in SETTING_RULES}
 """Maps each environment variable to its `Settings` field."""
 _SECRET_FIELDS = {"api_token", "app_token", "broker_url", "registry_url"}
-_SERVICE_LINK = re.compile(r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(TCP|UDP|SCTP)|_PORT=(tcp|udp|sctp)://")
+_SERVICE_LINK_PATTERN = re.compile(
+    r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(TCP|UDP|SCTP)|_PORT=(tcp|udp|sctp)://"
+)
 """Matches the service link variables that Kubernetes sets in every pod, given as `name=value`.
 
 If a Service's name begins with meshq, they resemble settings: the Service `meshq` yields MESHQ_PORT, and `meshq-app`
@@ -285,7 +287,7 @@ def meshq_variables(environment: Mapping[str, str]) -> dict[str, str]:
         for variable, text in environment.items()
         if variable.startswith("MESHQ_")
         and not variable.startswith("MESHQ_TEST_")
-        and not _SERVICE_LINK.search(f"{variable}={text}")
+        and not _SERVICE_LINK_PATTERN.search(f"{variable}={text}")
     }
 
 
@@ -301,24 +303,26 @@ def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
     """
     errors: list[SettingError] = []
     raw_values: dict[str, Any] = {}
-    config = environment.get("MESHQ_CONFIG")
-    if config:
-        file_values = read_yaml(Path(config), errors)
-        raw_values = {name: file_values.pop(camel_case(name), None) for name in RULES}
+    config_path = environment.get("MESHQ_CONFIG")
+    if config_path:
+        file_values = read_yaml(Path(config_path), errors)
+        raw_values = {name: file_values.pop(camel_case(name), None) for name in SETTING_RULES}
         errors += [SettingError(key, "no such setting") for key in file_values]
     for variable, text in meshq_variables(environment).items():
-        if variable in VARIABLES:
+        if variable in FIELD_BY_VARIABLE:
             if text != "":
-                raw_values[VARIABLES[variable]] = text
-        elif variable not in OTHER_COMPONENT_VARIABLES and (suggestion := closest_variable(variable, VARIABLES)):
+                raw_values[FIELD_BY_VARIABLE[variable]] = text
+        elif variable not in OTHER_COMPONENT_VARIABLES and (
+            suggestion := closest_variable(variable, FIELD_BY_VARIABLE)
+        ):
             errors.append(SettingError(variable, f"no such setting; did you mean {suggestion}?"))
     raw_values |= {name: value for name, value in defaults.items() if not raw_values.get(name)}
     errors += [
-        SettingError(_display_name(name, bool(config)), "is required")
+        SettingError(_display_name(name, bool(config_path)), "is required")
         for name in _REQUIRED_PLACEHOLDERS
         if not raw_values.get(name)
     ]
-    settings = Settings(**_REQUIRED_PLACEHOLDERS | parse_values(raw_values, errors, bool(config)))
+    settings = Settings(**_REQUIRED_PLACEHOLDERS | parse_values(raw_values, errors, bool(config_path)))
     errors += find_conflicts(settings)
     if errors:
         raise InvalidSettingsError(errors)
@@ -344,7 +348,7 @@ def parse_values(raw_values: Mapping[str, Any], errors: list[SettingError], from
         if value is None or value == "":  # Kubernetes manifests use an empty value for "not set"
             continue
         try:
-            values[name] = RULES[name].parse(value)
+            values[name] = SETTING_RULES[name].parse(value)
         except ValueError as error:
             message = str(error)
             omit_value = name in _SECRET_FIELDS or repr(value) in message
@@ -387,13 +391,15 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
         )
         for port in sorted({port for port in used_ports if used_ports.count(port) > 1})
     ]
-    requires_durable = {
+    settings_requiring_durable = {
         "MESHQ_ORDERED": settings.ordered,
         "MESHQ_SUBSCRIBE": settings.subscribe,
         "MESHQ_SPOOL_DIR": settings.spool_dir,
     }
     if not settings.durable:
-        errors += [SettingError(name, "needs MESHQ_DURABLE=1") for name, is_set in requires_durable.items() if is_set]
+        errors += [
+            SettingError(name, "needs MESHQ_DURABLE=1") for name, is_set in settings_requiring_durable.items() if is_set
+        ]
     if settings.app_port is not None and settings.app_port in used_ports:
         errors.append(SettingError("MESHQ_APP_PORT", f"port {settings.app_port} is also a port of the sidecar"))
     return errors
@@ -419,8 +425,12 @@ def read_yaml(path: Path, errors: list[SettingError]) -> dict[str, Any]:
     except OSError as error:
         errors.append(SettingError("MESHQ_CONFIG", f"{path} cannot be read: {error.strerror}"))
     except (YAMLError, ValueError, RecursionError) as error:  # ValueError: not UTF-8, or an impossible date
-        mark = getattr(error, "problem_mark", None)  # the error's own text quotes the file, which may hold a password
-        location = f", line {mark.line + 1}: {getattr(error, 'problem', None)}" if mark is not None else ""
+        problem_mark = getattr(
+            error, "problem_mark", None
+        )  # the error's own text quotes the file, which may hold a password
+        location = (
+            f", line {problem_mark.line + 1}: {getattr(error, 'problem', None)}" if problem_mark is not None else ""
+        )
         errors.append(SettingError("MESHQ_CONFIG", f"{path} is not YAML{location}"))
     else:
         if isinstance(values, dict):

@@ -26,14 +26,14 @@ from meshq.sdk.server import LinkServer
 from meshq.sdk.transport.manager import SidecarAddress, SidecarConnection
 from meshq.settings import InvalidSettingsError, SettingError, load_settings
 from meshq.settings.ignored import TLS_FIELDS, find_ineffective_settings, log_warnings
-from meshq.settings.loader import VARIABLES, closest_variable, variable_name
+from meshq.settings.loader import FIELD_BY_VARIABLE, closest_variable, variable_name
 from meshq.testing.memory_transport import InMemoryTransport, MemoryServer, NullNameServer, RelayConnection
 from meshq.testing.messages import MessageRecorder, RecordingBroker, matches_event, matches_operation
 from meshq.testing.virtual_time import VirtualTime
 from meshq_sidecar.api.listeners import SidecarListeners
 from meshq_sidecar.app import Sidecar
 
-DOMAIN = ".meshq-testing"
+SIDECAR_HOST_SUFFIX = ".meshq-testing"
 """The suffix of the fake host names at which the SDK reaches its sidecar in a test."""
 LEASE_MS = 10 * 365 * 24 * 3600 * 1000
 """A registration lease of ten years, so that advancing the clock never evicts an instance."""
@@ -47,20 +47,20 @@ class InjectedFailure:
 
     Attributes:
         operation: The method and path, or the event name, to match. None matches every request.
-        times: The number of requests still to be affected. None for no limit.
+        remaining_count: The number of requests still to be affected. None for no limit.
         problem: The error to respond with, if any.
         delay_seconds: The delay, in virtual time.
-        crashes: Whether the app drops all of its connections.
+        should_crash: Whether the app drops all of its connections.
     """
 
     operation: str | None
-    times: int | None
+    remaining_count: int | None
     problem: Problem | None = None
     delay_seconds: float = 0.0
-    crashes: bool = False
+    should_crash: bool = False
 
     def matches(self, request: HttpRequest) -> bool:
-        if self.times == 0:
+        if self.remaining_count == 0:
             return False
         if self.operation is None:
             return True
@@ -74,7 +74,7 @@ class SharedInfrastructure:
     """The embedded broker, registry and store, and the test state, that all instances of a `TestMesh` share."""
 
     def __init__(self, time: VirtualTime, keep_running: Callable[[Future[Any]], None]) -> None:
-        self.time = time
+        self.virtual_time = time
         self.clock = clock = time.clock
         self.keep_running = keep_running
         """Called by another thread before it waits for a future, to make sure that the test's event loop is running."""
@@ -87,7 +87,7 @@ class SharedInfrastructure:
         """The injected faults by service name. The first fault that matches a request applies."""
 
 
-_NOT_CONFIGURABLE = frozenset(
+_NON_CONFIGURABLE_SETTINGS = frozenset(
     (
         "service",
         "service_version",
@@ -107,11 +107,11 @@ def _check_setting_names(settings: Mapping[str, str]) -> None:
     """Raise `InvalidSettingsError` if any setting is unknown or has no effect in a `TestMesh`."""
     errors = []
     for variable in settings:
-        if variable not in VARIABLES and variable != "MESHQ_CONFIG":
-            suggestion = closest_variable(variable_name(variable.removeprefix("MESHQ_")), VARIABLES)
+        if variable not in FIELD_BY_VARIABLE and variable != "MESHQ_CONFIG":
+            suggestion = closest_variable(variable_name(variable.removeprefix("MESHQ_")), FIELD_BY_VARIABLE)
             hint = f"did you mean {suggestion}?" if suggestion else "use a variable name such as MESHQ_APP_TIMEOUT"
             errors.append(SettingError(variable, f"no such setting; {hint}"))
-        elif VARIABLES.get(variable) in _NOT_CONFIGURABLE:
+        elif FIELD_BY_VARIABLE.get(variable) in _NON_CONFIGURABLE_SETTINGS:
             errors.append(SettingError(variable, "has no effect in a TestMesh: remove it"))
     if errors:
         raise InvalidSettingsError(errors)
@@ -121,7 +121,7 @@ class RunningInstance:
     """One service instance: an in-memory sidecar, and the connections of its app.
 
     Args:
-        shared: The infrastructure of the test's mesh.
+        infrastructure: The infrastructure of the test's mesh.
         name: The service name.
         version: The service version.
         instance: The instance ID.
@@ -132,36 +132,41 @@ class RunningInstance:
     """
 
     def __init__(
-        self, shared: SharedInfrastructure, name: str, version: str, instance: str, settings: Mapping[str, str]
+        self,
+        infrastructure: SharedInfrastructure,
+        name: str,
+        version: str,
+        instance_id: str,
+        settings: Mapping[str, str],
     ) -> None:
         self.name = name
-        self.instance = instance
-        self.host = instance + DOMAIN
-        self.reachable = True
+        self.instance_id = instance_id
+        self.host = instance_id + SIDECAR_HOST_SUFFIX
+        self.is_sidecar_reachable = True
         """Whether the app can connect to its sidecar. False after `TestMesh.stop_service`."""
         self.has_app = False
         self.raw_settings = dict(settings)
-        self._shared = shared
+        self._infrastructure = infrastructure
         _check_setting_names(settings)
         self._settings = load_settings(
             {
                 **settings,
                 "MESHQ_SERVICE": name,
                 "MESHQ_SERVICE_VERSION": version,
-                "MESHQ_INSTANCE": instance,
+                "MESHQ_INSTANCE": instance_id,
                 "MESHQ_BROKER_URL": "embedded:",
                 "MESHQ_REGISTRY_URL": "embedded:",
             }
         )
         log_warnings(find_ineffective_settings(self._settings))
-        self.broker = RecordingBroker(shared.hub, name, shared.recorder)
+        self.broker = RecordingBroker(infrastructure.hub, name, infrastructure.recorder)
         self._server = MemoryServer(self._settings.max_body)
         self._sidecar = Sidecar(
             self._settings,
             self.broker,
-            shared.registry,
-            shared.store,
-            shared.clock,
+            infrastructure.registry,
+            infrastructure.store,
+            infrastructure.clock,
             listeners=SidecarListeners(self._server, MemoryServer(1), NullNameServer()),
             rng=float,  # always returns 0.0, which disables jitter and keeps tests deterministic
         )
@@ -170,7 +175,7 @@ class RunningInstance:
         self._started = False
 
     @property
-    def majors(self) -> tuple[int, ...]:
+    def served_majors(self) -> tuple[int, ...]:
         return self._settings.served_majors
 
     async def start(self) -> None:
@@ -178,7 +183,7 @@ class RunningInstance:
             if not self._started:
                 self._started = True
                 await self._sidecar.start()
-                await self._sidecar.watcher.first_attempt_done.wait()
+                await self._sidecar.watcher.first_read_attempted.wait()
 
     async def stop(self) -> None:
         if self._started:
@@ -190,13 +195,13 @@ class RunningInstance:
         Raises:
             ConnectionRefusedError: The test has stopped the service.
         """
-        if not self.reachable:
+        if not self.is_sidecar_reachable:
             raise ConnectionRefusedError(f"the test stopped service {self.name}")
         await self.start()
         transport = self._server.connect(protocol)
-        self._app_transports = [existing for existing in self._app_transports if not existing.is_closing()] + [
-            transport
-        ]
+        self._app_transports = [
+            app_transport for app_transport in self._app_transports if not app_transport.is_closing()
+        ] + [transport]
         return transport
 
     async def reconnect(self) -> None:
@@ -211,19 +216,19 @@ class RunningInstance:
 
     async def is_up_to_date(self) -> bool:
         """Return whether the sidecar has the latest registry snapshot, and the registry shows its actual readiness."""
-        snapshot = await self._shared.registry.snapshot()
+        snapshot = await self._infrastructure.registry.snapshot()
         if not self._started:
             return True
         if self._sidecar.watcher.snapshot.revision != snapshot.revision or self.name not in snapshot.services:
             return False
         if not self.has_app:
             return True
-        registered = [
+        registrations = [
             instance
             for instance in snapshot.services[self.name].instances
-            if instance.id == self.instance and instance.majors
+            if instance.id == self.instance_id and instance.majors
         ]
-        return any(instance.state is InstanceState.READY for instance in registered) is self.reachable
+        return any(instance.state is InstanceState.READY for instance in registrations) is self.is_sidecar_reachable
 
     @asynccontextmanager
     async def serving(self, app: Any, mesh: Mesh) -> AsyncIterator[None]:
@@ -232,9 +237,9 @@ class RunningInstance:
         The sidecar drains before the application stops, as in a pod, so that the end of a test does not count as an app
         failure.
         """
-        server = _FaultInjectingServer(app, mesh, self, self._shared)
+        server = _FaultInjectingServer(app, mesh, self, self._infrastructure)
         # The server's task reconnects periodically while the sidecar is unreachable.
-        self._shared.time.periodic_task_names.add(f"serve {server.name}")
+        self._infrastructure.virtual_time.periodic_task_names.add(f"serve {server.name}")
         async with server.in_background():
             try:
                 yield
@@ -243,13 +248,17 @@ class RunningInstance:
 
     def attach_client(self, mesh: Mesh) -> Callable[[], None]:
         """Point a `Mesh` client at this sidecar, on every event loop. Return a function that undoes the change."""
-        original_address, original_factory, shared = mesh._sidecar, mesh._create_connection, self._shared
+        original_address, original_factory, infrastructure = (
+            mesh._sidecar,
+            mesh._create_connection,
+            self._infrastructure,
+        )
 
         def create_connection() -> SidecarConnection:
             return (
                 original_factory()
-                if asyncio.get_running_loop() is shared.loop
-                else RelayConnection(mesh, shared.loop, shared.keep_running)
+                if asyncio.get_running_loop() is infrastructure.loop
+                else RelayConnection(mesh, infrastructure.loop, infrastructure.keep_running)
             )
 
         def undo() -> None:
@@ -262,34 +271,34 @@ class RunningInstance:
 
 
 class _FaultInjectingServer(LinkServer):
-    def __init__(self, app: Any, mesh: Mesh, instance: RunningInstance, shared: SharedInfrastructure) -> None:
-        self._wsgi: Any = WSGIMiddleware(app, workers=MAX_THREADS) if is_wsgi(app) else None
-        super().__init__(cast(ASGIApp, self._wsgi or app), mesh)
+    def __init__(self, app: Any, mesh: Mesh, instance: RunningInstance, infrastructure: SharedInfrastructure) -> None:
+        self._wsgi_adapter: Any = WSGIMiddleware(app, workers=MAX_THREADS) if is_wsgi(app) else None
+        super().__init__(cast(ASGIApp, self._wsgi_adapter or app), mesh)
         self._instance = instance
-        self._shared = shared
+        self._infrastructure = infrastructure
 
     async def serve(self) -> None:
         try:
             await super().serve()
         finally:
-            if self._wsgi:
-                self._wsgi.executor.shutdown(wait=False)
+            if self._wsgi_adapter:
+                self._wsgi_adapter.executor.shutdown(wait=False)
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = request_from_scope(scope)
-        self._shared.recorder.record_attempt(request)
+        self._infrastructure.recorder.record_attempt(request)
         if failure := next(
             (
                 candidate
-                for candidate in self._shared.injected_failures[self._instance.name]
+                for candidate in self._infrastructure.injected_failures[self._instance.name]
                 if candidate.matches(request)
             ),
             None,
         ):
-            if failure.times is not None:
-                failure.times -= 1
+            if failure.remaining_count is not None:
+                failure.remaining_count -= 1
             await asyncio.sleep(failure.delay_seconds)
-            if failure.crashes:
+            if failure.should_crash:
                 self._instance.crash()
                 while (await receive())["type"] != "http.disconnect":
                     pass
@@ -297,5 +306,5 @@ class _FaultInjectingServer(LinkServer):
             if failure.problem is not None:
                 return await problem_response(failure.problem)(scope, receive, send)
         # In production a WSGI app is called at its port, so its calls inherit nothing from the message.
-        app: ASGIApp = self._wsgi or super().handle
+        app: ASGIApp = self._wsgi_adapter or super().handle
         return await app(scope, receive, send)

@@ -17,7 +17,7 @@ from meshq.interfaces import HttpHandler
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 
-NEVER_SECONDS = 10.0**9
+DISABLED_SWEEP_INTERVAL_SECONDS = 10.0**9
 """A sweep interval so long that the HTTP server never checks its timeouts.
 
 The timeouts guard against slow or dead clients, which cannot occur on in-memory connections.
@@ -122,7 +122,7 @@ class MemoryServer(Server):
     """An `HttpServer` without a TCP port. Clients call `connect` instead."""
 
     def __init__(self, max_body: int) -> None:
-        super().__init__(Limits(max_body=max_body, sweep_interval=NEVER_SECONDS))
+        super().__init__(Limits(max_body=max_body, sweep_interval=DISABLED_SWEEP_INTERVAL_SECONDS))
         self._handler: HttpHandler | None = None
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: object = None) -> int:
@@ -164,11 +164,11 @@ class RelayConnection:
         """Do nothing: the `Mesh` connects on its first request."""
 
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
+        task_name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
         async def request_on_test_loop() -> HttpResponse:
-            pending = self._mesh.transport.request(request, timeout)
-            return await asyncio.get_running_loop().create_task(pending, name=name)
+            request_coroutine = self._mesh.transport.request(request, timeout)
+            return await asyncio.get_running_loop().create_task(request_coroutine, name=task_name)
 
         future = asyncio.run_coroutine_threadsafe(request_on_test_loop(), self._loop)
         try:

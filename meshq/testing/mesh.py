@@ -20,12 +20,12 @@ from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.server import served_by_test
+from meshq.sdk.server import apps_served_by_test_mesh
 from meshq.sdk.service import Service
 from meshq.sdk.sync import SyncMesh
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.loop_thread import LoopThread
-from meshq.testing.instance import DOMAIN, InjectedFailure, RunningInstance, SharedInfrastructure
+from meshq.testing.instance import SIDECAR_HOST_SUFFIX, InjectedFailure, RunningInstance, SharedInfrastructure
 from meshq.testing.messages import DeadLetter, Message, build_dead_letter
 from meshq.testing.virtual_time import MeshStalledError, VirtualTime
 
@@ -71,7 +71,7 @@ class TestMesh:
     def __init__(self, *, stall_timeout: float = 10.0) -> None:
         self._stall_timeout = stall_timeout
         self._virtual_time: VirtualTime | None = None
-        self._shared: SharedInfrastructure | None = None
+        self._shared_infrastructure: SharedInfrastructure | None = None
         """The embedded broker, registry and store. None until the mesh is opened.
 
         It stays set after the mesh is closed, so that an attempt to reopen the mesh is detected.
@@ -81,7 +81,7 @@ class TestMesh:
         self._sidecar_stack = AsyncExitStack()
 
     def __repr__(self) -> str:
-        instance_ids = ", ".join(instance.instance for instance in self._instances)
+        instance_ids = ", ".join(instance.instance_id for instance in self._instances)
         return (
             f"<TestMesh +{self._time.elapsed:.3f} s: {instance_ids}>" if self._virtual_time else "<TestMesh, not open>"
         )
@@ -93,11 +93,11 @@ class TestMesh:
             RuntimeError: The mesh was opened before, the event loop already has a TestMesh, or the loop is not
                 asyncio's built-in one.
         """
-        if self._shared is not None:
+        if self._shared_infrastructure is not None:
             raise RuntimeError("a TestMesh can be opened only once: create a new one for the next test")
-        time = self._virtual_time = VirtualTime(self._stall_timeout, DOMAIN, self._connect)
-        self._shared = SharedInfrastructure(time, self.keep_running)
-        self._sidecar_stack.push_async_callback(self._shared.hub.close)
+        time = self._virtual_time = VirtualTime(self._stall_timeout, SIDECAR_HOST_SUFFIX, self._connect)
+        self._shared_infrastructure = SharedInfrastructure(time, self.keep_running)
+        self._sidecar_stack.push_async_callback(self._shared_infrastructure.hub.close)
         self._patch_context_clock()
         return self
 
@@ -142,9 +142,9 @@ class TestMesh:
         Raises:
             MeshStalledError: The event loop stayed blocked for the stall timeout.
         """
-        running = threading.Event()
-        self._infrastructure.loop.call_soon_threadsafe(running.set)
-        if not running.wait(self._stall_timeout):
+        loop_ran_event = threading.Event()
+        self._infrastructure.loop.call_soon_threadsafe(loop_ran_event.set)
+        if not loop_ran_event.wait(self._stall_timeout):
             raise MeshStalledError(
                 f"the test has blocked the mesh's event loop for {self._stall_timeout:g} s. Use blocking code such as "
                 "TestClient with the fixture `sync_mesh`, or run it with `await asyncio.to_thread(...)`"
@@ -158,9 +158,9 @@ class TestMesh:
 
     @property
     def _infrastructure(self) -> SharedInfrastructure:
-        if self._virtual_time is None or self._shared is None:
+        if self._virtual_time is None or self._shared_infrastructure is None:
             raise RuntimeError(NOT_OPEN_MESSAGE)
-        return self._shared
+        return self._shared_infrastructure
 
     async def serve(
         self,
@@ -188,13 +188,13 @@ class TestMesh:
             ValueError: The name is missing, or this `Service` object is already served.
         """
         if isinstance(app, Service):
-            if app in served_by_test:
+            if app in apps_served_by_test_mesh:
                 raise ValueError(
                     f"{app!r} is already served: to add an instance, create another Service with that name"
                 )
             instance, mesh = self._add_instance(name or app.name, version or app.version, settings), app.mesh
-            served_by_test.add(app)
-            self._app_stack.callback(served_by_test.discard, app)
+            apps_served_by_test_mesh.add(app)
+            self._app_stack.callback(apps_served_by_test_mesh.discard, app)
         elif name is None:
             raise ValueError(f"{app!r} is not a Service, so it needs a service name: serve(app, name=...)")
         else:
@@ -206,7 +206,7 @@ class TestMesh:
         self._app_stack.callback(instance.attach_client(mesh))
         await self._app_stack.enter_async_context(instance.serving(app, mesh))
         instance.has_app = True
-        await self._wait_until_synced()
+        await self._wait_until_sidecars_synced()
 
     @overload
     def client(self, name: str, *, mesh: SyncMesh, settings: Mapping[str, str] | None = None) -> SyncMesh: ...
@@ -257,7 +257,7 @@ class TestMesh:
                 return await instance.connect(protocol)
         raise ConnectionRefusedError(f"this TestMesh has no sidecar with the host name {host}")
 
-    async def _wait_until_synced(self) -> None:
+    async def _wait_until_sidecars_synced(self) -> None:
         """Wait until every sidecar is up to date with the registry."""
         # The callers run this with auto-advance, so the sleep costs no real time.
         while not all([await instance.is_up_to_date() for instance in self._instances]):  # noqa: ASYNC110
@@ -332,7 +332,7 @@ class TestMesh:
         Raises:
             ValueError: The service is not in this mesh.
         """
-        self._get_injected_failures(service).append(InjectedFailure(operation, times, crashes=True))
+        self._get_injected_failures(service).append(InjectedFailure(operation, times, should_crash=True))
 
     def slow(self, service: str, operation: str | None = None, *, seconds: Seconds, times: int | None = 1) -> None:
         """Delay a service's next requests before they reach its handlers.
@@ -372,9 +372,9 @@ class TestMesh:
             ValueError: The service is not in this mesh.
         """
         for instance in self._get_instances(service):
-            instance.reachable = False
+            instance.is_sidecar_reachable = False
             instance.crash()
-        await self._time.run_with_auto_advance(self._wait_until_synced())
+        await self._time.run_with_auto_advance(self._wait_until_sidecars_synced())
 
     async def start_service(self, service: str) -> None:
         """Reconnect a service's apps after `stop_service`, and wait until the change has reached every sidecar.
@@ -383,8 +383,8 @@ class TestMesh:
             ValueError: The service is not in this mesh.
         """
         for instance in self._get_instances(service):
-            instance.reachable = True
-        await self._time.run_with_auto_advance(self._wait_until_synced())
+            instance.is_sidecar_reachable = True
+        await self._time.run_with_auto_advance(self._wait_until_sidecars_synced())
 
     async def disconnect_broker(self) -> None:
         """Disconnect every sidecar from the broker, until `reconnect_broker`."""
@@ -427,14 +427,16 @@ class TestMesh:
         Raises:
             ValueError: The service is not in this mesh.
         """
-        majors = sorted({major for item in self._get_instances(service) for major in item.majors})
+        majors = sorted({major for item in self._get_instances(service) for major in item.served_majors})
         return [
             item for major in majors for item in self._read_dead_letters(dead_letter_queue(topic_name(service, major)))
         ]
 
     def _read_dead_letters(self, queue: str) -> list[DeadLetter]:
         consumer, _ = self._infrastructure.hub.browse(queue, MAX_DEAD_LETTERS, None)
-        dead_letters = [build_dead_letter(decode_delivery(delivery)) for delivery in consumer.unsettled.values()]
+        dead_letters = [
+            build_dead_letter(decode_delivery(delivery)) for delivery in consumer.unsettled_deliveries.values()
+        ]
         consumer.requeue_all()
         return dead_letters
 
@@ -460,9 +462,9 @@ class TestMesh:
             AssertionError: The number of matching calls is not as expected. The message lists all calls to the service.
         """
         description = f"{operation or 'anything'} to {service}"
-        matching = [message for message in self.sent(service, operation) if _matches(message, body, key)]
+        matching_calls = [message for message in self.sent(service, operation) if _matches(message, body, key)]
         _assert_count(
-            len(matching),
+            len(matching_calls),
             times,
             _describe_expectation(description, body, key),
             f"sent to {service}",
@@ -484,9 +486,9 @@ class TestMesh:
             AssertionError: The number of matching events is not as expected. The message lists all events with that
                 name.
         """
-        matching = [message for message in self.published(event) if _matches(message, body, key)]
+        matching_events = [message for message in self.published(event) if _matches(message, body, key)]
         _assert_count(
-            len(matching),
+            len(matching_events),
             times,
             _describe_expectation(event, body, key),
             f"published as {event}",
@@ -517,7 +519,7 @@ class TestMesh:
             ValueError: The service is not in this mesh.
         """
         dead_letters = self.dead_letters(service)
-        matching = [
+        matching_dead_letters = [
             dead_letter
             for dead_letter in dead_letters
             if operation in (None, dead_letter.operation, dead_letter.event.rpartition(".v")[0])
@@ -530,7 +532,7 @@ class TestMesh:
             + (f" with reason {reason}" if reason else "")
         )
         _assert_count(
-            len(matching),
+            len(matching_dead_letters),
             times,
             _describe_expectation(description, body, None),
             f"dead letters of {service}",
@@ -543,19 +545,23 @@ def _matches(message: Message, body: Any, key: str | None) -> bool:
 
 
 def _normalize_body(body: Any) -> Any:
-    encoded = encode(body)
-    return decode(encoded.body, encoded.content_type, Any)
+    encoded_body = encode(body)
+    return decode(encoded_body.body, encoded_body.content_type, Any)
 
 
 def _describe_expectation(description: str, body: Any, key: str | None) -> str:
-    with_body = "" if body is ANY else f" with {_normalize_body(body)!r}"
-    return description + with_body + ("" if key is None else f" and key {key!r}")
+    body_note = "" if body is ANY else f" with {_normalize_body(body)!r}"
+    return description + body_note + ("" if key is None else f" and key {key!r}")
 
 
 def _assert_count(
-    count: int, times: int | None, description: str, heading: str, recorded: Sequence[Message] | Sequence[DeadLetter]
+    count: int,
+    times: int | None,
+    description: str,
+    heading: str,
+    recorded_messages: Sequence[Message] | Sequence[DeadLetter],
 ) -> None:
     if count != times and not (times is None and count):
-        expected = "at least one" if times is None else str(times)
-        listing = "\n".join(f"  {item}" for item in recorded) or "  nothing"
-        raise AssertionError(f"{expected} expected, {count} found: {description}\n{heading}:\n{listing}")
+        expected_count_text = "at least one" if times is None else str(times)
+        listing = "\n".join(f"  {item}" for item in recorded_messages) or "  nothing"
+        raise AssertionError(f"{expected_count_text} expected, {count} found: {description}\n{heading}:\n{listing}")

@@ -97,11 +97,11 @@ class DeadLetter:
         )
 
 
-def _build_message(request: Request, to: str, major: int, at: float, attempts: int) -> Message:
+def _build_message(request: Request, target_name: str, major: int, sent_at: float, attempts: int) -> Message:
     return Message(
         id=request.id,
         caller=request.caller,
-        to=to,
+        to=target_name,
         major=major,
         operation="" if request.event else _format_operation(request),
         body=_decode_body(request),
@@ -109,7 +109,7 @@ def _build_message(request: Request, to: str, major: int, at: float, attempts: i
         idempotency_key=(get_header(request.headers, b"idempotency-key") or b"").decode("latin-1"),
         durable=request.durable,
         attempts=attempts,
-        at=at,
+        at=sent_at,
         headers={name.decode("latin-1").lower(): value.decode("latin-1") for name, value in request.headers},
         content=request.body or b"",
     )
@@ -151,7 +151,7 @@ UNROUTABLE occurs for an event without subscribers, or a call to a deleted queue
 class _SentRequest(NamedTuple):
     request: Request
     topic: str
-    at: float
+    sent_at: float
 
 
 class MessageRecorder:
@@ -163,25 +163,27 @@ class MessageRecorder:
 
     def __init__(self, get_elapsed: Callable[[], float]) -> None:
         self._get_elapsed = get_elapsed
-        self._sent: dict[str, _SentRequest] = {}
+        self._sent_requests: dict[str, _SentRequest] = {}
         """The requests by message ID, so that a retried message is recorded once."""
-        self._attempts: dict[str, int] = {}
+        self._attempt_counts: dict[str, int] = {}
 
     def record(self, publication: Publication) -> None:
         target = resolve_destination(publication.routing_key)
-        event = delayed_event_topic(target)
-        name = parse_queue_name(target)
-        topic = event if event is not None else None if name is None else name.topic
+        event_topic = delayed_event_topic(target)
+        parsed_queue_name = parse_queue_name(target)
+        topic = (
+            event_topic if event_topic is not None else None if parsed_queue_name is None else parsed_queue_name.topic
+        )
         if topic is None:  # a reply or a dead letter
             return
         for message in decode_messages(publication.body):
             if isinstance(message, Request) and not message.mirrored:
-                self._sent.setdefault(message.id, _SentRequest(message, topic, self._get_elapsed()))
+                self._sent_requests.setdefault(message.id, _SentRequest(message, topic, self._get_elapsed()))
 
     def record_attempt(self, request: HttpRequest) -> None:
         message_id = (get_header(request.headers, b"meshq-message-id") or b"").decode("latin-1")
         attempt = int(get_header(request.headers, b"meshq-attempt") or b"1")
-        self._attempts[message_id] = max(attempt, self._attempts.get(message_id, 0))
+        self._attempt_counts[message_id] = max(attempt, self._attempt_counts.get(message_id, 0))
 
     def get_calls(self, service: str, operation: str | None) -> list[Message]:
         """Return the calls to a service in the order sent, optionally only those that match `operation`."""
@@ -199,10 +201,14 @@ class MessageRecorder:
 
     def _get_messages(self, *, events: bool) -> list[Message]:
         messages = []
-        for sent in self._sent.values():
-            if bool(sent.request.event) is events:
-                attempts = self._attempts.get(sent.request.id, 0)
-                messages.append(_build_message(sent.request, *parse_topic(sent.topic), sent.at, attempts))
+        for sent_request in self._sent_requests.values():
+            if bool(sent_request.request.event) is events:
+                attempts = self._attempt_counts.get(sent_request.request.id, 0)
+                messages.append(
+                    _build_message(
+                        sent_request.request, *parse_topic(sent_request.topic), sent_request.sent_at, attempts
+                    )
+                )
         return messages
 
 
@@ -214,10 +220,10 @@ class RecordingBroker(EmbeddedBroker):
         self._recorder = recorder
 
     def send(self, publication: Publication) -> bool:
-        sent = super().send(publication)
-        if sent:
+        was_sent = super().send(publication)
+        if was_sent:
             self._recorder.record(publication)
-        return sent
+        return was_sent
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         def on_outcome(outcome: PublishOutcome) -> None:
@@ -237,9 +243,11 @@ def matches_operation(request_line: str, operation: str) -> bool:
             matches any query string.
     """
     method, _, target = request_line.partition(" ")
-    expected = parse_operation(operation)
-    path = target if "?" in expected.path else target.partition("?")[0]
-    return method == expected.method and (path == expected.path or bool(compile_path(expected.path)[0].match(path)))
+    expected_operation = parse_operation(operation)
+    path = target if "?" in expected_operation.path else target.partition("?")[0]
+    return method == expected_operation.method and (
+        path == expected_operation.path or bool(compile_path(expected_operation.path)[0].match(path))
+    )
 
 
 def matches_event(name: str, major: int, address: str) -> bool:

@@ -16,7 +16,7 @@ from meshq.testing.mesh import TestMesh
 
 T = TypeVar("T")
 
-_in_mesh = ContextVar("meshq_in_test_mesh", default=False)
+_is_in_mesh_task = ContextVar("meshq_in_test_mesh", default=False)
 """True in the tasks that `SyncTestMesh.run` starts on its event loop, and in the threads that those tasks start."""
 
 
@@ -48,9 +48,9 @@ class SyncTestMesh:
         self.assert_sent = self.mesh.assert_sent
         self.assert_published = self.mesh.assert_published
         self.assert_dead_lettered = self.mesh.assert_dead_lettered
-        self._thread = threading.current_thread()
-        self._changed = threading.Condition()
-        self._is_running = False
+        self._test_thread = threading.current_thread()
+        self._loop_state_changed = threading.Condition()
+        self._is_loop_running = False
         vars(self.mesh)["keep_running"] = self._keep_running
         self._cleanups: list[Callable[[], None]] = []
 
@@ -81,13 +81,15 @@ class SyncTestMesh:
         if get_running_loop_or_none() is self._runner.get_loop():
             coroutine.close()
             raise RuntimeError("a blocking method was called on the mesh's own event loop: await a Mesh instead")
-        name = None if threading.current_thread() is self._thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
+        task_name = (
+            None if threading.current_thread() is self._test_thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
+        )
 
-        async def in_mesh() -> T:
-            _in_mesh.set(True)
-            return await asyncio.get_running_loop().create_task(coroutine, name=name)
+        async def run_in_mesh_task() -> T:
+            _is_in_mesh_task.set(True)
+            return await asyncio.get_running_loop().create_task(coroutine, name=task_name)
 
-        future = asyncio.run_coroutine_threadsafe(in_mesh(), self._runner.get_loop())
+        future = asyncio.run_coroutine_threadsafe(run_in_mesh_task(), self._runner.get_loop())
         try:
             self._keep_running(future)
             return future.result()
@@ -100,23 +102,25 @@ class SyncTestMesh:
         The test's own thread cannot always run the loop: with `TestClient`, that thread is blocked on another thread,
         which calls the mesh.
         """
-        if _in_mesh.get():  # the thread of a handler, which must not make progress between the steps of the test
+        if (
+            _is_in_mesh_task.get()
+        ):  # the thread of a handler, which must not make progress between the steps of the test
             return
         future.add_done_callback(lambda _: self._notify())
-        with self._changed:
-            self._changed.wait_for(lambda: future.done() or not self._is_running)
+        with self._loop_state_changed:
+            self._loop_state_changed.wait_for(lambda: future.done() or not self._is_loop_running)
             if future.done():
                 return
-            self._is_running = True
+            self._is_loop_running = True
         try:
             self._runner.run(self.mesh.run_with_stall_detection(_wait_until_done(future)))
         finally:
-            self._is_running = False
+            self._is_loop_running = False
             self._notify()
 
     def _notify(self) -> None:
-        with self._changed:
-            self._changed.notify_all()
+        with self._loop_state_changed:
+            self._loop_state_changed.notify_all()
 
     def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self.run(coroutine_factory())

@@ -46,7 +46,7 @@ PERIODIC_TASK_NAMES = frozenset(
     }
 )
 """The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""
-REPLAY_TASK_PREFIX = "copy the event log for "
+STREAM_REPLAY_TASK_PREFIX = "copy the event log for "
 """The name prefix of a sidecar's tasks that replay past events from a stream. They are treated as periodic tasks."""
 TIMER_MARGIN_SECONDS = 0.002
 """`advance` also runs timers that are due this long after its target time.
@@ -68,14 +68,14 @@ class VirtualTime:
 
     Args:
         stall_timeout: Seconds of real time without any event after which a waiting test fails.
-        domain: The host name suffix of the in-memory sidecars.
+        host_suffix: The host name suffix of the in-memory sidecars.
         connect: Opens the connections to hosts with that suffix.
 
     Raises:
         RuntimeError: The event loop is not asyncio's built-in one, or already has virtual time.
     """
 
-    def __init__(self, stall_timeout: float, domain: str, connect: ConnectFunction) -> None:
+    def __init__(self, stall_timeout: float, host_suffix: str, connect: ConnectFunction) -> None:
         loop: Any = asyncio.get_running_loop()
         if not isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop):
             raise RuntimeError(f"TestMesh needs asyncio's built-in event loop, not {loop!r}")  # noqa: TRY004
@@ -94,14 +94,14 @@ class VirtualTime:
         self._mesh_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
         """The timers that meshq's code has set, as opposed to the test's."""
         self._executor = ThreadPoolExecutor(thread_name_prefix="TestMesh")
-        self._active_threads = 0
+        self._active_thread_count = 0
         self._idle_waiters: list[asyncio.Future[None]] = []
         """Futures to resolve when the loop becomes idle."""
         self._pending_advance: tuple[float, asyncio.Future[None]] | None = None
         """The next time to advance the clock to, and the future to resolve when the loop is idle at that time."""
         self._auto_advance_deadlines: list[float] = []
         self._advance_lock = asyncio.Lock()
-        self._domain = domain
+        self._host_suffix = host_suffix
         self._connect = connect
         self._original_create_connection = loop.create_connection
         loop.create_connection = self._patched_create_connection
@@ -144,9 +144,9 @@ class VirtualTime:
         self._owner_task = asyncio.current_task()
         try:
             return await coroutine
-        except asyncio.CancelledError as cancelled:
+        except asyncio.CancelledError as cancellation:
             error, self.stall_error = self.stall_error, None
-            if error is not None and self.absorb_cancellation(type(cancelled)):
+            if error is not None and self.absorb_cancellation(type(cancellation)):
                 raise error from None
             raise
         finally:
@@ -166,20 +166,22 @@ class VirtualTime:
     async def advance(self, seconds: float) -> None:
         """Advance the clock by `seconds`, running every timer that becomes due, in order."""
         async with self._advance_lock:
-            until = self.clock.monotonic() + seconds
+            target_time = self.clock.monotonic() + seconds
             await self.settle()
-            while (due := self._get_next_due_time()) is not None and due <= until + TIMER_MARGIN_SECONDS:
-                await self._advance_to(due)
-            await self._advance_to(until)
+            while (
+                due_time := self._get_next_due_time()
+            ) is not None and due_time <= target_time + TIMER_MARGIN_SECONDS:
+                await self._advance_to(due_time)
+            await self._advance_to(target_time)
 
     async def run_with_auto_advance(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, advancing the clock to the next timer whenever the event loop is idle."""
-        until = self.clock.monotonic() + MAX_AUTO_ADVANCE_SECONDS
-        self._auto_advance_deadlines.append(until)
+        deadline = self.clock.monotonic() + MAX_AUTO_ADVANCE_SECONDS
+        self._auto_advance_deadlines.append(deadline)
         try:
             return await coroutine
         finally:
-            self._auto_advance_deadlines.remove(until)
+            self._auto_advance_deadlines.remove(deadline)
 
     async def _advance_to(self, when: float) -> None:
         """Advance the clock to `when`, and wait until the event loop is idle.
@@ -187,12 +189,12 @@ class VirtualTime:
         The patched `select` performs the advance. Advancing the clock inside this task would make asyncio's debug mode
         report a slow callback.
         """
-        reached = self._loop.create_future()
-        self._pending_advance = pending = when, reached
+        reached_future = self._loop.create_future()
+        self._pending_advance = pending_advance = when, reached_future
         try:
-            await reached
+            await reached_future
         finally:
-            if self._pending_advance is pending:  # cancelled before the clock advanced
+            if self._pending_advance is pending_advance:  # cancelled before the clock advanced
                 self._pending_advance = None
 
     def _get_next_due_time(self) -> float | None:
@@ -204,20 +206,20 @@ class VirtualTime:
 
     def _patched_select(self, timeout: float | None = None) -> list[Any]:
         timers = self._loop._scheduled
-        if timers and 0 < (remaining := timers[0].when() - self.clock.monotonic()) <= CLOCK_RESOLUTION_SECONDS:
+        if timers and 0 < (seconds_until_due := timers[0].when() - self.clock.monotonic()) <= CLOCK_RESOLUTION_SECONDS:
             # The loop is about to run this timer slightly early. Advance the clock to match, or a task that waits for
             # that exact time would loop forever.
-            self.clock.advance(remaining)
+            self.clock.advance(seconds_until_due)
         if timeout is not None and timeout <= CLOCK_RESOLUTION_SECONDS:
             return self._original_select(0)
-        if (events := self._original_select(0)) or self._active_threads > self._count_waiting_threads():
+        if (events := self._original_select(0)) or self._active_thread_count > self._count_waiting_threads():
             return events or self._original_select(self._stall_timeout)
         if self._idle_waiters or self._pending_advance is not None or self._auto_advance_deadlines:
             self._on_idle(timeout)
             return []
         events = self._original_select(self._stall_timeout)
         if not events:
-            self._fail_stalled(
+            self._report_stall(
                 f"the test is waiting, but nothing has happened for {self._stall_timeout:g} s. Time passes only in "
                 "`await mesh.advance(seconds)`: start the awaited work as a task, then advance the clock"
             )
@@ -225,7 +227,7 @@ class VirtualTime:
 
     def _count_waiting_threads(self) -> int:
         """Return the number of threads that are blocked on a call to the mesh."""
-        if not self._active_threads:
+        if not self._active_thread_count:
             return 0
         names = {task.get_name() for task in asyncio.all_tasks(self._loop)}
         return sum(name.startswith(THREAD_TASK_PREFIX) for name in names)
@@ -237,19 +239,19 @@ class VirtualTime:
                 if not waiter.done():
                     waiter.set_result(None)
         elif self._pending_advance is not None:
-            (when, reached), self._pending_advance = self._pending_advance, None
+            (when, reached_future), self._pending_advance = self._pending_advance, None
             self.clock.advance(max(0.0, when - self.clock.monotonic()))
-            self._idle_waiters.append(reached)
+            self._idle_waiters.append(reached_future)
         else:
             now = self.clock.monotonic()
             if timeout is None or now + timeout > max(self._auto_advance_deadlines):
-                self._fail_stalled(
+                self._report_stall(
                     f"a TestMesh operation did not finish within {MAX_AUTO_ADVANCE_SECONDS:g} s of virtual time"
                 )
             else:
                 self.clock.advance(timeout)
 
-    def _fail_stalled(self, reason: str) -> None:
+    def _report_stall(self, reason: str) -> None:
         """Report a stalled test by cancelling the task that opened the mesh.
 
         That task then raises `MeshStalledError` when it leaves the `async with TestMesh()` block.
@@ -258,9 +260,11 @@ class VirtualTime:
             MeshStalledError: That task has already finished (as with some plugins' fixtures), or stalled again after
                 the cancellation.
         """
-        due = self._get_next_due_time()
+        due_time = self._get_next_due_time()
         next_timer_note = (
-            "no timer is pending" if due is None else f"the next timer is due in {due - self.clock.monotonic():.3f} s"
+            "no timer is pending"
+            if due_time is None
+            else f"the next timer is due in {due_time - self.clock.monotonic():.3f} s"
         )
         error = MeshStalledError(f"{reason}. The clock is at +{self.elapsed:.3f} s, and {next_timer_note}")
         if self._owner_task is None or self._owner_task.done() or self.stall_error is not None:
@@ -282,19 +286,19 @@ class VirtualTime:
 
     def _is_periodic(self, task: "asyncio.Task[Any] | None") -> bool:
         name = "" if task is None else task.get_name()
-        return name in self.periodic_task_names or name.startswith(REPLAY_TASK_PREFIX)
+        return name in self.periodic_task_names or name.startswith(STREAM_REPLAY_TASK_PREFIX)
 
     async def _patched_create_connection(
         self, factory: Callable[[], Any], host: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        if not str(host).endswith(self._domain):
+        if not str(host).endswith(self._host_suffix):
             return await self._original_create_connection(factory, host, *args, **kwargs)
         protocol = factory()
         return await self._connect(host, protocol), protocol
 
     def _run_in_thread(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
         run = asyncio.SelectorEventLoop.run_in_executor
-        self._active_threads += 1
+        self._active_thread_count += 1
         future: asyncio.Future[T] = run(self._loop, executor or self._executor, function, *args)
         future.add_done_callback(self._on_thread_done)
         return future
@@ -302,14 +306,14 @@ class VirtualTime:
     async def _run_in_anyio_thread(self, *args: Any, **options: Any) -> Any:
         if get_running_loop_or_none() is not self._loop:
             return await self._original_run_sync(*args, **options)
-        self._active_threads += 1
+        self._active_thread_count += 1
         try:
             return await self._original_run_sync(*args, **options)
         finally:
-            self._active_threads -= 1
+            self._active_thread_count -= 1
 
     def _on_thread_done(self, _: object) -> None:
-        self._active_threads -= 1
+        self._active_thread_count -= 1
 
 
 def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:

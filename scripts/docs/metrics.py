@@ -10,7 +10,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.metrics import EVENTS, EVENTS_WITH_REASON, SignalMetrics
+from meshq.adapters.metrics import EVENT_COUNTERS, EVENTS_WITH_REASON, SignalMetrics
 from meshq.interfaces import Metrics
 from meshq.scaling.signals import GAUGES, LABELS
 from meshq.settings import load_settings
@@ -24,7 +24,7 @@ def _record_sample_traffic(metrics: Metrics) -> None:
     """Record one value for each labelled metric, because such a metric is only exported after its first use."""
     metrics.record_call("orders", "host", "200", 0.1)
     metrics.record_handled("orders.v1", "200", 0.1)
-    for event in EVENTS:
+    for event in EVENT_COUNTERS:
         metrics.count(f"{event}:why" if event in EVENTS_WITH_REASON else event)
 
 

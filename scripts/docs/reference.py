@@ -187,7 +187,7 @@ def render_settings_page() -> str:
     sidecar_rows = []
     for field in fields(Settings):
         variable = f"MESHQ_{field.name.upper()}"
-        type_name = loader.RULES[field.name].kind
+        type_name = loader.SETTING_RULES[field.name].type_description
         default_value = field.default if field.default_factory is MISSING else field.default_factory()
         other_readers = ", ".join(component for component in read_by[variable] if component != "sidecar")
         sidecar_rows.append(

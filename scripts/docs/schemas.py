@@ -17,7 +17,7 @@ from meshq.formats.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SC
 from meshq.formats.route_policy import Retry, RoutePolicy
 from meshq.formats.types import Size
 from meshq.gateway.config.model import GatewayFile
-from meshq.settings.loader import RULES, camel_case, variable_name
+from meshq.settings.loader import SETTING_RULES, camel_case, variable_name
 from meshq.settings.model import Settings
 from scripts.docs.reference import ROOT, read_field_docstrings
 
@@ -80,7 +80,7 @@ _SUBSCRIPTION = _object_schema(
         "description": "How instances share the messages.",
     },
     filter=_optional_schema("object", "Header names and the value that each must have."),
-    method={"enum": [*parser.METHODS, None], "description": "The HTTP method for external messages."},
+    method={"enum": [*parser.SUPPORTED_METHODS, None], "description": "The HTTP method for external messages."},
     answers=_optional_schema("boolean", "Whether the response is published to the `reply_to` of an external message."),
     celery=_CELERY,
     deadLetters={
@@ -129,7 +129,7 @@ _SCHEMAS_BY_KIND: dict[str, Schema] = {
     "attempts and delays": _object_schema(tuple(_RETRY_KEYS), [], **_RETRY_KEYS)
     | {"type": ["object", "string", "integer"]},
 }
-"""By `SettingRule.kind`, or by its first word."""
+"""By `SettingRule.type_description`, or by its first word."""
 
 
 def _setting_schema(kind: str) -> Schema:
@@ -144,8 +144,9 @@ def _setting_schema(kind: str) -> Schema:
 def _settings_schema() -> Schema:
     docstrings = read_field_docstrings(Settings)
     properties = {
-        camel_case(name): _setting_schema(rule.kind) | {"description": f"{docstrings[name]} ({variable_name(name)})"}
-        for name, rule in RULES.items()
+        camel_case(name): _setting_schema(rule.type_description)
+        | {"description": f"{docstrings[name]} ({variable_name(name)})"}
+        for name, rule in SETTING_RULES.items()
     }
     return {"type": ["object", "null"], "properties": properties, "additionalProperties": False}
 

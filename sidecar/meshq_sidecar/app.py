@@ -69,7 +69,9 @@ from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
 logger = logging.getLogger(__name__)
 
-ADMIN_LIMITS = HttpLimits(max_body=1, body_grace_period=0.0, max_connections=64, max_pipelined=1, idle_timeout=5.0)
+ADMIN_LIMITS = HttpLimits(
+    max_body=1, body_grace_period=0.0, max_connections=64, max_pipelined_requests=1, idle_timeout=5.0
+)
 """Strict limits for the admin port, which any pod can reach: few connections, no pipelining and no bodies."""
 PROBE_TIMEOUT_SECONDS = 2.0
 MIN_SHUTDOWN_GRACE_SECONDS = 1.0
@@ -119,15 +121,15 @@ class Sidecar:
         self._tasks = BackgroundTasks()
         self._identity = InstanceIdentity(settings.service, settings.service_version, settings.instance)
         self._own_topic = names.topic_name(settings.service, settings.service_version.major)
-        self._majors = settings.served_majors
-        self._topics = tuple(names.topic_name(settings.service, major) for major in self._majors)
-        self._serving = asyncio.Event()
+        self._served_majors = settings.served_majors
+        self._served_topics = tuple(names.topic_name(settings.service, major) for major in self._served_majors)
+        self._serving_event = asyncio.Event()
         """Event that is set once the app can receive messages.
 
         That is at startup if the app has an HTTP port, and otherwise when it first opens a link that has handlers.
         """
         if settings.app_port is not None:
-            self._serving.set()
+            self._serving_event.set()
         self._verifies_callers = broker.user == settings.service
 
         self._membership = Membership(
@@ -137,9 +139,9 @@ class Sidecar:
             _create_snapshot_cache(settings),
             start_consuming=self._resume_consuming,
             stop_consuming=self._pause_consuming,
-            drain=lambda: self._drain.begin(),
-            load=self._get_load,
-            report=lambda: self._load_reporter.build_report(),
+            begin_drain=lambda: self._drain_controller.begin(),
+            get_load=self._get_load,
+            build_load_report=lambda: self._load_reporter.build_report(),
         )
         self.watcher = self._membership.watcher
         self._services_api = ServicesApi()
@@ -153,45 +155,52 @@ class Sidecar:
         self._init_api(listeners)
 
         self._was_publishing = False
-        broker.on_state_change(self._count_reconnects)
+        broker.on_state_change(self._count_disconnects)
         self._status.register_gauges(self.metrics)
 
     def _init_dns(self) -> None:
         settings, resolv_conf = self.settings, read_system_resolv_conf()
-        zone = build_zone(settings, resolv_conf.search, ipv6=has_ipv6_loopback())
+        zone = build_zone(settings, resolv_conf.search_domains, ipv6=has_ipv6_loopback())
         self._upstream_resolvers = filter_upstream_servers(resolv_conf.servers, settings.dns_port)
         resolvers = [(server, DNS_PORT) for server in self._upstream_resolvers]
-        self._resolver = HostResolver(zone, lambda: self.watcher.snapshot, settings.service)
+        self._host_resolver = HostResolver(zone, lambda: self.watcher.snapshot, settings.service)
         self._dns_server = DnsServer(zone, lambda: self.watcher.snapshot, resolvers, self._clock)
 
     def _init_outbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
-        self._backlog = BacklogLimiter(broker, self.watcher)
-        self.requests = RequestsApi(self._store, settings.service)
+        self._backlog_limiter = BacklogLimiter(broker, self.watcher)
+        self.requests_api = RequestsApi(self._store, settings.service)
         self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
-        self._forwarder = (
+        self._spool_forwarder = (
             None
             if self.spool is None
             else SpoolForwarder(self.spool, broker, clock, metrics, self._own_topic, str(self._identity))
         )
-        activate = self._activate = Activator(self._registry, clock, self._tasks).activate
+        activate_topic = self._activate_topic = Activator(self._registry, clock, self._tasks).activate
         self.watcher.on_change(self._activate_dependencies)
-        usage = self._membership.usage
+        topic_usage = self._membership.topic_usage
         self._sender = sender = Sender(
-            settings.service, settings.instance, broker, self.watcher, clock, metrics, self._backlog, usage
+            settings.service,
+            settings.instance,
+            broker,
+            self.watcher,
+            clock,
+            metrics,
+            self._backlog_limiter,
+            topic_usage,
         )
         sender.tracer = self._tracer
         if settings.access_log:
             sender.journal.listeners.append(access_log.log_entry)
         self._durable_publisher = DurablePublisher(
-            broker, clock, sender.denials, self._forwarder, always_spool=settings.ack == "spool"
+            broker, clock, sender.denials, self._spool_forwarder, always_spool=settings.ack == "spool"
         )
         self.caller = Caller(
             sender,
             self._durable_publisher,
             self._tasks,
-            on_accepted=self.requests.on_accepted,
-            activate=activate,
+            on_accepted=self.requests_api.on_accepted,
+            activate=activate_topic,
             has_app=settings.app_port is not None,
             workers=settings.call,
             max_reply_bytes=settings.max_body,
@@ -213,9 +222,9 @@ class Sidecar:
         )
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
         self._http_client = client
-        self._links = LinkPool(client, settings.max_body, self._on_link_serving_changed, self._response_budget)
+        self._link_pool = LinkPool(client, settings.max_body, self._on_serving_over_link_changed, self._response_budget)
         self._app_client = AppClient(
-            self._links,
+            self._link_pool,
             self._clock,
             self.metrics,
             max_concurrency,
@@ -223,16 +232,16 @@ class Sidecar:
             settings.app_token,
             settings.app_host,
         )
-        self._app_client.on_unversioned = self._membership.current_version.on_unversioned_call
+        self._app_client.on_unversioned_call = self._membership.current_version_writer.on_unversioned_call
 
     def _init_inbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
         max_concurrency = settings.app_concurrency
         self._init_app_client()
-        self._idempotency = IdempotencyGuard(
+        self._idempotency_guard = IdempotencyGuard(
             self._store, clock, metrics, str(self._identity), settings.app_timeout + LEASE_MARGIN_SECONDS
         )
-        self._intake = IntakeBudget(settings.max_memory // 2, settings.max_body)
+        self._intake_budget = IntakeBudget(settings.max_memory // 2, settings.max_body)
         self._settler = Settler(broker, clock, metrics, str(self._identity), self._sender.denials.find)
         self._settler.has_dead_letter_queue = settings.durable
         context = InboundContext(
@@ -241,15 +250,15 @@ class Sidecar:
             metrics,
             self._identity,
             InboundPolicy(settings.service, self.watcher, settings.retry, verifies_callers=self._verifies_callers),
-            self._intake,
+            self._intake_budget,
             self._app_client,
-            self._idempotency,
+            self._idempotency_guard,
             self._settler,
             self._sender.journal,
             self._tracer,
         )
         self.request_reply_pipeline = RequestReplyPipeline(
-            context, self._topics, compute_prefetch(max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
+            context, self._served_topics, compute_prefetch(max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
         )
         self._result_writer = ResultWriter(
             self._store, clock, metrics, settings.service, broker.secret, verifies_callers=self._verifies_callers
@@ -269,29 +278,29 @@ class Sidecar:
             compute_prefetch(max_concurrency, None),
             self._rng,
         )
-        self._queues = ServiceQueues(
+        self._service_queues = ServiceQueues(
             broker,
             self.durable_pipeline.consumers,
             settings.service,
             self._own_topic,
-            self._topics,
+            self._served_topics,
             settings.durable,
             settings.ordered,
         )
-        self._capacity = CapacityController(
+        self._capacity_controller = CapacityController(
             self._app_client,
             self.request_reply_pipeline,
             self.durable_pipeline.consumers,
             max_concurrency,
             clock,
-            self._intake,
+            self._intake_budget,
         )
         if self._http_client is not None:
             self._http_client.on_limit_change = self._update_connection_limit
-        self._capacity_throttle = CapacityThrottle(max_concurrency, self._capacity.set_capacity)
-        self.health = AppHealthMonitor(self._probe, self._on_health_change, self._capacity_throttle.adjust)
-        self._app_client.on_connection_refused = self.health.on_connection_refused
-        self._drain = DrainController(
+        self._capacity_throttle = CapacityThrottle(max_concurrency, self._capacity_controller.set_capacity)
+        self.health_monitor = AppHealthMonitor(self._probe_app, self._on_health_change, self._capacity_throttle.adjust)
+        self._app_client.on_connection_refused = self.health_monitor.on_connection_refused
+        self._drain_controller = DrainController(
             self.request_reply_pipeline,
             self.durable_pipeline,
             self._tasks,
@@ -300,7 +309,7 @@ class Sidecar:
 
     def _init_subscriptions(self) -> None:
         broker, clock = self._broker, self._clock
-        self._subscriptions = SubscriptionManager(
+        self._subscription_manager = SubscriptionManager(
             broker,
             self._registry,
             self._store,
@@ -310,12 +319,12 @@ class Sidecar:
             self._identity,
             self._rng,
         )
-        self.watcher.on_change(self._subscriptions.on_snapshot)
+        self.watcher.on_change(self._subscription_manager.on_snapshot)
         self._orphan_cleaner = OrphanCleaner(
             broker,
             self._registry,
             clock,
-            self._subscriptions,
+            self._subscription_manager,
             lambda: self._membership.state_machine.status.state is InstanceState.READY,
         )
         self._shovel = StoppedVersionShovel(broker, clock, self._identity)
@@ -324,86 +333,95 @@ class Sidecar:
     def _init_status(self) -> None:
         self._status = SidecarStatus(
             settings=self.settings,
-            topics=self._topics,
-            is_serving=self._serving.is_set,
-            link_count=lambda: len(self._links),
+            topics=self._served_topics,
+            is_serving=self._serving_event.is_set,
+            get_link_count=lambda: len(self._link_pool),
             broker=self._broker,
-            request_reply=self.caller.request_reply,
+            request_reply_client=self.caller.request_reply_client,
             durable_publisher=self._durable_publisher,
-            drain=self._drain,
-            health=self.health,
-            intake=self._intake,
+            drain_controller=self._drain_controller,
+            health_monitor=self.health_monitor,
+            intake_budget=self._intake_budget,
             membership=self._membership,
-            services=self._services_api,
-            load=self._get_load,
-            learned_capacity=self._get_learned_capacity,
-            subscriptions=self._subscriptions,
+            services_api=self._services_api,
+            get_load=self._get_load,
+            get_learned_capacity=self._get_learned_capacity,
+            subscription_manager=self._subscription_manager,
             spool=self.spool,
-            forwarder=self._forwarder,
-            dns_status=self._get_dns_status,
-            dns_queries=lambda: self._dns_server.counts,
+            spool_forwarder=self._spool_forwarder,
+            get_dns_status=self._get_dns_status,
+            get_dns_query_counts=lambda: self._dns_server.counts,
         )
-        self._load_reporter = LoadReporter(self._status, self._app_client.counters, self._clock)
+        self._load_reporter = LoadReporter(self._status, self._app_client.inbound_counters, self._clock)
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings
         limits = HttpLimits(
-            max_buffered_bytes=settings.max_memory // 4, max_body=settings.max_body, max_header=settings.max_header
+            max_buffered_bytes=settings.max_memory // 4,
+            max_body=settings.max_body,
+            max_header_bytes=settings.max_header,
         )
         self._listeners = listeners or SidecarListeners(
             Server(limits, self._response_budget), Server(ADMIN_LIMITS), self._dns_server
         )
         self._subscriptions_api = SubscriptionsApi(
-            self._subscriptions,
+            self._subscription_manager,
             self._orphan_cleaner,
             self._tasks,
             receives_events=settings.app_port is not None,
-            durable=settings.durable,
+            durable_enabled=settings.durable,
         )
-        pauses = self._membership.own_pause, self._membership.operator_pause
-        self_api = SelfApi(self._status.as_json, *pauses, self.registration, self._capacity_throttle.set_limit)
+        pause_states = self._membership.app_pause, self._membership.operator_pause
+        self_api = SelfApi(self._status.as_json, *pause_states, self.registration, self._capacity_throttle.set_limit)
         has_received_key = self._app_client.has_received_key
-        api = ApiRouter(
-            has_token=bool(settings.api_token),
-            requests=self.requests.handle,
-            publish=EventPublisher(
-                self._sender, self._durable_publisher, self._activate, has_received_key, settings.publish
+        api_router = ApiRouter(
+            has_api_token=bool(settings.api_token),
+            requests_handler=self.requests_api.handle,
+            publish_handler=EventPublisher(
+                self._sender, self._durable_publisher, self._activate_topic, has_received_key, settings.publish
             ).handle,
-            subscriptions=self._subscriptions_api.handle,
-            services=self._services_api.handle,
-            self_=self_api.handle,
-            pause=self_api.handle_pause,
-            resume=self_api.handle_resume,
-            drain=self._drain.handle,
-            drain_wait=self._drain.handle_wait,
-            link=lambda exchange, parsed_headers, target: self._links.accept(exchange, self._outbound.handle),
+            subscriptions_handler=self._subscriptions_api.handle,
+            services_handler=self._services_api.handle,
+            self_handler=self_api.handle,
+            pause_handler=self_api.handle_pause,
+            resume_handler=self_api.handle_resume,
+            drain_handler=self._drain_controller.handle,
+            drain_wait_handler=self._drain_controller.handle_wait,
+            link_handler=lambda exchange, parsed_headers, target: self._link_pool.accept(
+                exchange, self._outbound_proxy.handle
+            ),
         )
-        self._passthrough = PassthroughProxy(
+        self._passthrough_proxy = PassthroughProxy(
             lambda ip, port: Client(ip, port, max_response=settings.max_body, max_header=settings.max_header),
             self._dns_server.lookup,
         )
-        self._outbound = OutboundProxy(
+        self._outbound_proxy = OutboundProxy(
             settings,
             self.caller,
-            api.handle,
-            self._resolver,
-            self._passthrough,
+            api_router.handle,
+            self._host_resolver,
+            self._passthrough_proxy,
             has_received_key=has_received_key,
-            in_flight_requests=lambda: chain(
+            get_in_flight_requests=lambda: chain(
                 self.request_reply_pipeline.in_flight_requests, self.durable_pipeline.in_flight_requests
             ),
         )
-        trace = TraceApi(
+        trace_api = TraceApi(
             self._clock,
             self._sender.journal,
-            self.caller.request_reply,
+            self.caller.request_reply_client,
             (self.request_reply_pipeline, self.durable_pipeline),
-            self.requests,
+            self.requests_api,
             DebugRequestLimiter(self._tasks, "trace a message"),
         )
-        tap = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
-        self._admin = AdminApi(
-            self._status.checks, self.metrics.render, CONTENT_TYPE, self._drain.handle_hook, trace.handle, tap.handle
+        tap_api = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
+        self._admin_api = AdminApi(
+            self._status.run_readiness_checks,
+            self.metrics.render,
+            CONTENT_TYPE,
+            self._drain_controller.handle_prestop_hook,
+            trace_api.handle,
+            tap_api.handle,
         )
 
     async def start(self) -> None:
@@ -415,32 +433,32 @@ class Sidecar:
             PortUnavailableError: A port cannot be opened.
         """
         settings = self.settings
-        await self._listeners.open(settings, self._outbound, self._admin)
+        await self._listeners.open(settings, self._outbound_proxy, self._admin_api)
         if not self._listeners.dns_error:
-            self._resolver.log_config_warnings(settings, self._upstream_resolvers)
-        await self._queues.open()  # before opening the broker, so that its first connection declares everything
+            self._host_resolver.log_config_warnings(settings, self._upstream_resolvers)
+        await self._service_queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
-            await self._queues.serve()
+            await self._service_queues.serve()
         await self._store.open()
         await self._membership.open(self._tasks)
-        self._tasks.start(self._backlog.watch(), "monitor queue backlogs")
+        self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
-        self._tasks.start(self._capacity.run(), "measure the app's service time")
+        self._tasks.start(self._capacity_controller.run(), "measure the app's service time")
         await self._broker.open()
-        if self._forwarder is not None:
-            self._forwarder.start()
+        if self._spool_forwarder is not None:
+            self._spool_forwarder.start()
         if settings.subscribe:  # the snapshot decides whether this version consumes them
             await self._membership.wait_for_first_snapshot()
-        await self._subscriptions.open(settings.subscribe, settings.log_events)
-        self._tasks.start(self._subscriptions.run(), "route events among major versions")
+        await self._subscription_manager.open(settings.subscribe, settings.log_events)
+        self._tasks.start(self._subscription_manager.run(), "route events among major versions")
         if not (settings.durable and settings.ordered):
             self._tasks.start(self._adopt_existing_queues(), "adopt queues from an earlier run")
         self._tasks.start(self._orphan_cleaner.run(), "clean up orphaned subscriptions")
         if settings.app_port is None:
-            self._tasks.start(self._serve_links(), "serve the app's links")
+            self._tasks.start(self._serve_over_links(), "serve the app's links")
         else:
             await self._membership.wait_for_first_snapshot()
-            self._tasks.start(self.health.run(), "probe the app")
+            self._tasks.start(self.health_monitor.run(), "probe the app")
         logger.info(
             "started %s %s as instance %s: listening on port %d, admin port %d, %s",
             settings.service, settings.service_version, settings.instance, settings.port, settings.admin_port,
@@ -448,28 +466,30 @@ class Sidecar:
         )  # fmt: skip
 
     async def _adopt_existing_queues(self) -> None:
-        existing_queues = await self._queues.find_existing_queues()
+        existing_queues = await self._service_queues.find_existing_queues()
         if not existing_queues:
             return
-        self._queues.ordered = any(map(is_partition_queue, existing_queues))
+        self._service_queues.has_ordered_queues = any(map(is_partition_queue, existing_queues))
         logger.warning(
             "MESHQ_%s=0 has no effect yet, because queues from an earlier run exist: "
             "stop the service, delete %s if they are empty, and start it again",
-            "ORDERED" if self._queues.durable else "DURABLE",
+            "ORDERED" if self._service_queues.has_durable_queues else "DURABLE",
             ", ".join(f"{queue[:-1]}*" if is_partition_queue(queue) else queue for queue in existing_queues),
         )
-        self._queues.durable = self.caller.durable_enabled = self._settler.has_dead_letter_queue = True
-        await self._queues.open()
-        if self._serving.is_set():
-            await self._queues.serve()
+        self._service_queues.has_durable_queues = self.caller.durable_enabled = self._settler.has_dead_letter_queue = (
+            True
+        )
+        await self._service_queues.open()
+        if self._serving_event.is_set():
+            await self._service_queues.serve()
 
     @property
     def in_flight(self) -> int:
-        return self._drain.in_flight
+        return self._drain_controller.in_flight
 
     @property
     def has_received_messages(self) -> bool:
-        return bool(self.in_flight or self._app_client.counters.by_topic())
+        return bool(self.in_flight or self._app_client.inbound_counters.get_stats_by_topic())
 
     @property
     def seconds_since_subscription_change(self) -> float:
@@ -481,9 +501,11 @@ class Sidecar:
 
         The app can still make outbound calls, which it may need in order to finish.
         """
-        self._drain.begin()
-        if not await self._drain.wait(self.settings.drain_timeout):
-            logger.warning("%d requests are still in flight after MESHQ_DRAIN_TIMEOUT", self._drain.in_flight)
+        self._drain_controller.begin()
+        if not await self._drain_controller.wait(self.settings.drain_timeout):
+            logger.warning(
+                "%d requests are still in flight after MESHQ_DRAIN_TIMEOUT", self._drain_controller.in_flight
+            )
 
     async def drain(self) -> None:
         """Drain inbound messages, then complete the app's outbound calls and flush the spool.
@@ -495,23 +517,23 @@ class Sidecar:
         await self.drain_inbound()
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
-        if self._forwarder is not None:
-            await self._forwarder.close(max(0.0, deadline - loop.time()))
+        if self._spool_forwarder is not None:
+            await self._spool_forwarder.close(max(0.0, deadline - loop.time()))
 
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
-        await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply) else 0.1)
+        await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply_client) else 0.1)
         await self._tasks.close()  # first, so that no request changes a subscription during shutdown
-        await self._subscriptions.close()
+        await self._subscription_manager.close()
         await self._tasks.close()  # tasks that were started in the meantime
         self._services_api.close()
         await self._membership.close()
-        await self._passthrough.close()
-        await self._links.close()
+        await self._passthrough_proxy.close()
+        await self._link_pool.close()
         await self.durable_pipeline.close()
-        await self._idempotency.close()
+        await self._idempotency_guard.close()
         await self._result_writer.close()
-        await self.requests.close()
+        await self.requests_api.close()
         await self._broker.close()
         if self.spool is not None:
             await self.spool.close()
@@ -521,7 +543,7 @@ class Sidecar:
             await self._tracer.close()
 
     def _update_connection_limit(self) -> None:
-        self._capacity.set_connection_limit(self._app_connection_limit)
+        self._capacity_controller.set_connection_limit(self._app_connection_limit)
 
     @property
     def _app_connection_limit(self) -> int | None:
@@ -529,44 +551,50 @@ class Sidecar:
 
         None if the number is unknown, or if the app receives its messages over links instead of HTTP.
         """
-        return None if self._http_client is None or self._links.is_serving else self._http_client.app_connection_limit
+        return (
+            None if self._http_client is None or self._link_pool.is_serving else self._http_client.app_connection_limit
+        )
 
     def _get_learned_capacity(self) -> int | None:
         """Return the concurrency limit measured from the app's behaviour, or None if it is not below the setting."""
         return min(
-            (limit for limit in (self._app_connection_limit, self.durable_pipeline.learned_limit) if limit is not None),
+            (
+                limit
+                for limit in (self._app_connection_limit, self.durable_pipeline.learned_concurrency_limit)
+                if limit is not None
+            ),
             default=None,
         )
 
-    def _on_link_serving_changed(self, serving: bool) -> None:
+    def _on_serving_over_link_changed(self, serving: bool) -> None:
         """Handle the app opening its first link with handlers (`serving` is True), or closing its last one."""
         self._update_connection_limit()
         if not serving:
             logger.info("the app closed the last link over which it received messages")
-            if not self._drain.is_draining:  # during a drain the sidecar closes the links itself
-                self.health.on_connection_refused()
+            if not self._drain_controller.is_draining:  # during a drain the sidecar closes the links itself
+                self.health_monitor.on_connection_refused()
             return
-        logger.info("the app is receiving messages over its link (topics: %s)", ", ".join(self._topics))
+        logger.info("the app is receiving messages over its link (topics: %s)", ", ".join(self._served_topics))
         self.caller.has_app = self._subscriptions_api.receives_events = True
-        self._serving.set()
-        self.health.request_probe()
+        self._serving_event.set()
+        self.health_monitor.request_probe()
 
-    async def _serve_links(self) -> None:
+    async def _serve_over_links(self) -> None:
         """Start consuming messages once an app without an HTTP port opens a link with handlers.
 
         Until then, the app only makes outbound calls.
         """
-        await self._serving.wait()
-        self.registration.set_majors(self._majors)
+        await self._serving_event.wait()
+        self.registration.set_majors(self._served_majors)
         self._membership.state_machine.update(serves=True)
-        await self._queues.serve()
+        await self._service_queues.serve()
         await self._membership.wait_for_first_snapshot()
-        await self.health.run()
+        await self.health_monitor.run()
 
-    async def _probe(self) -> HealthCheckResult:
+    async def _probe_app(self) -> HealthCheckResult:
         port = self.settings.app_port
         port_probe = None if port is None else partial(self._probe_port, port)
-        return await self._links.check_health(
+        return await self._link_pool.check_health(
             PROBE_TIMEOUT_SECONDS, port_probe, port_expected=bool(self.settings.app_health)
         )
 
@@ -585,11 +613,11 @@ class Sidecar:
         if healthy:
             logger.info(
                 "the app is ready, %s",
-                "over its link" if self._links.is_serving else f"on port {self.settings.app_port}",
+                "over its link" if self._link_pool.is_serving else f"on port {self.settings.app_port}",
             )
-        elif not self._drain.is_draining:  # an app is expected to exit during a drain
+        elif not self._drain_controller.is_draining:  # an app is expected to exit during a drain
             logger.warning("the app is not ready: %s; its messages stay in the queue", reason)
-        self._membership.state_machine.update(healthy=healthy, ever_healthy=self.health.was_ever_healthy)
+        self._membership.state_machine.update(healthy=healthy, ever_healthy=self.health_monitor.was_ever_healthy)
 
     def _resume_consuming(self) -> None:
         self.request_reply_pipeline.resume()
@@ -601,10 +629,10 @@ class Sidecar:
 
     @property
     def _effective_capacity(self) -> int:
-        return self._capacity_throttle.current if self._serving.is_set() else 0
+        return self._capacity_throttle.current_capacity if self._serving_event.is_set() else 0
 
     def _get_load(self) -> InstanceLoad:
-        return InstanceLoad(self._drain.in_flight, self._effective_capacity)
+        return InstanceLoad(self._drain_controller.in_flight, self._effective_capacity)
 
     def _activate_dependencies(self, snapshot: Snapshot) -> None:
         """Signal scale from zero for the services in MESHQ_WAIT_FOR that this instance is still waiting for.
@@ -612,18 +640,18 @@ class Sidecar:
         The signal works even if the autoscaler has no queue statistics from the broker.
         """
         for topic in get_awaited_topics(self._membership.missing_dependencies, snapshot):
-            self._activate(topic)
+            self._activate_topic(topic)
 
     def _get_dns_status(self) -> dict[str, Any]:
-        status = self._resolver.as_json(self.settings.dns_port, self._upstream_resolvers)
+        status = self._host_resolver.as_json(self.settings.dns_port, self._upstream_resolvers)
         return {**status, "error": self._listeners.dns_error or "ok"}
 
     @property
     def failed_checks(self) -> dict[str, str]:
         """The failing `/readyz` checks, as a mapping from check name to error."""
-        return {name: error for name, error in self._status.checks().items() if error}
+        return {name: error for name, error in self._status.run_readiness_checks().items() if error}
 
-    def _count_reconnects(self, state: BrokerState) -> None:
+    def _count_disconnects(self, state: BrokerState) -> None:
         if self._was_publishing and not state.can_publish:
             self.metrics.count("broker_lost")
         self._was_publishing = state.can_publish
@@ -643,7 +671,7 @@ def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
 
 def _create_snapshot_cache(settings: Settings) -> SnapshotCache | None:
     """Return the on-disk snapshot cache, or None if the registry is embedded or there is no cache directory."""
-    folder = settings.spool_dir or get_cache_dir(os.environ)
-    if settings.registry_url == "embedded:" or folder is None:
+    cache_dir = settings.spool_dir or get_cache_dir(os.environ)
+    if settings.registry_url == "embedded:" or cache_dir is None:
         return None
-    return SnapshotCache(folder, settings.registry_url, settings.mesh, private=settings.spool_dir is None)
+    return SnapshotCache(cache_dir, settings.registry_url, settings.mesh, private=settings.spool_dir is None)

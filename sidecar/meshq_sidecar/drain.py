@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 MAX_WAIT_SECONDS = 3600.0
 DEFAULT_WAIT_SECONDS = 30.0
-MAX_WAITING_HOOKS = 16
+MAX_WAITING_PRESTOP_HOOKS = 16
 """Maximum number of concurrent `/drained` requests.
 
 Any pod can reach the admin port, and these requests must not use up the connections that health probes need.
@@ -42,9 +42,9 @@ class DrainController:
         self.request_reply_pipeline = request_reply_pipeline
         self.durable_pipeline = durable_pipeline
         self._on_begin = on_begin
-        self._idle = asyncio.Event()
+        self._drained_event = asyncio.Event()
         self._tasks = tasks
-        self._hook_tasks: dict[HttpExchange, asyncio.Task[Any]] = {}
+        self._prestop_hook_tasks: dict[HttpExchange, asyncio.Task[Any]] = {}
         """Pending `/drained` requests, in arrival order."""
         self.is_draining = False
 
@@ -60,20 +60,22 @@ class DrainController:
         self._on_begin()
         self.request_reply_pipeline.pause()
         self.durable_pipeline.stop()
-        self.request_reply_pipeline.call_when_idle(lambda: self.durable_pipeline.call_when_idle(self._idle.set))
+        self.request_reply_pipeline.call_when_idle(
+            lambda: self.durable_pipeline.call_when_idle(self._drained_event.set)
+        )
 
-    async def wait(self, seconds: float) -> bool:
-        """Wait up to `seconds` for the drain to settle every message, and return whether it did."""
-        return await wait_for_event(self._idle, seconds)
+    async def wait(self, timeout_seconds: float) -> bool:
+        """Wait up to `timeout_seconds` for the drain to settle every message, and return whether it did."""
+        return await wait_for_event(self._drained_event, timeout_seconds)
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         self.begin()
-        exchange.respond(_drain_response(202, self.in_flight, drained=self._idle.is_set()))
+        exchange.respond(_drain_response(202, self.in_flight, drained=self._drained_event.is_set()))
 
     def handle_wait(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         self._respond_when_drained(exchange)
 
-    def handle_hook(self, exchange: HttpExchange) -> None:
+    def handle_prestop_hook(self, exchange: HttpExchange) -> None:
         """Handle `GET /drained` on the admin port, for the app container's preStop hook.
 
         If too many requests are waiting, the oldest is rejected, so that other clients cannot lock out the hook.
@@ -81,16 +83,16 @@ class DrainController:
         wait_task = self._respond_when_drained(exchange)
         if wait_task is None:
             return
-        self._hook_tasks[exchange] = wait_task
-        wait_task.add_done_callback(lambda _: self._hook_tasks.pop(exchange, None))
-        if len(self._hook_tasks) > MAX_WAITING_HOOKS:
-            oldest = next(iter(self._hook_tasks))
-            self._hook_tasks.pop(oldest).cancel()
-            oldest.respond(
+        self._prestop_hook_tasks[exchange] = wait_task
+        wait_task.add_done_callback(lambda _: self._prestop_hook_tasks.pop(exchange, None))
+        if len(self._prestop_hook_tasks) > MAX_WAITING_PRESTOP_HOOKS:
+            oldest_exchange = next(iter(self._prestop_hook_tasks))
+            self._prestop_hook_tasks.pop(oldest_exchange).cancel()
+            oldest_exchange.respond(
                 Problem(
                     Code.UNAVAILABLE,
                     f"too many requests are waiting for the drain: "
-                    f"this one was displaced by {MAX_WAITING_HOOKS} newer ones",
+                    f"this one was displaced by {MAX_WAITING_PRESTOP_HOOKS} newer ones",
                 ).as_response()
             )
 
@@ -102,20 +104,22 @@ class DrainController:
         """
         raw_timeout = parse_qs(exchange.request.target.partition(b"?")[2].decode("latin-1")).get("timeout", [""])[-1]
         try:
-            seconds = parse_duration_ms(raw_timeout) / 1000 if raw_timeout else DEFAULT_WAIT_SECONDS
+            timeout_seconds = parse_duration_ms(raw_timeout) / 1000 if raw_timeout else DEFAULT_WAIT_SECONDS
         except ValueError as error:
             exchange.respond(Problem(Code.BAD_REQUEST, f"timeout: {error}").as_response())
             return None
-        wait_task = self._tasks.start(self._respond(exchange, min(seconds, MAX_WAIT_SECONDS)), "wait until drained")
+        wait_task = self._tasks.start(
+            self._respond(exchange, min(timeout_seconds, MAX_WAIT_SECONDS)), "wait until drained"
+        )
         exchange.on_disconnect(wait_task.cancel)
         return wait_task
 
-    async def _respond(self, exchange: HttpExchange, seconds: float) -> None:
-        if await self.wait(seconds):
+    async def _respond(self, exchange: HttpExchange, timeout_seconds: float) -> None:
+        if await self.wait(timeout_seconds):
             exchange.respond(_drain_response(200, 0, drained=True))
         else:
             reason = "still in flight" if self.is_draining else "in flight and no drain requested (POST /v1/self/drain)"
-            detail = f"{self.in_flight} messages {reason} after {seconds:g} s"
+            detail = f"{self.in_flight} messages {reason} after {timeout_seconds:g} s"
             exchange.respond(Problem(Code.DEADLINE, detail, retryable=True).as_response())
 
 

@@ -14,27 +14,29 @@ class LoadReporter:
     """Collects the load report from the sidecar's components."""
 
     status: SidecarStatus
-    counters: InboundCounters
+    inbound_counters: InboundCounters
     clock: Clock
 
     def build_report(self) -> LoadReport:
         status = self.status
         report = LoadReport(
-            inbound=self.counters.by_topic(),
-            outbound=status.request_reply.get_stats_by_topic(),
-            spooled={} if status.forwarder is None else status.forwarder.counts.by_topic,
-            slots=status.load().capacity,
-            retrying=self.counters.count_pending_retries(self.clock.monotonic()),
+            inbound_stats=self.inbound_counters.get_stats_by_topic(),
+            outbound_stats=status.request_reply_client.get_stats_by_topic(),
+            spooled_counts={}
+            if status.spool_forwarder is None
+            else status.spool_forwarder.spool_counts.counts_by_topic,
+            slots=status.get_load().capacity,
+            retrying_counts=self.inbound_counters.count_pending_retries(self.clock.monotonic()),
             awaited_topics=get_awaited_topics(
                 status.membership.missing_dependencies, status.membership.watcher.snapshot
             ),
-            external_queues=tuple(status.subscriptions.external_queues),
-            unready=self._get_unready_reason(),
+            external_queues=tuple(status.subscription_manager.external_queues),
+            not_ready_status=self._get_unready_reason(),
         )
         return truncate_report(report)
 
     def _get_unready_reason(self) -> NotReadyStatus | None:
-        checks = self.status.checks()
+        checks = self.status.run_readiness_checks()
         reason = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
         state_changed_at = self.status.membership.registration.state_changed_at
         return NotReadyStatus(reason, self.clock.monotonic() - state_changed_at) if reason else None

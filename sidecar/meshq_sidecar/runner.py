@@ -35,7 +35,7 @@ MMAP_THRESHOLD_BYTES = 128 * 1024
 This is glibc's initial threshold, and also the size of the largest AMQP frame.
 """
 
-TRIM_INTERVAL_SECONDS = 30
+HEAP_TRIM_INTERVAL_SECONDS = 30
 
 
 class Component(Protocol):
@@ -82,11 +82,11 @@ def _without_opentelemetry() -> Iterator[None]:
 
     meshq never uses that SDK, and it costs 2 MB of memory and a tenth of the startup time.
     """
-    loaded = sys.modules.setdefault("opentelemetry", None)  # type: ignore[arg-type]  # None makes an import fail
+    loaded_module = sys.modules.setdefault("opentelemetry", None)  # type: ignore[arg-type]  # None makes an import fail
     try:
         yield
     finally:
-        if not loaded:
+        if not loaded_module:
             del sys.modules["opentelemetry"]
 
 
@@ -114,23 +114,25 @@ def _trim_heap_periodically() -> None:
     """Return free heap memory to the system. glibc retains it otherwise, for example after a connection spike."""
     with suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
-        asyncio.get_running_loop().call_later(TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
+        asyncio.get_running_loop().call_later(HEAP_TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
 
 
 async def _run(settings: Settings, create_component: ComponentFactory, name: str) -> int:
-    stop = create_shutdown_event()
+    shutdown_event = create_shutdown_event()
     clock = SystemClock()
-    tls = (settings.tls_ca, settings.tls_cert, settings.tls_key)
+    tls_files = (settings.tls_ca, settings.tls_cert, settings.tls_key)
     try:
         client_name = f"meshq {settings.service} {settings.instance}"
         reload_broker_url = make_password_reader(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
         reload_registry_url = make_password_reader(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
         broker = factory.create_broker(
-            settings.broker_url, client_name, settings.service, clock, tls, reload_broker_url
+            settings.broker_url, client_name, settings.service, clock, tls_files, reload_broker_url
         )
         with _without_opentelemetry():
-            registry = factory.create_registry(settings.registry_url, settings.mesh, clock, tls, reload_registry_url)
-        store = factory.create_store(settings.registry_url, settings.mesh, clock, tls, reload_registry_url)
+            registry = factory.create_registry(
+                settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url
+            )
+        store = factory.create_store(settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url)
         component = create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
     except (ValueError, OSError, StorageUnavailableError) as error:
         print(f"{name}: {error}", file=sys.stderr)
@@ -142,7 +144,7 @@ async def _run(settings: Settings, create_component: ComponentFactory, name: str
     except (PortUnavailableError, KubernetesApiError) as startup_error:
         print(f"{name}: {startup_error}", file=sys.stderr)
         return EXIT_INVALID_SETTINGS
-    await stop.wait()
+    await shutdown_event.wait()
     logger.info("shutting down: draining first")
     await component.drain()
     await component.stop()

@@ -428,10 +428,10 @@ class RedisFuzzer(Fuzzer):
         if rng.random() < 0.3:
             command = next(self._next_function)
             right = (
-                self._keys.mesh,
-                self._keys.service(HOSTILE_SERVICE),
-                self._keys.with_policy(HOSTILE_SERVICE),
-                self._keys.callers("orders"),
+                self._keys.mesh_keys,
+                self._keys.service_keys(HOSTILE_SERVICE),
+                self._keys.service_and_policy_keys(HOSTILE_SERVICE),
+                self._keys.caller_keys("orders"),
             )
             keys = rng.choice((*right, [self._key() for _ in range(rng.choice((1, 2, 3, 8, 9)))]))
             arguments = [rng.choice(("FCALL", "FCALL_RO")), command, len(keys), *keys]

@@ -37,7 +37,7 @@ def assert_unavailable(sidecar: SidecarProcess, reason: str) -> None:
     assert reason in sidecar.output
 
 
-def test_sidecar_recovers_when_its_password_and_its_virtual_host_are_set_up(
+def test_sidecar_recovers_once_its_broker_password_and_virtual_host_are_configured(
     rabbitmq: Cluster, vhost: str, processes: ProcessMesh
 ) -> None:
     user, missing = unique_name("user"), unique_name("missing")
@@ -83,7 +83,7 @@ def test_sidecar_reports_non_amqp_server_and_exits_promptly_on_sigterm(
             server.shutdown(socket.SHUT_RDWR)  # ends the `accept`
 
 
-def test_sidecar_recovers_when_a_queue_with_other_arguments_is_deleted(
+def test_sidecar_recovers_once_queue_with_conflicting_arguments_is_deleted(
     rabbitmq: Cluster, vhost: str, processes: ProcessMesh
 ) -> None:
     queue = "meshq.orders.v1.call"
@@ -96,7 +96,7 @@ def test_sidecar_recovers_when_a_queue_with_other_arguments_is_deleted(
     assert sidecar.wait_ready().call("orders@1").status == 200
 
 
-def test_sidecar_names_the_permission_that_its_user_lacks(
+def test_sidecar_reports_which_permission_its_broker_user_lacks(
     rabbitmq: Cluster, vhost: str, processes: ProcessMesh
 ) -> None:
     app, sidecars = processes.app("orders"), {}

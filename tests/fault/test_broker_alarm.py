@@ -132,7 +132,7 @@ def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
         node.nodes[0].rabbitmqctl("eval", limits.format(1_800_000, 60_000))
 
 
-def test_message_over_the_brokers_size_limit_fails_no_other_call(node: Cluster) -> None:
+def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster) -> None:
     """One call in twenty has an oversized body or response. The others are POST requests, which are never resent."""
     harness = Harness(node, node.new_vhost())
 
@@ -216,9 +216,9 @@ def test_silently_deleted_queue_is_redeclared_and_consumed_again(
 
 
 @pytest.mark.long
-def test_leaderless_queue_is_not_deleted_as_empty(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The broker reports a quorum queue without a leader as empty and unused."""
-    monkeypatch.setattr(channel, "OPERATION_TIMEOUT", 2.0)
+    monkeypatch.setattr(channel, "OPERATION_TIMEOUT_SECONDS", 2.0)
 
     async def test(client: AmqpBroker, other: AmqpBroker) -> None:
         await client.declare(queue(ORDERS))

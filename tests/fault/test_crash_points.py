@@ -330,7 +330,9 @@ class CrashRunner:
         )
     ],
 )
-async def test_guarantees_hold_at_every_crash_point(harness: Harness, tmp_path: Path, name: str, victim: str) -> None:
+async def test_delivery_guarantees_hold_at_every_injected_crash_point(
+    harness: Harness, tmp_path: Path, name: str, victim: str
+) -> None:
     scenario = SCENARIOS[name]
     runner = CrashRunner(harness, scenario, victim, tmp_path)
     await runner.start_missing()

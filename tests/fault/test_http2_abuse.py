@@ -83,6 +83,6 @@ def test_abusive_http2_clients_get_goaway_while_others_are_served(tmp_path: Path
                     responses = await asyncio.gather(*(client.get(url) for _ in range(5)))
                     assert [(each.status_code, len(each.content)) for each in responses] == [(200, RESPONSE_BYTES)] * 5
             assert await attacking == [[ErrorCodes.ENHANCE_YOUR_CALM] * 3] * 3
-            await until(lambda: not gateway.gateway.sidecar.caller.request_reply)
+            await until(lambda: not gateway.gateway.sidecar.caller.request_reply_client)
 
     run(scenario())

@@ -138,9 +138,9 @@ def test_slowloris_connections_get_408_while_others_are_served(run) -> None:
     run(scenario())
 
 
-def test_minimum_body_rate_is_enforced_after_fast_start() -> None:
+def test_minimum_upload_rate_is_enforced_even_if_body_starts_fast() -> None:
     """A fast start earns no credit for a slow remainder. The test advances the clock manually."""
-    limits = Limits(min_body_rate=100, body_grace_period=5.0)
+    limits = Limits(min_body_bytes_per_second=100, body_grace_period=5.0)
     owner = FakeConnectionOwner(limits)
     transport = MemoryTransport()
     connection = Http1Connection(owner, echo)
@@ -158,7 +158,7 @@ def test_minimum_body_rate_is_enforced_after_fast_start() -> None:
     assert transport.written.startswith(b"HTTP/1.1 408 ")
 
 
-def test_header_timeout_excludes_time_spent_waiting_for_server() -> None:
+def test_header_timeout_of_pipelined_request_starts_after_previous_response() -> None:
     limits = Limits(header_timeout=10.0, idle_timeout=60.0)
     owner = FakeConnectionOwner(limits)
     transport = MemoryTransport()
@@ -203,7 +203,9 @@ def test_slow_large_body_does_not_block_other_uploads() -> None:
         assert not to_late.reading
         for second in range(1, 6):
             owner.time = float(second)
-            slow.data_received(bytes(2 * owner.limits.min_body_rate))  # fast enough if there were no contention
+            slow.data_received(
+                bytes(2 * owner.limits.min_body_bytes_per_second)
+            )  # fast enough if there were no contention
             slow.check_timeouts(owner.time)
         assert to_slow.written.startswith(b"HTTP/1.1 408 ")
         await run_loop_once()
@@ -216,7 +218,7 @@ def test_slow_large_body_does_not_block_other_uploads() -> None:
     asyncio.run(scenario())
 
 
-def test_pipelined_request_counts_toward_unfinished_bytes() -> None:
+def test_pipelined_request_body_counts_toward_slow_request_memory_limit() -> None:
     owner, transport, exchanges = FakeConnectionOwner(), MemoryTransport(), list[HttpExchange]()
     connection = Http1Connection(owner, exchanges.append)
     connection.connection_made(transport)
@@ -228,7 +230,7 @@ def test_pipelined_request_counts_toward_unfinished_bytes() -> None:
     assert len(exchanges) == 1
 
 
-def test_largest_unfinished_request_is_rejected_when_memory_limit_is_exceeded(run) -> None:
+def test_largest_partially_received_request_is_rejected_when_memory_limit_is_exceeded(run) -> None:
     """The largest request is rejected, so the smaller ones continue."""
 
     async def scenario() -> None:

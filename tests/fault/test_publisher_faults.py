@@ -11,7 +11,7 @@ import uvloop
 from meshq.adapters.amqp import publisher
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.core.protocol.declarations import Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import PublishOutcome
 from tests.contract.broker.backends import WAIT_TIMEOUT_SECONDS, eventually, message, publish_all, queue
@@ -46,7 +46,7 @@ def test_queues_first_used_during_leader_election_accept_messages_afterwards(
     fault_cluster: Cluster, vhost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers request-reply calls and durable messages while the queues' leader node is down."""
-    monkeypatch.setattr(publisher, "STABILIZATION_SECONDS", 0.0)  # as on a long-established connection
+    monkeypatch.setattr(publisher, "FORCED_CONFIRM_PERIOD_SECONDS", 0.0)  # as on a long-established connection
     node, victim, _ = fault_cluster.nodes
 
     async def test(sender: AmqpBroker) -> None:
@@ -92,7 +92,7 @@ def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
     node, victim, _ = fault_cluster.nodes
     unavailable_queue = "meshq.ill.v1.work"
     here = (("x-quorum-initial-group-size", 1), ("x-queue-leader-locator", "client-local"))
-    alone = Queue(unavailable_queue, (("x-queue-type", "quorum"), *here))
+    alone = QueueSpec(unavailable_queue, (("x-queue-type", "quorum"), *here))
 
     async def declare(sender: AmqpBroker) -> None:
         await sender.declare(

@@ -158,7 +158,7 @@ def test_watcher_sees_no_instance_down_across_redis_restart(
 
 
 @pytest.mark.long  # the next two tests cover failover
-def test_failover_with_lost_writes_evicts_deregistered_instance_without_flapping(
+def test_instance_whose_deregistration_is_lost_in_redis_failover_is_evicted_without_flapping(
     fault_sentinel: SentinelDeployment,
 ) -> None:
     async def test() -> None:
@@ -208,7 +208,7 @@ def test_failover_with_lost_writes_evicts_deregistered_instance_without_flapping
     run(test())
 
 
-def test_store_keeps_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
+def test_store_keeps_idempotency_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
     async def test() -> None:
         store = RedisStore(fault_sentinel.url, "test")
         try:

@@ -91,7 +91,7 @@ def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: Process
 
 
 @pytest.mark.long
-def test_five_minutes_without_redis_fail_no_call_and_no_lookup(
+def test_calls_and_service_lookups_succeed_during_five_minute_redis_outage(
     processes: ProcessMesh, fault_redis: RedisServer
 ) -> None:
     orders, shop = orders_and_shop(processes)

@@ -86,7 +86,7 @@ def test_closing_sync_mesh_fails_pending_calls_in_all_threads(sidecars: SidecarP
     wait_for_no_links(sidecars)
 
 
-def test_unclosed_sync_mesh_stops_its_thread_when_context_is_collected(sidecars: SidecarPair) -> None:
+def test_unclosed_sync_mesh_in_contextvar_stops_its_thread_when_garbage_collected(sidecars: SidecarPair) -> None:
     """A SyncMesh stored in `flask.g` lives in its request's context and is never closed."""
     kept: ContextVar[SyncMesh] = ContextVar("kept")
 

@@ -116,7 +116,7 @@ main()
 @pytest.mark.parametrize(
     "silent", [ScriptedResponse(silent=True), ScriptedResponse(b"[", missing_bytes=1000, trickling=True)]
 )
-def test_signals_exits_promptly_while_management_api_request_hangs(
+def test_autoscaling_service_exits_promptly_while_management_api_request_hangs(
     silent: ScriptedResponse, rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:

@@ -18,7 +18,7 @@ COUNT = 1000
 RESTART_SECONDS = 150
 
 
-def test_spooled_calls_arrive_in_order_after_all_nodes_were_killed(
+def test_spooled_calls_arrive_in_order_after_all_broker_nodes_were_killed(
     fault_cluster: Cluster, vhost: str, tmp_path: Path
 ) -> None:
     harness = Harness(fault_cluster, vhost)

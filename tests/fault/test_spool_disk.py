@@ -132,7 +132,7 @@ def test_partially_written_record_does_not_block_later_records(disk: Disk) -> No
     assert read_remaining(disk.path) == [0, 2, 3]
 
 
-def test_appends_in_one_commit_fail_together(disk: Disk) -> None:
+def test_spool_appends_in_one_transaction_fail_together(disk: Disk) -> None:
     async def scenario(spool: DiskSpool) -> None:
         await fill(spool, 0)
         with disk.full(free_bytes=9000):
@@ -162,7 +162,7 @@ def test_appends_queued_behind_failed_write_fail_and_order_is_preserved(disk: Di
     assert read_remaining(disk.path) == [0, *range(100, 110)]
 
 
-def test_spool_error_clears_without_further_appends(disk: Disk) -> None:
+def test_spool_error_clears_when_disk_space_is_freed_even_without_new_appends(disk: Disk) -> None:
     async def scenario(spool: DiskSpool) -> None:
         with disk.full():
             assert await append_all(spool, make_publication(1, bytes(100_000))) == [SpoolOutcome.FAILED]

@@ -190,7 +190,7 @@ def test_orders_app_places_gets_lists_and_cancels_orders(orders: tuple[str, str]
     assert send_request(url, "GET", f"/orders/{order['id']}").body["state"] == "cancelled"
 
 
-def test_orders_v2_only_adds_fields() -> None:
+def test_orders_v2_response_only_adds_fields_to_v1_response() -> None:
     with serve_app("orders.py") as first, serve_app("orders.mjs") as second:
         old, new = (send_request(url, "POST", "/orders", ORDER_BODY).body for url in (first, second))
     added = new.keys() - old.keys()
@@ -458,7 +458,7 @@ def get_app_config(file: str) -> dict[str, Any]:
     return dict(apps[0])
 
 
-def test_shop_intercepts_only_its_own_services() -> None:
+def test_shop_example_intercepts_only_services_defined_in_its_mesh_file() -> None:
     apps = load_mesh_file(SHOP / "mesh.yaml")["apps"]
     addresses = [address for app in apps for address in app.get("intercept", {}).values()]
     assert {address.partition("@")[0] for address in addresses} <= {app["service"] for app in apps}

@@ -200,7 +200,7 @@ def test_core_reads_no_clock() -> None:
 
 
 @pytest.mark.parametrize("library", LIBRARY_OWNERS)
-def test_library_is_imported_only_by_its_owner(library: str) -> None:
+def test_third_party_library_is_imported_only_by_its_designated_modules(library: str) -> None:
     owners = LIBRARY_OWNERS[library]
     users = [i for i in find_all_imports() if is_within(i.imported, library)]
     assert users, f"nothing imports {library}: is {owners[0]} gone?"

@@ -47,7 +47,7 @@ def runs_in_main_suite(path: str, name: str) -> bool:
     )
 
 
-def test_every_guarantee_names_test_in_main_suite() -> None:
+def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
     guarantees = re.split(r"\n## (?=\d)", (ROOT / "docs" / "behaviour.md").read_text())[1:]
     assert guarantees
     untested = [

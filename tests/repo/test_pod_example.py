@@ -39,7 +39,7 @@ def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest
     return load_settings(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
 
 
-def test_pod_example_equals_inject_output() -> None:
+def test_pod_example_equals_output_of_meshq_inject() -> None:
     """If this fails, regenerate the file with `meshq inject pod.yaml`."""
     text = POD.read_text()
     assert inject(text, SidecarDefaults()).text == text

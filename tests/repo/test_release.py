@@ -44,7 +44,7 @@ def test_every_release_artifact_has_checksum(dist: Path) -> None:
 
 
 @pytest.mark.kubernetes
-def test_packaged_chart_renders_same_manifests_as_install(dist: Path) -> None:
+def test_packaged_chart_renders_same_manifests_as_meshq_install(dist: Path) -> None:
     command = [
         require_executable("helm"),
         "template",

@@ -15,13 +15,13 @@ from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway.config.loader import parse_config
 from meshq.settings import SettingError
-from meshq.settings.loader import RULES, camel_case, parse_values
+from meshq.settings.loader import SETTING_RULES, camel_case, parse_values
 from scripts.docs import schemas
 from tests.support import ROOT
 
 
 def parse_sidecar_file(text: str) -> None:
-    names, errors = {camel_case(name): name for name in RULES}, list[SettingError]()
+    names, errors = {camel_case(name): name for name in SETTING_RULES}, list[SettingError]()
     parse_values({names[key]: value for key, value in YamlDocument(text).get().items()}, errors)
     assert errors == []
 

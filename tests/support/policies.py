@@ -10,7 +10,7 @@ from meshq.formats.yaml_file import YamlDocument
 
 def parse_policy(service: str, data: object, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:
     """Raises pydantic's ValidationError."""
-    return RoutePolicy.model_validate(data).to_policy(service, now_ms=now_ms, previous=previous)
+    return RoutePolicy.model_validate(data).to_policy(service, now_ms=now_ms, previous_policy=previous)
 
 
 def parse_access(data: dict[str, Any]) -> AccessPolicy:

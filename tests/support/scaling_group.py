@@ -54,12 +54,12 @@ class SimulatedGroup:
     def take_sample(
         self,
         dequeued: float = 0,
-        fails: float = 0.0,
+        failure_ratio: float = 0.0,
         after: float = SAMPLE_INTERVAL_SECONDS,
         lacks: Any = None,
         **overrides: Any,
     ) -> Decision:
-        """Take a sample after `dequeued` more messages were handled, with a failure ratio of `fails`.
+        """Take a sample after `dequeued` more messages were handled, with a failure ratio of `failure_ratio`.
 
         `lacks` overrides fields for this decision only, to simulate missing values.
         """
@@ -74,7 +74,7 @@ class SimulatedGroup:
             handled=(last.handled or 0) + dequeued,
             busy_seconds=(last.busy_seconds or 0) + dequeued * self.service_seconds,
             busy_squares=(last.busy_squares or 0) + dequeued * self.service_seconds**2,
-            failed=(last.failed or 0) + dequeued * fails,
+            failed=(last.failed or 0) + dequeued * failure_ratio,
         )
         self.sample = replace(self.sample, **overrides)
         return self._decide(replace(self.sample, **(lacks or {})))

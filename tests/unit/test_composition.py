@@ -110,7 +110,7 @@ def test_urls_without_tls_ignore_the_tls_files(harness: Harness, adapters: Mock)
 # --- meshq control ----------------------------------------------------------------------------------------------------
 
 
-async def test_control_uses_its_servers_tokens_and_host_names(
+async def test_control_api_uses_configured_broker_registry_tokens_and_host_names(
     harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_environment(monkeypatch, adapters.environment | {"MESHQ_MANAGEMENT_URL": MANAGEMENT})
@@ -143,7 +143,7 @@ async def test_control_uses_its_servers_tokens_and_host_names(
 
 
 @pytest.mark.parametrize(("listen", "status"), [("localhost", 200), ("::1", 200), ("::", 403), ("10.0.0.5", 403)])
-async def test_control_without_a_token_accepts_changes_only_if_it_listens_on_loopback(
+async def test_control_api_without_token_accepts_writes_only_when_listening_on_loopback(
     harness: Harness, adapters: Mock, listen: str, status: int
 ) -> None:
     running = harness.spawn(control.run(control.load_settings(SERVERS), listen, 3590, []))
@@ -160,7 +160,7 @@ SERVER_FILES = {"MESHQ_SIGNALS_CERT": "cert", "MESHQ_SIGNALS_KEY": "key", "MESHQ
 
 
 @pytest.mark.parametrize("prometheus", ["", "http://rabbit:15692"])
-async def test_signals_uses_its_servers_certificates_and_ports(
+async def test_signals_server_uses_configured_broker_registry_certificates_and_ports(
     harness: Harness, adapters: Mock, prometheus: str
 ) -> None:
     statistics = {"MESHQ_MANAGEMENT_URL": MANAGEMENT, "MESHQ_PROMETHEUS_URLS": prometheus}
@@ -189,14 +189,14 @@ async def test_signals_uses_its_servers_certificates_and_ports(
         ("MESHQ_SIGNALS_SERVICE", "signals", "MESHQ_SIGNALS_SERVICE"),
     ],
 )
-def test_signals_rejects_an_incomplete_setting(setting: str, value: str, place: str) -> None:
+def test_signals_server_rejects_incomplete_settings(setting: str, value: str, place: str) -> None:
     with pytest.raises(InvalidSettingsError) as bad:
         signals.read_settings(SERVERS | {setting: value})
     assert [error.location for error in bad.value.errors] == [place]
 
 
 @pytest.mark.parametrize(("reason", "https"), [("", 8443), ("another Service has the external metrics", 0)])
-async def test_signals_serves_https_unless_another_service_has_the_external_metrics(
+async def test_signals_server_serves_https_unless_another_service_owns_external_metrics_api(
     harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch, reason: str, https: int
 ) -> None:
     monkeypatch.setattr(signals, "check_api_owner", lambda _, own: reason if own == "meshq/signals" else "wrong name")
@@ -207,7 +207,7 @@ async def test_signals_serves_https_unless_another_service_has_the_external_metr
     assert ports.https == https
 
 
-async def test_signals_does_not_start_if_another_autoscaler_has_one_of_its_deployments(
+async def test_signals_server_does_not_start_if_another_autoscaler_targets_its_deployment(
     harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(signals.DirectScaler, "find_conflicts", AsyncMock(return_value=["an HPA scales shop/orders"]))
@@ -239,7 +239,7 @@ def test_drain_hook_is_authorized_and_bypasses_the_http_proxy(
     assert header in request.header_items()
 
 
-def test_wait_hook_polls_the_admin_port_for_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_hook_polls_sidecar_admin_port_for_one_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     delays: list[float] = []
     monkeypatch.setattr(hooks, "time", SimpleNamespace(monotonic=lambda: sum(delays), sleep=delays.append))
     monkeypatch.setattr(hooks, "_send", send := Mock(side_effect=[ConnectionRefusedError()] * 700))

@@ -10,10 +10,10 @@ from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp.http_endpoint import create_management_endpoint
-from meshq.core.acl.definitions import IDENTITY_KEYS, Definitions, Difference, as_object, diff_definitions
+from meshq.core.acl.definitions import IDENTITY_KEYS, DefinitionChange, Definitions, as_object, diff_definitions
 from meshq.interfaces import Clock
 
-CHANGE_TIMEOUT_SECONDS = 60.0
+WRITE_REQUEST_TIMEOUT_SECONDS = 60.0
 """Timeout of one write request to the management API. A cluster needs several seconds to create a mesh's queues."""
 POLL_INTERVAL_SECONDS = 0.2
 
@@ -44,23 +44,23 @@ class BrokerAdmin:
         except (ValueError, RecursionError) as error:
             raise self._endpoint.wrong_server_error() from error
 
-    def diff(self, desired: Definitions) -> list[Difference]:
-        """Return the differences between the broker's definitions and `desired`.
+    def diff(self, desired_definitions: Definitions) -> list[DefinitionChange]:
+        """Return the differences between the broker's definitions and `desired_definitions`.
 
         The user that this client logs in as is excluded, because changing its password or tags could lock the
         administrator out.
         """
-        actual = self.get_json("definitions", timeout=CHANGE_TIMEOUT_SECONDS)
-        if not isinstance(actual, dict):
+        actual_definitions = self.get_json("definitions", timeout=WRITE_REQUEST_TIMEOUT_SECONDS)
+        if not isinstance(actual_definitions, dict):
             raise self._endpoint.wrong_server_error()
         current_user = self.get_json("whoami")["name"]
         return [
             difference
-            for difference in diff_definitions(desired, actual)
+            for difference in diff_definitions(desired_definitions, actual_definitions)
             if difference.kind != "users" or difference.item["name"] != current_user
         ]
 
-    def apply(self, changes: Iterable[Difference]) -> None:
+    def apply(self, changes: Iterable[DefinitionChange]) -> None:
         """Apply all additions and changes in one definitions import.
 
         New virtual hosts are created first, because each must be running on every node before it can have queues.
@@ -74,22 +74,22 @@ class BrokerAdmin:
         self._send_change("definitions", "POST", definitions)
 
     def _wait_until_running(self, vhost: str) -> None:
-        deadline = self._clock.monotonic() + CHANGE_TIMEOUT_SECONDS
+        deadline = self._clock.monotonic() + WRITE_REQUEST_TIMEOUT_SECONDS
         while True:
-            states = as_object(self.get_json(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
-            if all(state == "running" for state in states.values()):
+            node_states = as_object(self.get_json(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
+            if all(state == "running" for state in node_states.values()):
                 return
             if self._clock.monotonic() > deadline:
                 raise OSError(
-                    f"the broker did not start the virtual host {vhost} on all nodes in {CHANGE_TIMEOUT_SECONDS:g} s"
+                    f"the broker did not start the virtual host {vhost} on all nodes in {WRITE_REQUEST_TIMEOUT_SECONDS:g} s"
                 )
             time.sleep(POLL_INTERVAL_SECONDS)
 
     def _send_change(self, path: str, method: str, body: object = None) -> None:
         data = None if body is None else json.dumps(body).encode()
-        self._endpoint.request(f"/api/{path}", method, data, CHANGE_TIMEOUT_SECONDS)
+        self._endpoint.request(f"/api/{path}", method, data, WRITE_REQUEST_TIMEOUT_SECONDS)
 
-    def remove(self, changes: Iterable[Difference]) -> None:
+    def remove(self, changes: Iterable[DefinitionChange]) -> None:
         """Delete the given permissions, and each user that is left without permissions in any virtual host."""
         for difference in changes:
             vhost, user = (quote(difference.item[name], safe="") for name in ("vhost", "user"))

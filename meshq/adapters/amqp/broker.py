@@ -23,7 +23,7 @@ from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.amqp.publisher import ExternalPublisher, Publisher
 from meshq.adapters.amqp.reconnect import ReconnectingConnection
 from meshq.adapters.amqp.size_probe import MessageSizeProbe
-from meshq.adapters.amqp.subscriptions import ChannelSubscription, ConsumerManager
+from meshq.adapters.amqp.subscriptions import ConsumerManager, QueueSubscription
 from meshq.adapters.amqp.topology import (
     ACCESS_REFUSED,
     NOT_FOUND,
@@ -34,7 +34,13 @@ from meshq.adapters.amqp.topology import (
     parse_unusable_exchange,
 )
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import DesiredTopology, Topology, base_topology, reply_queue_topology, subtract
+from meshq.core.protocol.declarations import (
+    DesiredTopology,
+    Topology,
+    base_topology,
+    reply_queue_topology,
+    subtract_topology,
+)
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
     BrokerState,
@@ -92,9 +98,9 @@ class ReplyQueue:
             delivery = AmqpDelivery(None, queue, tag, redelivered, header, body, exchange, key)
             self.handler.on_reply(delivery.correlation_id, delivery)
 
-        connection.on_deliver[channel.number] = on_reply
+        connection.deliver_callbacks[channel.number] = on_reply
         await channel.consume(queue, auto_ack=True, exclusive=True)
-        channel.inner.add_on_cancel_callback(lambda _: self.mark_lost())
+        channel.pika_channel.add_on_cancel_callback(lambda _: self.mark_lost())
         self.routing_key = topology.reply_routing_key(self._service, self._instance, epoch)
 
     def mark_lost(self) -> None:
@@ -179,30 +185,30 @@ class AmqpBroker:
         self._tasks = BackgroundTasks()
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
         self._last_notified_state: BrokerState | None = None
-        self._desired = DesiredTopology(base_topology())
+        self._desired_topology = DesiredTopology(base_topology())
         self._declare_waiters: list[asyncio.Future[None]] = []
-        self._changed = asyncio.Event()
+        self._desired_state_changed = asyncio.Event()
         self._topology_lock = asyncio.Lock()
         """Held while queues are declared or deleted."""
-        self._declared: Topology | None = None
+        self._declared_topology: Topology | None = None
         """The topology that is known to exist on the broker. It is redeclared if the desired topology differs."""
         self._declare_attempted = asyncio.Event()
         """Set after each attempt to declare the topology."""
         self.priority_support: PrioritySupport | None = None
         self._browsers: dict[str, QueueBrowser] = {}
         """The `QueueBrowser` for each browsed queue on the current connection, by queue name."""
-        self._subscriptions = ConsumerManager(name, self.user, self._desired, self._changed)
+        self._consumer_manager = ConsumerManager(name, self.user, self._desired_topology, self._desired_state_changed)
         self._reply_queue: ReplyQueue | None = None
         self._topology_errors: list[str] = []
         callbacks = self._on_unroutable, self._on_unconfirmed
-        self._external = ExternalPublisher(Publisher(self.user, name, clock, *callbacks))
-        self._publisher = Publisher(self.user, name, clock, *callbacks, self._external)
+        self._external_publisher = ExternalPublisher(Publisher(self.user, name, clock, *callbacks))
+        self._publisher = Publisher(self.user, name, clock, *callbacks, self._external_publisher)
         self._size_probe = MessageSizeProbe(self._publisher, self.user, self._tasks, self._notify_writable)
         self._publish_connection = ReconnectingConnection(
-            self._url, f"{name} publish", get_password, tls, self._publish_session, self._notify_state
+            self._url, f"{name} publish", get_password, tls, self._run_publish_session, self._notify_state
         )
         self._consume_connection = ReconnectingConnection(
-            self._url, f"{name} consume", get_password, tls, self._consume_session, self._notify_state
+            self._url, f"{name} consume", get_password, tls, self._run_consume_session, self._notify_state
         )
 
     async def open(self) -> None:
@@ -212,9 +218,9 @@ class AmqpBroker:
         await self._consume_connection.first_attempt_done.wait()
 
     async def close(self) -> None:
-        publishers = self._publisher, self._external.publisher
+        publishers = self._publisher, self._external_publisher.publisher
         await asyncio.gather(
-            *(publisher.wait_for_confirms(3.0) for publisher in publishers), self._subscriptions.wait_stopped()
+            *(publisher.wait_for_confirms(3.0) for publisher in publishers), self._consumer_manager.wait_stopped()
         )
         await asyncio.gather(self._publish_connection.close(3.0), self._consume_connection.close(3.0))
         await self._tasks.close()
@@ -267,7 +273,7 @@ class AmqpBroker:
         if self._reply_queue is not None:
             self._reply_queue.handler.on_unconfirmed(message_id)
 
-    async def _publish_session(self, connection: FastConnection) -> None:
+    async def _run_publish_session(self, connection: FastConnection) -> None:
         self._publisher.blocked = False
         connection.on_writable = self._notify_writable
         self._size_probe.on_connected(connection)
@@ -304,7 +310,7 @@ class AmqpBroker:
 
     async def _run_external_publisher(self, connection: FastConnection) -> None:
         try:
-            await self._external.run(connection, self._notify_writable, self._on_publish_rejected)
+            await self._external_publisher.run(connection, self._notify_writable, self._on_publish_rejected)
         except TimeoutError:
             self._publish_connection.abort()
 
@@ -324,20 +330,22 @@ class AmqpBroker:
         has_waited = False
         while True:
             self._declare_attempted.clear()
-            missing = await declarer.find_missing_exchange(self._desired.combined.exchanges)
-            if not missing:
+            missing_exchange = await declarer.find_missing_exchange(self._desired_topology.combined_topology.exchanges)
+            if not missing_exchange:
                 break
             if has_waited:
                 self._publish_connection.report_rejection(
-                    self._topology_errors[0] if self._topology_errors else f"exchange {missing} does not exist"
+                    self._topology_errors[0] if self._topology_errors else f"exchange {missing_exchange} does not exist"
                 )
             await wait_for_event(self._declare_attempted, RETRY_INTERVAL_SECONDS)
             has_waited = True
         declarer.close()
 
     def _notify_rejected(self, error: ChannelClosedError, handler: ReplyHandler) -> None:
-        if unusable := parse_unusable_exchange(error.text):
-            handler.on_rejected(unusable, "", describe_channel_error(f"exchange {unusable}", error, self.user, {}))
+        if unusable_exchange := parse_unusable_exchange(error.text):
+            handler.on_rejected(
+                unusable_exchange, "", describe_channel_error(f"exchange {unusable_exchange}", error, self.user, {})
+            )
         destination = parse_denied_destination(error.text) if error.code == ACCESS_REFUSED else None
         if destination is not None:
             exchange, key = destination
@@ -354,8 +362,8 @@ class AmqpBroker:
         self._notify_state()
 
     async def declare(self, topology: Topology) -> None:
-        self._desired.add(topology)
-        self._changed.set()
+        self._desired_topology.add(topology)
+        self._desired_state_changed.set()
         if self._consume_connection.connection is not None:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._declare_waiters.append(waiter)
@@ -367,19 +375,25 @@ class AmqpBroker:
         This can take a few seconds: before deleting a queue, it waits for any messages that are still being routed to
         it. A queue that receives one is kept.
         """
-        removed = self._desired.remove(topology)
+        removed_topology = self._desired_topology.remove(topology)
         connection = self._consume_connection.connection
         if connection is None:
             return
         declarer = TopologyDeclarer(connection, self.user)
         try:
             async with self._topology_lock:
-                self._declared = None  # otherwise a later declaration of the same parts would be skipped
-                self._changed.set()  # clears the errors of the removed parts
-                errors = await declarer.unbind_all(subtract(removed, self._desired.combined))
-            for queue in await amqp_topology.find_idle_queues(declarer, [queue.name for queue in removed.queues]):
+                self._declared_topology = None  # otherwise a later declaration of the same parts would be skipped
+                self._desired_state_changed.set()  # clears the errors of the removed parts
+                errors = await declarer.unbind_all(
+                    subtract_topology(removed_topology, self._desired_topology.combined_topology)
+                )
+            for queue in await amqp_topology.find_idle_queues(
+                declarer, [queue.name for queue in removed_topology.queues]
+            ):
                 async with self._topology_lock:
-                    if all(queue != desired_queue.name for desired_queue in self._desired.combined.queues):
+                    if all(
+                        queue != desired_queue.name for desired_queue in self._desired_topology.combined_topology.queues
+                    ):
                         errors += await amqp_topology.delete_queue_if_empty(connection, queue, self.user)
         except (ChannelClosedError, TimeoutError) as error:
             errors = [str(error) or "the broker did not respond"]
@@ -388,7 +402,7 @@ class AmqpBroker:
             logger.warning("%s: failed to delete unused queues: %s", self._name, reason)
 
     def forget_topology(self, topology: Topology) -> None:
-        self._desired.remove(topology)
+        self._desired_topology.remove(topology)
 
     async def delete_queue(self, queue: str) -> int | None:
         connection = self._consume_connection.connection
@@ -405,9 +419,11 @@ class AmqpBroker:
         offset: int | str | None = None,
         in_order: bool = False,
     ) -> ConsumerHandle:
-        start = None if offset is None else parse_offset(offset)
-        subscription = ChannelSubscription(queue, prefetch, on_delivery, start, in_order, self._changed)
-        self._subscriptions.add(subscription)
+        start_offset = None if offset is None else parse_offset(offset)
+        subscription = QueueSubscription(
+            queue, prefetch, on_delivery, start_offset, in_order, self._desired_state_changed
+        )
+        self._consumer_manager.add(subscription)
         return subscription
 
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
@@ -419,48 +435,49 @@ class AmqpBroker:
         return await self._browsers[queue].browse(max_messages)
 
     def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
-        self._reply_queue = ReplyQueue(service, instance, handler, self._changed.set)
-        self._changed.set()
+        self._reply_queue = ReplyQueue(service, instance, handler, self._desired_state_changed.set)
+        self._desired_state_changed.set()
 
     @property
     def reply_to(self) -> str:
         return "" if self._reply_queue is None else self._reply_queue.routing_key
 
-    async def _consume_session(self, connection: FastConnection) -> None:
+    async def _run_consume_session(self, connection: FastConnection) -> None:
         self.priority_support = detect_priority_support(connection.server_properties or {})
         declarer = TopologyDeclarer(connection, self.user)
-        self._declared = None
+        self._declared_topology = None
         waiters: list[asyncio.Future[None]] = []
         try:
             while True:
-                self._changed.clear()
+                self._desired_state_changed.clear()
                 waiters, self._declare_waiters = self._declare_waiters, []
                 errors: list[str] = []
-                if self._subscriptions.has_broker_cancellations:
-                    self._declared = None  # a queue was deleted, so check the others too
-                if self._declared != self._desired.combined:
+                if self._consumer_manager.has_broker_cancellations:
+                    self._declared_topology = None  # a queue was deleted, so check the others too
+                if self._declared_topology != self._desired_topology.combined_topology:
                     async with self._topology_lock:
-                        desired = self._desired.combined
-                        errors += await declarer.declare_all(desired)
-                    self._declared = None if errors else desired
+                        desired_topology = self._desired_topology.combined_topology
+                        errors += await declarer.declare_all(desired_topology)
+                    self._declared_topology = None if errors else desired_topology
                 if self._reply_queue is not None and not self._reply_queue.routing_key:
                     await self._reply_queue.open(connection, declarer)
                     self._last_notified_state = None  # force a notification: callers wait for the new reply queue
-                consume_errors = await self._subscriptions.consume_all(connection)
+                consume_errors = await self._consumer_manager.consume_all(connection)
                 if consume_errors:
-                    self._declared = None
+                    self._declared_topology = None
                 self._set_topology_errors(errors + consume_errors)
                 self._declare_attempted.set()
                 self._consume_connection.mark_ready()
                 for waiter in waiters:
                     resolve_future(waiter, None)
                 await wait_for_event(
-                    self._changed, RETRY_INTERVAL_SECONDS if self._topology_errors else QUEUE_CHECK_INTERVAL_SECONDS
+                    self._desired_state_changed,
+                    RETRY_INTERVAL_SECONDS if self._topology_errors else QUEUE_CHECK_INTERVAL_SECONDS,
                 )
-                if not self._changed.is_set():
-                    await self._subscriptions.check_queues_exist(declarer)
+                if not self._desired_state_changed.is_set():
+                    await self._consumer_manager.check_queues_exist(declarer)
         finally:
-            self._subscriptions.on_connection_lost()
+            self._consumer_manager.on_connection_lost()
             self._browsers = {}
             if self._reply_queue is not None:
                 self._reply_queue.mark_lost()
@@ -480,20 +497,20 @@ class AmqpBroker:
         if connection is None:
             return []
         results: list[QueueStats | None] = [QueueStats(queue) for queue in queues]
-        remaining = iter(enumerate(queues))
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + STATS_TIMEOUT_SECONDS
+        remaining_queues = iter(enumerate(queues))
+        loop_time = asyncio.get_running_loop().time
+        deadline = loop_time() + STATS_TIMEOUT_SECONDS
 
         async def fetch_stats(declarer: TopologyDeclarer) -> None:
             try:
-                for index, queue in remaining:
+                for index, queue in remaining_queues:
                     with suppress(ChannelClosedError, TimeoutError):
                         results[index] = await declarer.stats(queue)
-                    if clock() > deadline:
+                    if loop_time() > deadline:
                         break
             finally:
                 declarer.close()
 
-        channels = min(-(-len(queues) // QUEUES_PER_STATS_CHANNEL), MAX_STATS_CHANNELS)
-        await asyncio.gather(*(fetch_stats(TopologyDeclarer(connection, self.user)) for _ in range(channels)))
+        channel_count = min(-(-len(queues) // QUEUES_PER_STATS_CHANNEL), MAX_STATS_CHANNELS)
+        await asyncio.gather(*(fetch_stats(TopologyDeclarer(connection, self.user)) for _ in range(channel_count)))
         return [stats for stats in results if stats is not None]

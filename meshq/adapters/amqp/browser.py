@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 
 from meshq.adapters.amqp.ack_batcher import AckBatcher
-from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelClosedError
+from meshq.adapters.amqp.channel import OPERATION_TIMEOUT_SECONDS, Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.amqp.topology import NOT_FOUND, describe_channel_error
@@ -64,8 +64,8 @@ class QueueBrowser:
                     self._browse_channel = _BrowseChannel(
                         self._connection, await Channel.open(self._connection), self._queue
                     )
-                batch, remaining = await self._browse_channel.fetch(max_messages)
-                if batch.unsettled:
+                batch, remaining_count = await self._browse_channel.fetch(max_messages)
+                if batch.unsettled_tags:
                     self._batches.append(batch)
             except TimeoutError:
                 raise BrokerUnavailableError(
@@ -78,7 +78,7 @@ class QueueBrowser:
                 ) from error
             finally:
                 await self._close_if_unused()
-        return BrowseResult(batch.deliveries, remaining, partial(self._release, batch))
+        return BrowseResult(batch.deliveries, remaining_count, partial(self._release, batch))
 
     async def _release(self, batch: "_BrowsedBatch") -> None:
         batch.released = True
@@ -100,7 +100,7 @@ class _BrowsedBatch:
 
     def __init__(self, browse_channel: "_BrowseChannel") -> None:
         self.deliveries: list[AmqpDelivery] = []
-        self.unsettled: dict[int, None] = {}
+        self.unsettled_tags: dict[int, None] = {}
         """The unsettled delivery tags in order, including those of messages beyond `MAX_BROWSE_BYTES`."""
         self.released = False
         self._browse_channel = browse_channel
@@ -111,13 +111,13 @@ class _BrowsedBatch:
 
     def settle(self, tag: int, requeue: bool) -> None:
         if self.is_open:
-            self.unsettled.pop(tag, None)
+            self.unsettled_tags.pop(tag, None)
             self._browse_channel.settle(tag, requeue)
 
     def requeue_unsettled(self) -> None:
         """Requeue this batch's unsettled messages. Those of batches released later are requeued behind them."""
         if self._browse_channel.is_open:
-            for tag in self.unsettled:
+            for tag in self.unsettled_tags:
                 self._browse_channel.settle(tag, requeue=True)
 
 
@@ -136,25 +136,25 @@ class _BrowseChannel:
         self._batch: _BrowsedBatch | None = None
         """The batch that collects incoming deliveries. While it is None, they stay unacknowledged and are not returned.
         """
-        self._bytes = 0
+        self._fetched_bytes = 0
         self._largest_body_bytes = 1
         self._last_was_redelivered = False
         """Whether the latest delivery was a requeued message, in which case more requeued messages may follow."""
         self._delivery_event = asyncio.Event()
-        self._acknowledged = False
+        self._has_acknowledgements = False
         self._closing = False
-        connection.on_deliver[channel.number] = self._on_content
+        connection.deliver_callbacks[channel.number] = self._on_content
 
     @property
     def is_open(self) -> bool:
-        return not self._closing and self._channel.inner.is_open
+        return not self._closing and self._channel.pika_channel.is_open
 
     def settle(self, tag: int, requeue: bool) -> None:
         self._unsettled_count -= 1
         if requeue:
             self._ack_batcher.requeue(tag)
         else:
-            self._acknowledged = True
+            self._has_acknowledgements = True
             self._ack_batcher.ack(tag)
 
     async def fetch(self, max_messages: int) -> tuple[_BrowsedBatch, int]:
@@ -168,30 +168,30 @@ class _BrowseChannel:
             TimeoutError: The queue did not respond.
         """
         self._batch = batch = _BrowsedBatch(self)
-        self._bytes = fetched = 0
-        remaining, batch_size = 1, min(INITIAL_BATCH_SIZE, max_messages)
-        while remaining and batch_size > 0:
+        self._fetched_bytes = fetched_count = 0
+        remaining_count, batch_size = 1, min(INITIAL_BATCH_SIZE, max_messages)
+        while remaining_count and batch_size > 0:
             try:
-                remaining = await self._consume(batch_size)
+                remaining_count = await self._consume(batch_size)
             except ChannelClosedError as error:
                 if error.code == NOT_FOUND:
                     return _BrowsedBatch(self), 0
                 raise
-            fetched += self._delivered_count
-            free_bytes = max(0, MAX_BROWSE_BYTES - self._bytes)
-            batch_size = min(max_messages - fetched, MAX_BATCH_SIZE, -(-free_bytes // self._largest_body_bytes))
+            fetched_count += self._delivered_count
+            free_bytes = max(0, MAX_BROWSE_BYTES - self._fetched_bytes)
+            batch_size = min(max_messages - fetched_count, MAX_BATCH_SIZE, -(-free_bytes // self._largest_body_bytes))
         self._batch = None
-        return batch, remaining + fetched - len(batch.deliveries)
+        return batch, remaining_count + fetched_count - len(batch.deliveries)
 
     async def close(self) -> None:
         """Close the channel and wait until its messages are back in the queue, unless the broker is unavailable."""
         with suppress(ChannelClosedError, TimeoutError):
-            if self._acknowledged:
+            if self._has_acknowledgements:
                 await self._wait_for_acknowledgements()
             await self._fetch_requeued()
             _, consumer_count = await self._channel.get_queue_counts(self._queue)
             self._close_channel()
-            await asyncio.wait((self._channel.closed,), timeout=OPERATION_TIMEOUT)
+            await asyncio.wait((self._channel.closed,), timeout=OPERATION_TIMEOUT_SECONDS)
             if self._unsettled_count:
                 await self._wait_for_consumer_removal(consumer_count)
         self._close_channel()
@@ -215,10 +215,10 @@ class _BrowseChannel:
             await self._consume(1)
 
     async def _fetch_requeued(self) -> None:
-        remaining, fetched = 1, 0
-        while self._last_was_redelivered and remaining and fetched < MAX_REQUEUED_TO_FETCH:
-            remaining = await self._consume(MAX_BATCH_SIZE)
-            fetched += self._delivered_count
+        remaining_count, fetched_count = 1, 0
+        while self._last_was_redelivered and remaining_count and fetched_count < MAX_REQUEUED_TO_FETCH:
+            remaining_count = await self._consume(MAX_BATCH_SIZE)
+            fetched_count += self._delivered_count
 
     async def _wait_for_consumer_removal(self, consumer_count: int) -> None:
         """Wait until the queue no longer counts the closed channel as a consumer.
@@ -239,21 +239,21 @@ class _BrowseChannel:
         self._delivered_count = 0
         tag = f"meshq-look-{self._consumer_count:06}"  # the broker requeues messages in consumer tag order
         self._consumer_count += 1
-        await self._channel.call(self._channel.inner.basic_qos, prefetch_count=max_messages)
+        await self._channel.call(self._channel.pika_channel.basic_qos, prefetch_count=max_messages)
         await self._channel.consume(self._queue, consumer_tag=tag)
         idle_seconds = 0.0
         while True:
-            ready, consumers = await self._channel.get_queue_counts(self._queue)
+            ready_count, consumer_count = await self._channel.get_queue_counts(self._queue)
             delivered_before = self._delivered_count
-            if delivered_before >= max_messages or (idle_seconds and consumers and not ready):
+            if delivered_before >= max_messages or (idle_seconds and consumer_count and not ready_count):
                 break
-            if idle_seconds >= OPERATION_TIMEOUT:
+            if idle_seconds >= OPERATION_TIMEOUT_SECONDS:
                 raise TimeoutError
             self._delivery_event.clear()
             await wait_for_event(self._delivery_event, DELIVERY_GRACE_SECONDS)
             idle_seconds = 0.0 if self._delivered_count > delivered_before else idle_seconds + DELIVERY_GRACE_SECONDS
-        await self._channel.call(self._channel.inner.basic_cancel, consumer_tag=tag)
-        return ready
+        await self._channel.call(self._channel.pika_channel.basic_cancel, consumer_tag=tag)
+        return ready_count
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
         self._unsettled_count += 1
@@ -262,8 +262,8 @@ class _BrowseChannel:
         self._largest_body_bytes = max(self._largest_body_bytes, len(body))
         batch = self._batch
         if batch is not None:
-            batch.unsettled[tag] = None
-            if self._bytes < MAX_BROWSE_BYTES:
+            batch.unsettled_tags[tag] = None
+            if self._fetched_bytes < MAX_BROWSE_BYTES:
                 batch.deliveries.append(AmqpDelivery(batch, self._queue, tag, redelivered, header, body, exchange, key))
-            self._bytes += len(body)
+            self._fetched_bytes += len(body)
         self._delivery_event.set()

@@ -19,7 +19,7 @@ from meshq.tasks import noop, resolve_future
 
 T = TypeVar("T")
 
-OPERATION_TIMEOUT = 15.0
+OPERATION_TIMEOUT_SECONDS = 15.0
 """Timeout of a channel operation, in seconds. Declaring a quorum queue can be slow: a majority of its members must
 start, and may have to elect a leader.
 """
@@ -37,32 +37,32 @@ class ChannelClosedError(Exception):
 class Channel:
     """A pika channel with awaitable operations.
 
-    Operations raise `ChannelClosedError` if the channel closes, and `TimeoutError` after `OPERATION_TIMEOUT`.
+    Operations raise `ChannelClosedError` if the channel closes, and `TimeoutError` after `OPERATION_TIMEOUT_SECONDS`.
     """
 
-    def __init__(self, inner: PikaChannel) -> None:
-        self.inner = inner
-        self.number: int = inner.channel_number
+    def __init__(self, pika_channel: PikaChannel) -> None:
+        self.pika_channel = pika_channel
+        self.number: int = pika_channel.channel_number
         self.closed: asyncio.Future[ChannelClosedError] = asyncio.get_running_loop().create_future()
         self.on_closed_by_broker: Callable[[], None] = lambda: None
         """Called synchronously when the broker closes the channel. Writing to a closed channel is a connection error.
         """
-        inner.add_on_close_callback(self._on_close)
+        pika_channel.add_on_close_callback(self._on_close)
 
     @classmethod
     async def open(cls, connection: FastConnection) -> "Channel":
         """Open a new channel on `connection`."""
-        opened: asyncio.Future[PikaChannel] = asyncio.get_running_loop().create_future()
+        open_future: asyncio.Future[PikaChannel] = asyncio.get_running_loop().create_future()
         try:
-            inner = connection.channel(on_open_callback=partial(resolve_future, opened))
+            pika_channel = connection.channel(on_open_callback=partial(resolve_future, open_future))
         except pika.exceptions.AMQPError as error:
             raise ChannelClosedError(0, str(error) or "the connection is closed") from error
-        channel = cls(inner)
-        await channel._wait(opened)
+        channel = cls(pika_channel)
+        await channel._wait(open_future)
         return channel
 
     async def call(self, operation: Callable[..., Any], **arguments: Any) -> Any:
-        """Call a method of the pika channel `inner`, and return the broker's response."""
+        """Call a method of the pika channel `pika_channel`, and return the broker's response."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         try:
             operation(callback=partial(resolve_future, future), **arguments)
@@ -71,8 +71,8 @@ class Channel:
         return await self._wait(future)
 
     async def consume(self, queue: str, **arguments: Any) -> None:
-        """Start a consumer. Its deliveries are passed to `FastConnection.on_deliver`."""
-        await self.call(self.inner.basic_consume, queue=queue, on_message_callback=noop, **arguments)
+        """Start a consumer. Its deliveries are passed to `FastConnection.deliver_callbacks`."""
+        await self.call(self.pika_channel.basic_consume, queue=queue, on_message_callback=noop, **arguments)
 
     async def get_queue_counts(self, queue: str) -> tuple[int, int]:
         """Return the queue's (ready messages, consumers) counts.
@@ -80,16 +80,16 @@ class Channel:
         Raises:
             ChannelClosedError: The channel closed; the code is 404 if the queue does not exist.
         """
-        declare_ok = await self.call(self.inner.queue_declare, queue=queue, passive=True)
+        declare_ok = await self.call(self.pika_channel.queue_declare, queue=queue, passive=True)
         return declare_ok.method.message_count, declare_ok.method.consumer_count
 
     def close(self) -> None:
-        if self.inner.is_open:
-            forget_consumers(self.inner)
-            self.inner.close()
+        if self.pika_channel.is_open:
+            forget_consumers(self.pika_channel)
+            self.pika_channel.close()
 
     async def _wait(self, future: "asyncio.Future[T]") -> T:
-        async with asyncio.timeout(OPERATION_TIMEOUT):
+        async with asyncio.timeout(OPERATION_TIMEOUT_SECONDS):
             await asyncio.wait((future, self.closed), return_when=asyncio.FIRST_COMPLETED)
         if future.done():
             return future.result()
@@ -134,13 +134,13 @@ class ConfirmedChannel:
         self.number = channel.number
         self.closed = channel.closed
         self.close = channel.close
-        self.unconfirmed: dict[int, UnconfirmedMessage] = {}
+        self.unconfirmed_messages: dict[int, UnconfirmedMessage] = {}
         """Unconfirmed messages by delivery tag, oldest first."""
-        self._tag = 0
+        self._last_delivery_tag = 0
         self._last_returned_tag = 0
         self._on_confirm = on_confirm
-        connection.on_return[channel.number] = self._on_return
-        connection.on_confirm[channel.number] = self._on_confirm_frame
+        connection.return_callbacks[channel.number] = self._on_return
+        connection.confirm_callbacks[channel.number] = self._on_confirm_frame
 
     @classmethod
     async def open(
@@ -149,20 +149,22 @@ class ConfirmedChannel:
         """Open a channel and enable publisher confirms. May raise `ChannelClosedError` or `TimeoutError`."""
         channel = await Channel.open(connection)
         channel.on_closed_by_broker = on_closed_by_broker
-        await channel.call(channel.inner.confirm_delivery, ack_nack_callback=lambda _: None)
+        await channel.call(channel.pika_channel.confirm_delivery, ack_nack_callback=lambda _: None)
         return cls(connection, channel, on_confirm)
 
     def track(self, message: UnconfirmedMessage) -> None:
         """Track a published message. Must be called for every message on this channel, in publishing order."""
-        self._tag += 1
-        self.unconfirmed[self._tag] = message
+        self._last_delivery_tag += 1
+        self.unconfirmed_messages[self._last_delivery_tag] = message
 
     def pop_overdue(self, sent_before: float) -> list[UnconfirmedMessage]:
         """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them."""
-        overdue = list(takewhile(lambda entry: entry[1].sent_at < sent_before, self.unconfirmed.items()))
-        for tag, _ in overdue:
-            del self.unconfirmed[tag]
-        return [message for _, message in overdue]
+        overdue_entries = list(
+            takewhile(lambda entry: entry[1].sent_at < sent_before, self.unconfirmed_messages.items())
+        )
+        for tag, _ in overdue_entries:
+            del self.unconfirmed_messages[tag]
+        return [message for _, message in overdue_entries]
 
     def _on_return(self, method: bytes, header: bytes) -> None:
         """Mark the message of a Basic.Return as unroutable.
@@ -171,20 +173,26 @@ class ConfirmedChannel:
         compared too, because a message, its dead letter and its result have the same ID.
         """
         message_id, destination = frames.parse_header(header).message_id, frames.parse_return(method)
-        for tag in range(max(self._last_returned_tag + 1, next(iter(self.unconfirmed), 1)), self._tag + 1):
-            message = self.unconfirmed.get(tag)
+        for tag in range(
+            max(self._last_returned_tag + 1, next(iter(self.unconfirmed_messages), 1)), self._last_delivery_tag + 1
+        ):
+            message = self.unconfirmed_messages.get(tag)
             if message is None or message.publication[:2] != destination:
                 continue
             if message.publication.encoded_properties is not None:
                 # A republished native message may have no id. Marking too many risks a duplicate, never a loss.
-                self.unconfirmed[tag] = message._replace(returned=True)
+                self.unconfirmed_messages[tag] = message._replace(returned=True)
             elif message.publication.message_id == message_id:
-                self.unconfirmed[tag] = message._replace(returned=True)
+                self.unconfirmed_messages[tag] = message._replace(returned=True)
                 self._last_returned_tag = tag
                 return
 
     def _on_confirm_frame(self, tag: int, multiple: bool, is_ack: bool) -> None:
-        tags = list(takewhile(lambda sent_tag: sent_tag <= tag, self.unconfirmed)) if multiple else [tag]
-        settled = [self.unconfirmed.pop(settled_tag) for settled_tag in tags if settled_tag in self.unconfirmed]
-        if settled:
-            self._on_confirm(self, settled, is_ack)
+        tags = list(takewhile(lambda sent_tag: sent_tag <= tag, self.unconfirmed_messages)) if multiple else [tag]
+        settled_messages = [
+            self.unconfirmed_messages.pop(settled_tag)
+            for settled_tag in tags
+            if settled_tag in self.unconfirmed_messages
+        ]
+        if settled_messages:
+            self._on_confirm(self, settled_messages, is_ack)

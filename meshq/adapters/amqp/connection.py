@@ -32,7 +32,7 @@ from meshq.tasks import call_logging_errors, resolve_future, wait_for_event
 
 logger = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT, LOGIN_TIMEOUT = 5.0, 10.0
+CONNECT_TIMEOUT_SECONDS, LOGIN_TIMEOUT_SECONDS = 5.0, 10.0
 """Timeouts in seconds for the TCP and TLS handshakes, and for the AMQP handshake. They match RabbitMQ's
 `ssl_handshake_timeout` and `handshake_timeout`.
 """
@@ -54,9 +54,9 @@ ReturnCallback = Callable[[bytes, bytes], None]
 class _PartialMessage:
     """An incoming message whose frames have not all arrived yet."""
 
-    method: bytes
-    header: bytes = b""
-    body: list[bytes] = field(default_factory=list)
+    method_payload: bytes
+    header_payload: bytes = b""
+    body_chunks: list[bytes] = field(default_factory=list)
     remaining_bytes: int = -1
 
 
@@ -111,15 +111,15 @@ class FastConnection(AsyncioConnection):
     Attributes:
         on_writable: Called whenever `is_writable` becomes true again.
         on_confirm: Publisher confirm callbacks by channel number.
-        on_return: Returned message callbacks by channel number.
+        return_callbacks: Returned message callbacks by channel number.
         on_deliver: Delivery callbacks by channel number.
     """
 
     def __init__(self, parameters: pika.ConnectionParameters) -> None:
         self.on_writable: Callable[[], None] = lambda: None
-        self.on_confirm: dict[int, ConfirmCallback] = {}
-        self.on_return: dict[int, ReturnCallback] = {}
-        self.on_deliver: dict[int, DeliverCallback] = {}
+        self.confirm_callbacks: dict[int, ConfirmCallback] = {}
+        self.return_callbacks: dict[int, ReturnCallback] = {}
+        self.deliver_callbacks: dict[int, DeliverCallback] = {}
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[BaseException] = self._loop.create_future()
         """A future that is resolved when the connection closes. Its result is the exception that describes the cause.
@@ -161,13 +161,13 @@ class FastConnection(AsyncioConnection):
 
     async def _connect_to(self, ip: str) -> "FastConnection":
         options = self.params.ssl_options
-        context, name = (None, None) if options is None else (options.context, options.server_hostname)
+        context, server_hostname = (None, None) if options is None else (options.context, options.server_hostname)
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT):
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 await self._loop.create_connection(
-                    lambda: _StreamProtocol(self), ip, self.params.port, ssl=context, server_hostname=name
+                    lambda: _StreamProtocol(self), ip, self.params.port, ssl=context, server_hostname=server_hostname
                 )
-            if not await wait_for_event(self._handshake_done, LOGIN_TIMEOUT):
+            if not await wait_for_event(self._handshake_done, LOGIN_TIMEOUT_SECONDS):
                 raise pika.exceptions.ConnectionOpenAborted
         except BaseException:
             self.abort()
@@ -245,14 +245,14 @@ class FastConnection(AsyncioConnection):
             return
         offset = 0
         while (frame := frames.parse_frame(data, offset)) is not None:
-            kind, channel, start, end = frame
+            frame_type, channel, start, end = frame
             if data[end] != frames.FRAME_END:
                 raise pika.exceptions.InvalidFrameError("the frame-end marker is missing")
             payload = data[start:end]
             if not (
                 self._handle_method_frame(channel, payload)
-                if kind == frames.FRAME_METHOD
-                else self._handle_content_frame(kind, channel, payload)
+                if frame_type == frames.FRAME_METHOD
+                else self._handle_content_frame(frame_type, channel, payload)
             ):
                 super()._on_data_available(data[offset : end + 1])
             else:
@@ -262,46 +262,48 @@ class FastConnection(AsyncioConnection):
         if frames.peek_frame_size(data, offset) > self.params.frame_max:
             raise pika.exceptions.InvalidFrameError("the frame exceeds the negotiated frame_max")
 
-    def _handle_content_frame(self, kind: int, channel: int, payload: bytes) -> bool:
+    def _handle_content_frame(self, frame_type: int, channel: int, payload: bytes) -> bool:
         """Handle a content header or body frame on the hot path. Return False if pika must handle the frame."""
-        content = self._partial_messages.get(channel)
-        if content is None:
+        partial_message = self._partial_messages.get(channel)
+        if partial_message is None:
             return False
-        if kind == frames.FRAME_HEADER:
-            content.header = payload
-            content.remaining_bytes = int.from_bytes(payload[4:12], "big")
+        if frame_type == frames.FRAME_HEADER:
+            partial_message.header_payload = payload
+            partial_message.remaining_bytes = int.from_bytes(payload[4:12], "big")
         else:
-            content.body.append(payload)
-            content.remaining_bytes -= len(payload)
-        if content.remaining_bytes <= 0:
+            partial_message.body_chunks.append(payload)
+            partial_message.remaining_bytes -= len(payload)
+        if partial_message.remaining_bytes <= 0:
             del self._partial_messages[channel]
-            call_logging_errors(self._dispatch_message, channel, content)
+            call_logging_errors(self._dispatch_message, channel, partial_message)
         return True
 
     def _handle_method_frame(self, channel: int, payload: bytes) -> bool:
         """Handle a method frame on the hot path. Return False if pika must handle the frame."""
         method = int.from_bytes(payload[:4], "big")
-        if (method == frames.DELIVER and channel in self.on_deliver) or (
-            method == frames.RETURN and channel in self.on_return
+        if (method == frames.DELIVER and channel in self.deliver_callbacks) or (
+            method == frames.RETURN and channel in self.return_callbacks
         ):
             self._partial_messages[channel] = _PartialMessage(payload)
             return True
         if method in (frames.ACK, frames.NACK):
-            on_confirm = self.on_confirm.get(channel)
+            on_confirm = self.confirm_callbacks.get(channel)
             if on_confirm is not None:
                 tag, multiple = frames.parse_confirm(payload)
                 call_logging_errors(on_confirm, tag, multiple, method == frames.ACK)
                 return True
         return False
 
-    def _dispatch_message(self, channel: int, content: _PartialMessage) -> None:
-        if int.from_bytes(content.method[:4], "big") == frames.RETURN:
-            self.on_return[channel](content.method, content.header)
+    def _dispatch_message(self, channel: int, partial_message: _PartialMessage) -> None:
+        if int.from_bytes(partial_message.method_payload[:4], "big") == frames.RETURN:
+            self.return_callbacks[channel](partial_message.method_payload, partial_message.header_payload)
             return
-        tag, redelivered, exchange, key = frames.parse_deliver(content.method)
-        on_deliver = self.on_deliver.get(channel)
+        tag, redelivered, exchange, key = frames.parse_deliver(partial_message.method_payload)
+        on_deliver = self.deliver_callbacks.get(channel)
         if on_deliver is not None:
-            on_deliver(tag, redelivered, content.header, b"".join(content.body), exchange, key)
+            on_deliver(
+                tag, redelivered, partial_message.header_payload, b"".join(partial_message.body_chunks), exchange, key
+            )
 
 
 def forget_consumers(channel: Any) -> None:

@@ -34,7 +34,7 @@ MIN_UNSETTLED_FOR_ACK_BATCHING = 64
 At least half of the prefetch count must be unsettled, too. Batching helps because a quorum queue writes each
 acknowledgement frame to disk on all of its members, which costs as much as delivering 50 messages.
 """
-MAX_REDELIVERED_BYTES = 16 * 2**20
+MAX_HELD_REDELIVERY_BYTES = 16 * 2**20
 """Maximum total size of the redelivered calls that a stopping consumer buffers until it has been cancelled."""
 
 
@@ -44,17 +44,17 @@ class _PendingCancel:
 
     deadline: float
     done: "asyncio.Future[None]"
-    cancelled: bool = False
+    cancel_sent: bool = False
     """Whether Basic.Cancel has been sent."""
-    tags: set[int] = field(default_factory=set)
-    message_ids: set[str] = field(default_factory=set)
-    redelivered: list[AmqpDelivery] = field(default_factory=list)
+    late_delivery_tags: set[int] = field(default_factory=set)
+    late_message_ids: set[str] = field(default_factory=set)
+    held_redeliveries: list[AmqpDelivery] = field(default_factory=list)
     """Messages that were requeued and then delivered to this stopping consumer again.
 
     They are held until the cancellation: no other consumer received them, so requeueing them now would loop
     indefinitely.
     """
-    redelivered_bytes: int = 0
+    held_redelivery_bytes: int = 0
     deferred_settlements: list[tuple[int, bool]] = field(default_factory=list)
     """The (delivery tag, requeue) pairs to settle after the cancellation."""
 
@@ -95,20 +95,20 @@ class ChannelConsumer:
         """The event loop time of the latest delivery, or initially of the consumer's start."""
         self._pending_cancel: _PendingCancel | None = None
         """The state of a cancellation in progress. It is set only between `stop` and the completion of Basic.Cancel."""
-        self._has_late_deliveries = False
+        self._has_deliveries_after_stop = False
         self._is_stream = False
-        self._buffered: deque[AmqpDelivery] = deque()
+        self._buffered_deliveries: deque[AmqpDelivery] = deque()
         """Stream deliveries that exceed the prefetch count."""
         self._consuming = False
         self._ack_batcher = AckBatcher(connection, channel)
-        self._outstanding = 0
+        self._unsettled_count = 0
         self._stopped = False
         self._ended = False
         """Whether no further deliveries can arrive."""
         self._closing = False
         self.cancelled: asyncio.Future[None] = self._loop.create_future()
-        channel.inner.add_on_cancel_callback(lambda _: self.on_queue_deleted())
-        connection.on_deliver[channel.number] = self._on_content
+        channel.pika_channel.add_on_cancel_callback(lambda _: self.on_queue_deleted())
+        connection.deliver_callbacks[channel.number] = self._on_content
 
     async def start(self, prefetch: int, offset: Offset | None) -> None:
         """Start consuming. `stop` may be called while this method is running.
@@ -121,7 +121,7 @@ class ChannelConsumer:
             ChannelClosedError: The broker rejected the consumer, or the connection closed.
             TimeoutError: The broker did not respond.
         """
-        await self.channel.call(self.channel.inner.basic_qos, prefetch_count=prefetch)
+        await self.channel.call(self.channel.pika_channel.basic_qos, prefetch_count=prefetch)
         if self._stopped:
             return
         self._prefetch = prefetch
@@ -159,7 +159,9 @@ class ChannelConsumer:
             await asyncio.wait((self._pending_cancel.done, self.channel.closed), return_when=asyncio.FIRST_COMPLETED)
         if self.is_open:
             self._ack_batcher.flush()
-            await asyncio.sleep(ACK_LINGER_SECONDS if self._has_late_deliveries else self._ack_batcher.close_delay)
+            await asyncio.sleep(
+                ACK_LINGER_SECONDS if self._has_deliveries_after_stop else self._ack_batcher.close_delay
+            )
 
     def _cancel_when_quiet(self, *, just_delivered: bool = False) -> None:
         """Cancel the consumer once no message is in transit to it.
@@ -168,12 +170,12 @@ class ChannelConsumer:
         queue dispatches round-robin, so its next message goes to another consumer.
         """
         pending_cancel = self._pending_cancel
-        if pending_cancel is None or pending_cancel.cancelled:
+        if pending_cancel is None or pending_cancel.cancel_sent:
             return
         now, last_delivery_at = self._loop.time(), self._last_delivery_at
         overdue = now >= pending_cancel.deadline and (just_delivered or now >= last_delivery_at + QUIET_PERIOD_SECONDS)
-        if not self.channel.inner.is_open or self._outstanding >= self._prefetch or overdue:
-            pending_cancel.cancelled = True
+        if not self.channel.pika_channel.is_open or self._unsettled_count >= self._prefetch or overdue:
+            pending_cancel.cancel_sent = True
             self._cancel()
         elif now < last_delivery_at + QUIET_PERIOD_SECONDS:
             self._loop.call_later(QUIET_PERIOD_SECONDS, self._cancel_when_quiet)
@@ -184,41 +186,41 @@ class ChannelConsumer:
                     pending_cancel.deadline = 0.0
                 self._cancel_when_quiet()
 
-            self.channel.inner.basic_qos(prefetch_count=self._prefetch, callback=on_qos_ok)
+            self.channel.pika_channel.basic_qos(prefetch_count=self._prefetch, callback=on_qos_ok)
 
     def _cancel(self) -> None:
-        if self.channel.inner.is_open and self._consuming and not self._in_order:
-            self.channel.inner.basic_cancel(CONSUMER_TAG, callback=lambda _: self._end())
+        if self.channel.pika_channel.is_open and self._consuming and not self._in_order:
+            self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=lambda _: self._finish_consuming())
         else:
-            self._end()
+            self._finish_consuming()
 
-    def _end(self) -> None:
+    def _finish_consuming(self) -> None:
         self._stopped = self._ended = True
         pending_cancel, self._pending_cancel = self._pending_cancel, None
         if pending_cancel is not None:
             pending_cancel.done.set_result(None)
             for tag, requeue in pending_cancel.deferred_settlements:
                 self.settle(tag, requeue)
-            for delivery in pending_cancel.redelivered:
+            for delivery in pending_cancel.held_redeliveries:
                 self._on_delivery(delivery)
         self._close_when_settled()
 
     def settle(self, tag: int, requeue: bool) -> None:
-        if self._pending_cancel is not None and tag in self._pending_cancel.tags:
+        if self._pending_cancel is not None and tag in self._pending_cancel.late_delivery_tags:
             self._pending_cancel.deferred_settlements.append((tag, requeue))
             return
-        self._outstanding -= 1
+        self._unsettled_count -= 1
         if not self.is_open:
             return
         if not requeue:
             # In an ordered queue the next message of a key must not start long before this one is acknowledged.
-            can_batch = self._outstanding >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2) and not (
+            can_batch = self._unsettled_count >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2) and not (
                 self._stopped or self._in_order
             )
             self._ack_batcher.ack(tag, self._prefetch // 4 if can_batch else 1)
         elif not (self._stopped and self._in_order):  # a nacked message would be requeued out of order
             self._ack_batcher.requeue(tag)
-        if self._buffered:
+        if self._buffered_deliveries:
             self._loop.call_soon(self._deliver_buffered)
         if self._ended:
             self._close_when_settled()
@@ -228,43 +230,43 @@ class ChannelConsumer:
             return  # it is requeued when the channel closes
         delivery = AmqpDelivery(self, self._queue, tag, redelivered, header, body, exchange, key)
         if not self._is_stream:
-            self._outstanding += 1
+            self._unsettled_count += 1
             self._last_delivery_at = self._loop.time()
             if self._pending_cancel is None:
                 self._on_delivery(delivery)
             else:
-                self._on_late_delivery(self._pending_cancel, tag, delivery)
+                self._on_delivery_after_stop(self._pending_cancel, tag, delivery)
         else:
-            self._buffered.append(delivery)
+            self._buffered_deliveries.append(delivery)
             self._deliver_buffered()
 
-    def _on_late_delivery(self, pending_cancel: _PendingCancel, tag: int, delivery: AmqpDelivery) -> None:
-        self._has_late_deliveries = True
-        pending_cancel.tags.add(tag)
+    def _on_delivery_after_stop(self, pending_cancel: _PendingCancel, tag: int, delivery: AmqpDelivery) -> None:
+        self._has_deliveries_after_stop = True
+        pending_cancel.late_delivery_tags.add(tag)
         if (
-            delivery.message_id in pending_cancel.message_ids
-            and pending_cancel.redelivered_bytes < MAX_REDELIVERED_BYTES
+            delivery.message_id in pending_cancel.late_message_ids
+            and pending_cancel.held_redelivery_bytes < MAX_HELD_REDELIVERY_BYTES
         ):
-            pending_cancel.redelivered.append(delivery)
-            pending_cancel.redelivered_bytes += len(delivery.body)
+            pending_cancel.held_redeliveries.append(delivery)
+            pending_cancel.held_redelivery_bytes += len(delivery.body)
         else:
-            pending_cancel.message_ids.add(delivery.message_id)
+            pending_cancel.late_message_ids.add(delivery.message_id)
             self._on_delivery(delivery)
-        if self._outstanding >= self._prefetch or self._last_delivery_at >= pending_cancel.deadline:
+        if self._unsettled_count >= self._prefetch or self._last_delivery_at >= pending_cancel.deadline:
             self._cancel_when_quiet(just_delivered=True)
 
     def _deliver_buffered(self) -> None:
-        while self._buffered and self._outstanding < self._prefetch and not self._stopped:
-            self._outstanding += 1
-            self._on_delivery(self._buffered.popleft())
+        while self._buffered_deliveries and self._unsettled_count < self._prefetch and not self._stopped:
+            self._unsettled_count += 1
+            self._on_delivery(self._buffered_deliveries.popleft())
 
     def on_queue_deleted(self) -> None:
         """End the consumer because its queue was deleted. Settling its deliveries has no effect."""
         resolve_future(self.cancelled, None)
-        self._end()
+        self._finish_consuming()
 
     def _close_when_settled(self) -> None:
-        if self._outstanding > 0 or not self.is_open or self._closing:
+        if self._unsettled_count > 0 or not self.is_open or self._closing:
             return
         self._closing = True
         self._ack_batcher.flush()

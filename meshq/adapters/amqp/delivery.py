@@ -19,14 +19,14 @@ class DeliverySettler(Protocol):
     def settle(self, tag: int, requeue: bool) -> None: ...
 
 
-class _Settled:
+class _NoOpSettler:
     is_open = False
 
     def settle(self, tag: int, requeue: bool) -> None:
         pass
 
 
-_SETTLED = _Settled()
+_NO_OP_SETTLER = _NoOpSettler()
 
 
 class AmqpDelivery:
@@ -92,7 +92,7 @@ class AmqpDelivery:
     @property
     def delivery_count(self) -> int | None:
         try:
-            count = (read_properties(self._header).headers or {}).get("x-delivery-count", 0)
+            count = (decode_properties(self._header).headers or {}).get("x-delivery-count", 0)
         except DecodeError:
             return None
         return count if isinstance(count, int) else None
@@ -102,22 +102,24 @@ class AmqpDelivery:
         return self._header[12:]
 
     def properties(self) -> dict[str, Any]:
-        routing = {
+        routing_properties = {
             name: value for name, value in (("exchange", self._exchange), ("routing_key", self._routing_key)) if value
         }
-        decoded = vars(read_properties(self._header))
-        if decoded["timestamp"] is not None and decoded["timestamp"] >= 2**63:
-            decoded["timestamp"] -= 2**64
-        return routing | {name: _fix_negative_timestamps(value) for name, value in decoded.items() if value is not None}
+        decoded_properties = vars(decode_properties(self._header))
+        if decoded_properties["timestamp"] is not None and decoded_properties["timestamp"] >= 2**63:
+            decoded_properties["timestamp"] -= 2**64
+        return routing_properties | {
+            name: _fix_negative_timestamps(value) for name, value in decoded_properties.items() if value is not None
+        }
 
     def ack(self) -> None:
         if self._settler is not None:
-            settler, self._settler = self._settler, _SETTLED
+            settler, self._settler = self._settler, _NO_OP_SETTLER
             settler.settle(self._tag, requeue=False)
 
     def requeue(self) -> None:
         if self._settler is not None:
-            settler, self._settler = self._settler, _SETTLED
+            settler, self._settler = self._settler, _NO_OP_SETTLER
             settler.settle(self._tag, requeue=True)
 
 
@@ -152,12 +154,12 @@ def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
 def _has_foreign_hop(queue: str, header: bytes) -> bool:
     """Return whether the `x-death` header shows that the message passed through another service's queue or exchange."""
     try:
-        deaths = (read_properties(header).headers or {}).get("x-death")
+        death_records = (decode_properties(header).headers or {}).get("x-death")
     except DecodeError:  # an undecodable header cannot be verified
         return True
     service_prefix = ".".join(queue.split(".")[:2]) + "."
-    return not isinstance(deaths, list) or not all(
-        isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in deaths
+    return not isinstance(death_records, list) or not all(
+        isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in death_records
     )
 
 
@@ -170,7 +172,7 @@ def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
     )
 
 
-def read_properties(header: bytes) -> BasicProperties:
+def decode_properties(header: bytes) -> BasicProperties:
     """Decode all properties from the payload of a content header frame.
 
     Raises:

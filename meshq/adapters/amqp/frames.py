@@ -30,9 +30,9 @@ RETURN = 0x003C0032
 ACK = 0x003C0050
 NACK = 0x003C0078
 
-_FRAME = struct.Struct(">BHI")
-_HEADER = struct.Struct(">BHIHHQH")
-_ACK = struct.Struct(">BHIIQBB")
+_FRAME_PREFIX_STRUCT = struct.Struct(">BHI")
+_CONTENT_HEADER_STRUCT = struct.Struct(">BHIHHQH")
+_ACK_FRAME_STRUCT = struct.Struct(">BHIIQBB")
 
 FLAG_CONTENT_TYPE = 1 << 15
 FLAG_ENCODING = 1 << 14
@@ -82,7 +82,7 @@ def encode_publish(channel: int, exchange: str, key: str, mandatory: bool) -> by
         + encode_shortstr(key)
         + (b"\x01" if mandatory else b"\x00")
     )
-    return _FRAME.pack(FRAME_METHOD, channel, len(payload)) + payload + b"\xce"
+    return _FRAME_PREFIX_STRUCT.pack(FRAME_METHOD, channel, len(payload)) + payload + b"\xce"
 
 
 def encode_content(channel: int, flags: int, properties: bytes, body: bytes, frame_max: int) -> bytes:
@@ -96,26 +96,26 @@ def encode_content(channel: int, flags: int, properties: bytes, body: bytes, fra
         frame_max: The connection's maximum frame size, in bytes.
     """
     size = len(body)
-    header = _HEADER.pack(FRAME_HEADER, channel, 14 + len(properties), 60, 0, size, flags)
+    header = _CONTENT_HEADER_STRUCT.pack(FRAME_HEADER, channel, 14 + len(properties), 60, 0, size, flags)
     max_chunk_bytes = frame_max - FRAME_OVERHEAD
     if size <= max_chunk_bytes:
         if not size:
             return b"%b%b\xce" % (header, properties)
-        return b"%b%b\xce%b%b\xce" % (header, properties, _FRAME.pack(FRAME_BODY, channel, size), body)
+        return b"%b%b\xce%b%b\xce" % (header, properties, _FRAME_PREFIX_STRUCT.pack(FRAME_BODY, channel, size), body)
     parts = [header, properties, b"\xce"]
     for start in range(0, size, max_chunk_bytes):
         chunk = body[start : start + max_chunk_bytes]
-        parts += (_FRAME.pack(FRAME_BODY, channel, len(chunk)), chunk, b"\xce")
+        parts += (_FRAME_PREFIX_STRUCT.pack(FRAME_BODY, channel, len(chunk)), chunk, b"\xce")
     return b"".join(parts)
 
 
 def encode_ack(channel: int, tag: int, multiple: bool) -> bytes:
-    return _ACK.pack(FRAME_METHOD, channel, 13, ACK, tag, multiple, FRAME_END)
+    return _ACK_FRAME_STRUCT.pack(FRAME_METHOD, channel, 13, ACK, tag, multiple, FRAME_END)
 
 
 def encode_requeue(channel: int, tag: int) -> bytes:
     """Encode a Basic.Nack frame that requeues one message."""
-    return _ACK.pack(FRAME_METHOD, channel, 13, NACK, tag, 0b10, FRAME_END)
+    return _ACK_FRAME_STRUCT.pack(FRAME_METHOD, channel, 13, NACK, tag, 0b10, FRAME_END)
 
 
 def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
@@ -126,10 +126,10 @@ def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
     """
     if len(data) - offset < 7:
         return None
-    kind, channel, size = _FRAME.unpack_from(data, offset)
+    frame_type, channel, size = _FRAME_PREFIX_STRUCT.unpack_from(data, offset)
     start = offset + 7
     end = start + size
-    return None if end >= len(data) else (kind, channel, start, end)
+    return None if end >= len(data) else (frame_type, channel, start, end)
 
 
 def peek_frame_size(data: bytes, offset: int) -> int:
@@ -238,12 +238,12 @@ _REQUIRED_FLAGS = (
 class _MessageTemplate(NamedTuple):
     """The pre-encoded parts that all messages of one kind to one destination have in common."""
 
-    method: bytes
+    method_frame: bytes
     flags: int
-    prefix: bytes
+    leading_properties: bytes
     """The encoded AMQP properties that precede `correlation_id` in the content header."""
     reply_to: bytes
-    suffix: bytes
+    trailing_properties: bytes
     """The encoded AMQP properties that follow `timestamp` in the content header."""
 
 
@@ -291,11 +291,21 @@ def encode_publication(
     Raises:
         ValueError: A property is longer than AMQP allows.
     """
-    exchange, key, body, message_id, kind, reply_to, expiration_ms, priority, native_properties, _, encoded = (
-        publication
-    )
+    (
+        exchange,
+        key,
+        body,
+        message_id,
+        kind,
+        reply_to,
+        expiration_ms,
+        priority,
+        native_properties,
+        _,
+        encoded_properties,
+    ) = publication
     if native_properties is not None:
-        if encoded is None:
+        if encoded_properties is None:
             expiration_text = None if expiration_ms is None else str(min(expiration_ms, MAX_EXPIRATION_MS))
             overrides = {
                 "message_id": message_id,
@@ -307,12 +317,12 @@ def encode_publication(
                 **native_properties,
                 **{name: value for name, value in overrides.items() if value is not None},
             }
-            encoded = b"".join(BasicProperties(**merged_properties).encode())
-        flags, properties = int.from_bytes(encoded[:2], "big"), encoded[2:]
+            encoded_properties = b"".join(BasicProperties(**merged_properties).encode())
+        flags, properties = int.from_bytes(encoded_properties[:2], "big"), encoded_properties[2:]
         return encode_publish(channel, exchange, key, mandatory) + encode_content(
             channel, flags, properties, body, frame_max
         )
-    method, flags, prefix, encoded_reply_to, suffix = _build_template(
+    method_frame, flags, prefix, encoded_reply_to, suffix = _build_template(
         channel, exchange, key, kind, reply_to, priority, mandatory, user, app_id
     )
     encoded_id = encode_shortstr(message_id)
@@ -320,14 +330,14 @@ def encode_publication(
     if expiration_ms is not None:
         flags |= FLAG_EXPIRATION
         expiration = encode_shortstr(str(min(expiration_ms, MAX_EXPIRATION_MS)))
-    correlation = encoded_id if kind == "reply" else b""
+    encoded_correlation_id = encoded_id if kind == "reply" else b""
     properties = b"%b%b%b%b%b%b%b" % (
         prefix,
-        correlation,
+        encoded_correlation_id,
         encoded_reply_to,
         expiration,
         encoded_id,
         timestamp.to_bytes(8, "big"),
         suffix,
     )
-    return method + encode_content(channel, flags, properties, body, frame_max)
+    return method_frame + encode_content(channel, flags, properties, body, frame_max)

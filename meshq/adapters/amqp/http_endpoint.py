@@ -59,7 +59,7 @@ class BrokerHttpEndpoint:
     Args:
         url: The base URL.
         description: The name of the endpoint in error messages.
-        setting: The name of the setting that provides the URL, for error messages.
+        setting_name: The name of the setting that provides the URL, for error messages.
         clock: The clock for timeouts.
         credentials: The user name and password to use if the URL has none.
 
@@ -68,17 +68,19 @@ class BrokerHttpEndpoint:
     """
 
     def __init__(
-        self, url: str, description: str, setting: str, clock: Clock, credentials: tuple[str, str] | None = None
+        self, url: str, description: str, setting_name: str, clock: Clock, credentials: tuple[str, str] | None = None
     ) -> None:
-        parts = urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname:
+        url_parts = urlsplit(url)
+        if url_parts.scheme not in ("http", "https") or not url_parts.hostname:
             raise ValueError(f"the URL of {description} must begin with http:// or https://")
-        self._connection_class = http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection
-        self._host, self._port = parts.hostname, parts.port or self._connection_class.default_port
-        self._path = parts.path.rstrip("/")
-        self._headers = {"User-Agent": "meshq", "Connection": "close", **_build_auth_header(parts, credentials)}
+        self._connection_class = (
+            http.client.HTTPSConnection if url_parts.scheme == "https" else http.client.HTTPConnection
+        )
+        self._host, self._port = url_parts.hostname, url_parts.port or self._connection_class.default_port
+        self._path = url_parts.path.rstrip("/")
+        self._headers = {"User-Agent": "meshq", "Connection": "close", **_build_auth_header(url_parts, credentials)}
         self._description = description
-        self._setting = setting
+        self._setting_name = setting_name
         self._address = f"{self._host}:{self._port}"
         self._clock = clock
 
@@ -108,7 +110,7 @@ class BrokerHttpEndpoint:
             if status in (401, 403)
             else f"returned {status} {response_body.decode(errors='replace')}"
         )
-        raise OSError(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting}")
+        raise OSError(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting_name}")
 
     def _request_once(self, target: str, method: str, body: bytes | None, timeout: float) -> tuple[int, bytes]:
         """Send one request and return (status, body). The body of an error response to GET is not read."""
@@ -127,11 +129,11 @@ class BrokerHttpEndpoint:
 
     def no_response_error(self, reason: object) -> OSError:
         return OSError(
-            f"{self._description} at {self._address} returned no valid response ({reason}); set {self._setting}"
+            f"{self._description} at {self._address} returned no valid response ({reason}); set {self._setting_name}"
         )
 
     def wrong_server_error(self) -> OSError:
-        return OSError(f"the server at {self._address} is not {self._description}; set {self._setting}")
+        return OSError(f"the server at {self._address} is not {self._description}; set {self._setting_name}")
 
     def _read_body(self, response: http.client.HTTPResponse, deadline: float) -> bytes:
         chunks: list[bytes] = []
@@ -159,16 +161,20 @@ def create_management_endpoint(broker_url: str, management_url: str, clock: Cloc
     Raises:
         ValueError: A URL is invalid.
     """
-    broker = amqp_url.parse_amqp_url(broker_url)
-    url = management_url or f"http://{format_host_port(broker.hosts[0][0], MANAGEMENT_PORT)}"
+    parsed_broker_url = amqp_url.parse_amqp_url(broker_url)
+    url = management_url or f"http://{format_host_port(parsed_broker_url.hosts[0][0], MANAGEMENT_PORT)}"
     return BrokerHttpEndpoint(
-        url, "the broker's management API", "MESHQ_MANAGEMENT_URL", clock, (broker.user, broker.password)
+        url,
+        "the broker's management API",
+        "MESHQ_MANAGEMENT_URL",
+        clock,
+        (parsed_broker_url.user, parsed_broker_url.password),
     )
 
 
-def _build_auth_header(parts: SplitResult, credentials: tuple[str, str] | None) -> dict[str, str]:
-    if parts.username is not None:
-        credentials = unquote(parts.username), unquote(parts.password or "")
+def _build_auth_header(url_parts: SplitResult, credentials: tuple[str, str] | None) -> dict[str, str]:
+    if url_parts.username is not None:
+        credentials = unquote(url_parts.username), unquote(url_parts.password or "")
     if credentials is None:
         return {}
     token = base64.b64encode(":".join(credentials).encode()).decode()

@@ -27,7 +27,7 @@ from meshq.adapters.amqp.http_endpoint import create_management_endpoint, run_in
 from meshq.core.acl.definitions import as_object, has_message_stats
 from meshq.interfaces import Clock, QueueStats
 
-COLUMNS = (
+QUEUE_COLUMNS = (
     "name",
     "state",
     "leader",
@@ -44,7 +44,7 @@ COLUMNS = (
     "message_stats.get_no_ack",
 )
 OVERVIEW_PATH = "/api/overview?columns=rates_mode,disable_stats"
-STATISTICS_DISABLED = (
+STATISTICS_DISABLED_MESSAGE = (
     "the broker's queue statistics are disabled: remove management_agent.disable_metrics_collector and "
     "management.disable_stats from rabbitmq.conf"
 )
@@ -60,8 +60,8 @@ class ManagementQueueStats:
     def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
         self._clock = clock
         self._endpoint = create_management_endpoint(broker_url, management_url, clock)
-        self._target = (
-            f"/api/queues/{quote(amqp_url.parse_amqp_url(broker_url).vhost, safe='')}?columns={','.join(COLUMNS)}"
+        self._queues_path = (
+            f"/api/queues/{quote(amqp_url.parse_amqp_url(broker_url).vhost, safe='')}?columns={','.join(QUEUE_COLUMNS)}"
         )
 
     async def queues(self) -> list[QueueStats]:
@@ -73,7 +73,7 @@ class ManagementQueueStats:
         return await run_in_daemon_thread(self._fetch_queues)
 
     def _fetch_queues(self) -> list[QueueStats]:
-        queues = self._get_json(self._target)
+        queues = self._get_json(self._queues_path)
         if not isinstance(queues, list) or not all(isinstance(queue, dict) for queue in queues):
             raise self._endpoint.wrong_server_error()
         if not queues or any("message_stats" in queue for queue in queues):
@@ -82,7 +82,7 @@ class ManagementQueueStats:
             overview = self._fetch_overview()
             # With management.enable_queue_totals, a broker without statistics still reports depths.
             if overview.get("disable_stats") and not any("messages_ready" in queue for queue in queues):
-                raise OSError(STATISTICS_DISABLED)
+                raise OSError(STATISTICS_DISABLED_MESSAGE)
             has_counters = has_message_stats(overview)
         return list(_parse_queue_stats(queues, self._clock.mesh_ms() / 1000, has_counters))
 
@@ -130,8 +130,8 @@ def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counter
 
 def _count_dequeued(queue: dict[str, Any]) -> float | None:
     if "message_stats" not in queue:
-        empty = queue.get("messages_ready") == 0 and queue.get("messages_unacknowledged") == 0
-        return 0.0 if empty else None
+        is_empty = queue.get("messages_ready") == 0 and queue.get("messages_unacknowledged") == 0
+        return 0.0 if is_empty else None
     stats = as_object(queue.get("message_stats"))
     if "ack" not in stats:
         return 0.0 if _to_float(stats.get("publish")) is not None else None

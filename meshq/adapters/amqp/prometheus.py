@@ -36,7 +36,7 @@ from meshq.interfaces import Clock, QueueStats
 
 log = logging.getLogger(__name__)
 
-SETTING = "MESHQ_PROMETHEUS_URLS"
+URLS_SETTING_NAME = "MESHQ_PROMETHEUS_URLS"
 READY_METRIC, IN_FLIGHT_METRIC, CONSUMERS_METRIC = "queue_messages_ready", "queue_messages_unacked", "queue_consumers"
 GAUGE_METRICS = (READY_METRIC, IN_FLIGHT_METRIC, CONSUMERS_METRIC)
 DEQUEUE_METRICS = ("queue_messages_acked_total", "queue_messages_delivered_total", "queue_get_total")
@@ -68,7 +68,7 @@ class NodeMetrics(NamedTuple):
     node: str
     gauges: Mapping[str, Mapping[str, float]]
     """Gauge values by queue and then by metric name (see `GAUGE_METRICS`)."""
-    dequeued: Mapping[str, Mapping[str, float]]
+    dequeue_counts: Mapping[str, Mapping[str, float]]
     """Dequeue counts by queue and then by `<node> <channel>`. The channel is "" if the node counts per queue."""
     counts_by_channel: bool
     """Whether the node counts dequeued messages per channel instead of per queue."""
@@ -90,17 +90,19 @@ class PrometheusQueueStats:
         node_urls = [url.strip() for url in urls.split(",") if url.strip()]
         if not node_urls:
             raise ValueError(
-                f"{SETTING} is empty: list the Prometheus endpoint of each node, such as http://rabbit-0:15692"
+                f"{URLS_SETTING_NAME} is empty: list the Prometheus endpoint of each node, such as http://rabbit-0:15692"
             )
         self._vhost = amqp_url.parse_amqp_url(broker_url).vhost
         self._clock = clock
-        self._nodes = [BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", SETTING, clock) for url in node_urls]
+        self._node_endpoints = [
+            BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", URLS_SETTING_NAME, clock) for url in node_urls
+        ]
         self._counts_by_channel: dict[BrokerHttpEndpoint, bool] = {}
         """For each node, whether its latest response counted dequeued messages per channel instead of per queue."""
         self._dequeue_counters: dict[str, _DequeueCounter] = {}
-        self._counted_at: float | None = None
+        self._last_complete_scrape_at: float | None = None
         """The monotonic time of the latest scrape to which all nodes responded."""
-        self._last_seen: dict[str, float] = {}
+        self._last_seen_by_queue: dict[str, float] = {}
         """The monotonic time at which any node last reported each queue."""
         self.error = ""
         """An error message that explains why the latest scrape was incomplete and how to fix it; "" if it was complete.
@@ -115,7 +117,7 @@ class PrometheusQueueStats:
         now = self._clock.monotonic()
         scrapes: list[NodeMetrics] = []
         errors: list[str] = []
-        requests = (run_in_daemon_thread(partial(self._scrape, node)) for node in self._nodes)
+        requests = (run_in_daemon_thread(partial(self._scrape, node)) for node in self._node_endpoints)
         for result in await asyncio.gather(*requests, return_exceptions=True):
             if isinstance(result, NodeMetrics):
                 scrapes.append(result)
@@ -151,25 +153,25 @@ class PrometheusQueueStats:
         return self._scrape(node) if scrape.counts_by_channel and not with_channels else scrape
 
     def _build_stats(self, now: float, scrapes: list[NodeMetrics], *, complete: bool) -> Iterator[QueueStats]:
-        leaders: dict[str, list[Mapping[str, float]]] = defaultdict(list)
+        gauges_by_queue: dict[str, list[Mapping[str, float]]] = defaultdict(list)
         for scrape in scrapes:
             for queue, gauges in scrape.gauges.items():
-                leaders[queue].append(gauges)
-        self._last_seen.update(dict.fromkeys(leaders, now))
-        dequeued = self._count_dequeued(now, scrapes) if complete else {}
-        if not any(scrape.dequeued for scrape in scrapes):
-            dequeued = {}  # with `management.rates_mode = none`, the broker has no dequeue counters
+                gauges_by_queue[queue].append(gauges)
+        self._last_seen_by_queue.update(dict.fromkeys(gauges_by_queue, now))
+        dequeued_totals = self._count_dequeued(now, scrapes) if complete else {}
+        if not any(scrape.dequeue_counts for scrape in scrapes):
+            dequeued_totals = {}  # with `management.rates_mode = none`, the broker has no dequeue counters
         if complete:
             self._forget_deleted_queues(now)
-        for queue in sorted(self._last_seen):
-            leader_gauges = leaders.get(queue, [])
+        for queue in sorted(self._last_seen_by_queue):
+            leader_gauges = gauges_by_queue.get(queue, [])
             gauges = leader_gauges[0] if len(leader_gauges) == 1 else {}
             yield QueueStats(
                 queue,
                 ready=to_count(gauges.get(READY_METRIC)),
                 in_flight=to_count(gauges.get(IN_FLIGHT_METRIC)),
                 consumers=to_count(gauges.get(CONSUMERS_METRIC)),
-                dequeued_total=dequeued.get(queue) if gauges else None,
+                dequeued_total=dequeued_totals.get(queue) if gauges else None,
             )
 
     def _count_dequeued(self, now: float, scrapes: list[NodeMetrics]) -> dict[str, float | None]:
@@ -177,9 +179,9 @@ class PrometheusQueueStats:
 
         Queues without a leader are included. Otherwise their existing counts would later be mistaken for new messages.
         """
-        previous_scrape_at, self._counted_at = self._counted_at, now
+        previous_scrape_at, self._last_complete_scrape_at = self._last_complete_scrape_at, now
         totals: dict[str, float | None] = {}
-        for queue in {*self._last_seen, *(queue for scrape in scrapes for queue in scrape.dequeued)}:
+        for queue in {*self._last_seen_by_queue, *(queue for scrape in scrapes for queue in scrape.dequeue_counts)}:
             counter = self._dequeue_counters.get(queue)
             if counter is None:
                 counter = self._dequeue_counters[queue] = _DequeueCounter(previous_scrape_at)
@@ -188,13 +190,13 @@ class PrometheusQueueStats:
 
     def _forget_deleted_queues(self, now: float) -> None:
         for queue in [
-            queue for queue, last_seen in self._last_seen.items() if now - last_seen > MAX_LEADERLESS_SECONDS
+            queue for queue, last_seen in self._last_seen_by_queue.items() if now - last_seen > MAX_LEADERLESS_SECONDS
         ]:
-            del self._last_seen[queue]
+            del self._last_seen_by_queue[queue]
         for queue in [
             queue
             for queue, counter in self._dequeue_counters.items()
-            if queue not in self._last_seen and counter.counts == {}
+            if queue not in self._last_seen_by_queue and counter.counts == {}
         ]:
             del self._dequeue_counters[queue]
 
@@ -217,11 +219,11 @@ class _DequeueCounter:
 
     def update(self, now: float, counts: Mapping[str, float] | None) -> float | None:
         self.counts = counts
-        added = self._counters.update(now, counts)
+        increase = self._counters.update(now, counts)
         if counts is None:
             return None
-        if added is not None:
-            self._total = self._total + added.amount if added.is_exact else 0.0
+        if increase is not None:
+            self._total = self._total + increase.amount if increase.is_exact else 0.0
         return self._total
 
 
@@ -231,20 +233,20 @@ def parse_node_metrics(body: bytes, vhost: str) -> NodeMetrics | None:
         text = body.decode()
     except UnicodeDecodeError:
         return None
-    node = _NODE_PATTERN.search(text)
-    if node is None:
+    node_match = _NODE_PATTERN.search(text)
+    if node_match is None:
         return None
     gauges: dict[str, dict[str, float]] = defaultdict(dict)
-    dequeued: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+    dequeue_counts: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     counts_by_channel = _PER_QUEUE_COUNTER_MARKER not in text
     for name, channel, labelled_vhost, queue, raw_value in _SAMPLE_PATTERN.findall(text):
         if vhost not in (labelled_vhost, _unescape_label(labelled_vhost)):
             continue
         if name in (CHANNEL_DEQUEUE_METRICS if counts_by_channel else DEQUEUE_METRICS):
-            dequeued[_unescape_label(queue)][f"{node[1]} {channel}"] += _parse_float(raw_value)
+            dequeue_counts[_unescape_label(queue)][f"{node_match[1]} {channel}"] += _parse_float(raw_value)
         elif name in GAUGE_METRICS:
             gauges[_unescape_label(queue)][name] = _parse_float(raw_value)
-    return NodeMetrics(node[1], gauges, dequeued, counts_by_channel)
+    return NodeMetrics(node_match[1], gauges, dequeue_counts, counts_by_channel)
 
 
 def _check_distinct_nodes(nodes: list[str]) -> None:
@@ -252,13 +254,13 @@ def _check_distinct_nodes(nodes: list[str]) -> None:
     if duplicates:
         raise OSError(
             f"two Prometheus URLs point to the node {duplicates[0]}, so another node may be missing; "
-            f"set {SETTING} to each node's own address"
+            f"set {URLS_SETTING_NAME} to each node's own address"
         )
 
 
 def _get_dequeue_counts(queue: str, scrapes: Iterable[NodeMetrics]) -> dict[str, float] | None:
     """Return the queue's dequeue counts by node and channel, or None if any of them is unknown."""
-    counts = {source: value for scrape in scrapes for source, value in scrape.dequeued.get(queue, {}).items()}
+    counts = {source: value for scrape in scrapes for source, value in scrape.dequeue_counts.get(queue, {}).items()}
     return counts if all(map(isfinite, counts.values())) else None
 
 

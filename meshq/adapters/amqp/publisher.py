@@ -43,7 +43,7 @@ MAX_UNCONFIRMED_BYTES = 64 * 2**20
 the throughput of a window of 32, and larger windows brought no gain.
 """
 
-STABILIZATION_SECONDS = 10.0
+FORCED_CONFIRM_PERIOD_SECONDS = 10.0
 """Time after a new connection or a nack during which request-reply calls are still sent with publisher confirms.
 
 It is longer than a leader election takes.
@@ -62,13 +62,13 @@ CHANNEL_OPEN_TIMEOUT_SECONDS = 3.0
 """Timeout for opening a channel. When several hundred messages back up on one channel, for example behind a queue
 without a majority, RabbitMQ stops reading the whole connection. Only reconnecting resolves that.
 """
-MAX_SUSPECT_DESTINATIONS = 16
+MAX_FAILING_DESTINATIONS = 16
 """Maximum number of failing destinations that each get a dedicated channel.
 
 If more destinations fail at the same time, the shared channel itself is the cause. It is replaced by the first
 dedicated channel on which the broker confirms a message.
 """
-MAX_UNCONFIRMED_PER_SUSPECT = 10
+MAX_UNCONFIRMED_PER_FAILING_DESTINATION = 10
 """Maximum number of unconfirmed messages on the dedicated channel of a failing destination.
 
 The limit keeps one failing queue from using up `MAX_UNCONFIRMED_MESSAGES`.
@@ -85,17 +85,17 @@ Destination = tuple[str, str]
 
 
 @dataclass(slots=True, eq=False)
-class _SuspectDestination:
+class _FailingDestination:
     """The state of a destination that nacked a message or did not confirm it in time."""
 
     reopen_at: float
     failed_channel: ConfirmedChannel | None = None
     """The shared channel on which publishing to this destination failed."""
-    channel: ConfirmedChannel | None = None
+    dedicated_channel: ConfirmedChannel | None = None
     """The destination's dedicated channel, until the broker confirms a message on it."""
     needs_channel: bool = False
     """Whether to open a new channel for the destination once `reopen_at` has passed."""
-    backoff: float = INITIAL_REOPEN_BACKOFF_SECONDS
+    reopen_backoff_seconds: float = INITIAL_REOPEN_BACKOFF_SECONDS
 
 
 class Publisher:
@@ -109,7 +109,7 @@ class Publisher:
         clock: The clock for timeouts and message timestamps.
         on_unroutable: Called with the ID of a call from `send` that was not routed to any queue.
         on_unconfirmed: Called with the ID of a call from `send` that may have been lost.
-        external: The publisher for native AMQP messages. Without it, they share this publisher's channels.
+        external_publisher: The publisher for native AMQP messages. Without it, they share this publisher's channels.
     """
 
     def __init__(
@@ -119,14 +119,14 @@ class Publisher:
         clock: Clock,
         on_unroutable: Callable[[str], None],
         on_unconfirmed: Callable[[str], None],
-        external: "ExternalPublisher | None" = None,
+        external_publisher: "ExternalPublisher | None" = None,
     ) -> None:
         self._user = user
         self._app_id = app_id
         self._clock = clock
         self._on_unroutable = on_unroutable
         self._on_unconfirmed = on_unconfirmed
-        self._external = external
+        self._external_publisher = external_publisher
         self._connection: FastConnection | None = None
         self._blocked = False
         self._unblocked_at = 0.0
@@ -134,18 +134,18 @@ class Publisher:
         confirm timeouts are measured from this time at the earliest.
         """
         self._confirm_timeout = AdaptiveConfirmTimeout()
-        self._no_confirm_channel = 0
+        self._no_confirm_channel_number = 0
         self._no_confirm_destinations: set[Destination] = set()
         """Destinations whose calls are sent without confirms."""
         self._confirmed_at: dict[Destination, float] = {}
         """The time of the latest confirmed call to each destination whose calls still use confirms."""
-        self._stable_at = 0.0
+        self._confirms_required_until = 0.0
         """The time before which no destination is added to `_no_confirm_destinations`."""
         self._shared_channel: ConfirmedChannel | None = None
         """The channel with confirms for all destinations that have no dedicated channel."""
         self._channels: list[ConfirmedChannel] = []
         """All open channels in confirm mode. A replaced channel stays open while it has unconfirmed messages."""
-        self._suspects: dict[Destination, _SuspectDestination] = {}
+        self._failing_destinations: dict[Destination, _FailingDestination] = {}
         self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
         self._all_confirmed = asyncio.Event()
@@ -170,20 +170,23 @@ class Publisher:
             ChannelClosedError: A channel or the connection closed.
             TimeoutError: The broker has stopped reading from the connection.
         """
-        no_confirm_channel, shared_channel = await Channel.open(connection), await self._open_confirmed(connection)
+        no_confirm_channel, shared_channel = (
+            await Channel.open(connection),
+            await self._open_confirmed_channel(connection),
+        )
         no_confirm_channel.on_closed_by_broker = self._stop_writing
-        connection.on_return[no_confirm_channel.number] = lambda _, header: self._on_unroutable(
+        connection.return_callbacks[no_confirm_channel.number] = lambda _, header: self._on_unroutable(
             parse_header(header).message_id
         )
-        self._no_confirm_channel, self._shared_channel, self._channels = (
+        self._no_confirm_channel_number, self._shared_channel, self._channels = (
             no_confirm_channel.number,
             shared_channel,
             [shared_channel],
         )
         try:
-            await self._open_suspect_channels(connection)
+            await self._open_dedicated_channels(connection)
             self._connection = connection
-            self._stable_at = self._clock.monotonic() + STABILIZATION_SECONDS
+            self._confirms_required_until = self._clock.monotonic() + FORCED_CONFIRM_PERIOD_SECONDS
             on_ready()
             while True:
                 close_futures = [no_confirm_channel.closed, *(channel.closed for channel in self._channels)]
@@ -195,9 +198,9 @@ class Publisher:
                         raise close_future.result()
                 self._check_confirms()
                 if not self._blocked:
-                    await self._open_suspect_channels(connection)
+                    await self._open_dedicated_channels(connection)
         finally:
-            self._detach()
+            self._end_session()
             no_confirm_channel.close()
 
     @property
@@ -209,8 +212,8 @@ class Publisher:
     def blocked(self, blocked: bool) -> None:
         self._blocked = blocked
         self._unblocked_at = self._clock.monotonic()
-        if self._external is not None:
-            self._external.publisher.blocked = blocked
+        if self._external_publisher is not None:
+            self._external_publisher.publisher.blocked = blocked
 
     @property
     def can_publish(self) -> bool:
@@ -224,23 +227,23 @@ class Publisher:
     def send(self, publication: Publication, resend_delay: float = INITIAL_RESEND_DELAY_SECONDS) -> bool:
         if not (self.can_publish and self._is_writable):
             return False
-        if publication.native_properties is not None and self._external is not None:
-            return self._external.send(publication)
+        if publication.native_properties is not None and self._external_publisher is not None:
+            return self._external_publisher.send(publication)
         if publication.kind == "reply":
-            self._write(publication, self._no_confirm_channel, mandatory=False)
+            self._write(publication, self._no_confirm_channel_number, mandatory=False)
         elif publication[:2] in self._no_confirm_destinations or self._try_skip_confirms(publication[:2]):
-            self._write(publication, self._no_confirm_channel, mandatory=True)
+            self._write(publication, self._no_confirm_channel_number, mandatory=True)
         else:  # Calls bypass the confirm window: the table of pending calls already limits their number.
             on_done = partial(self._on_call_outcome, publication, self._clock.monotonic(), resend_delay)
-            self._write_confirmed(publication, on_done)
+            self._write_with_confirm(publication, on_done)
         return True
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         size = len(publication.body)
         if not self.can_publish:
             on_done(PublishOutcome.UNAVAILABLE)
-        elif publication.native_properties is not None and self._external is not None:
-            self._external.publish(publication, on_done)
+        elif publication.native_properties is not None and self._external_publisher is not None:
+            self._external_publisher.publish(publication, on_done)
         elif (
             not self._is_writable
             or self._unconfirmed_count >= MAX_UNCONFIRMED_MESSAGES
@@ -248,12 +251,15 @@ class Publisher:
         ):
             on_done(PublishOutcome.FULL)
         else:
-            self._write_confirmed(publication, on_done)
+            self._write_with_confirm(publication, on_done)
 
     def _try_skip_confirms(self, destination: Destination) -> bool:
         """Stop using publisher confirms for calls to this destination if that is safe. Return True if so."""
         now = self._clock.monotonic()
-        if now < self._stable_at or now - self._confirmed_at.get(destination, -math.inf) > RECENT_CONFIRM_SECONDS:
+        if (
+            now < self._confirms_required_until
+            or now - self._confirmed_at.get(destination, -math.inf) > RECENT_CONFIRM_SECONDS
+        ):
             return False
         del self._confirmed_at[destination]
         if len(self._no_confirm_destinations) >= MAX_TRACKED_DESTINATIONS:
@@ -274,20 +280,27 @@ class Publisher:
             asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
     def _resend(self, publication: Publication, sent_at: float, delay: float) -> None:
-        retry, delay = publication, min(2 * delay, MAX_RESEND_DELAY_SECONDS)
+        resent_publication, delay = publication, min(2 * delay, MAX_RESEND_DELAY_SECONDS)
         if publication.expiration_ms is not None:
             remaining_ms = publication.expiration_ms - int((self._clock.monotonic() - sent_at) * 1000)
             if remaining_ms <= 0:
                 return
-            retry = publication._replace(expiration_ms=remaining_ms)
-        if not self.send(retry, delay) and self.can_publish:  # the write buffer is full
+            resent_publication = publication._replace(expiration_ms=remaining_ms)
+        if not self.send(resent_publication, delay) and self.can_publish:  # the write buffer is full
             asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
-    def _write_confirmed(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        suspect = self._suspects.get(publication[:2]) if self._suspects else None
-        channel = self._shared_channel if suspect is None or suspect.channel is None else suspect.channel
+    def _write_with_confirm(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
+        failure_state = self._failing_destinations.get(publication[:2]) if self._failing_destinations else None
+        channel = (
+            self._shared_channel
+            if failure_state is None or failure_state.dedicated_channel is None
+            else failure_state.dedicated_channel
+        )
         assert channel is not None
-        if channel is not self._shared_channel and len(channel.unconfirmed) >= MAX_UNCONFIRMED_PER_SUSPECT:
+        if (
+            channel is not self._shared_channel
+            and len(channel.unconfirmed_messages) >= MAX_UNCONFIRMED_PER_FAILING_DESTINATION
+        ):
             on_done(PublishOutcome.REJECTED)
             return
         self._write(publication, channel.number, mandatory=True)
@@ -296,10 +309,12 @@ class Publisher:
         self._unconfirmed_bytes += len(publication.body)
         self._all_confirmed.clear()
 
-    def _on_confirm(self, channel: ConfirmedChannel, settled: list[UnconfirmedMessage], is_ack: bool) -> None:
-        self._confirm_timeout.record_confirm(self._clock.monotonic() - max(settled[0].sent_at, self._unblocked_at))
+    def _on_confirm(self, channel: ConfirmedChannel, settled_messages: list[UnconfirmedMessage], is_ack: bool) -> None:
+        self._confirm_timeout.record_confirm(
+            self._clock.monotonic() - max(settled_messages[0].sent_at, self._unblocked_at)
+        )
         outcome = PublishOutcome.CONFIRMED if is_ack else PublishOutcome.REJECTED
-        for message in settled:
+        for message in settled_messages:
             self._settle(channel, message, PublishOutcome.UNROUTABLE if message.returned and is_ack else outcome)
 
     def _settle(self, channel: ConfirmedChannel, message: UnconfirmedMessage, outcome: PublishOutcome) -> None:
@@ -309,11 +324,11 @@ class Publisher:
         if not self._unconfirmed_count:
             self._all_confirmed.set()
         if outcome in (PublishOutcome.REJECTED, PublishOutcome.UNKNOWN):
-            self._mark_suspect(publication[:2], channel)
+            self._record_destination_failure(publication[:2], channel)
             if publication.native_properties is not None and publication.exchange and publication.kind == "call":
                 outcome = PublishOutcome.UNKNOWN  # one bound queue nacked it, but another may have it
-        elif self._suspects:
-            self._clear_suspect(publication[:2], channel)
+        elif self._failing_destinations:
+            self._record_destination_success(publication[:2], channel)
         call_logging_errors(message.on_done, outcome)
 
     def _check_confirms(self) -> None:
@@ -322,64 +337,75 @@ class Publisher:
         now = self._clock.monotonic()
         cutoff = now - self._confirm_timeout.seconds
         if not self._blocked and self._unblocked_at < cutoff:
-            overdue = [(channel, message) for channel in self._channels for message in channel.pop_overdue(cutoff)]
-            if overdue:
+            overdue_messages = [
+                (channel, message) for channel in self._channels for message in channel.pop_overdue(cutoff)
+            ]
+            if overdue_messages:
                 self._confirm_timeout.record_timeout()
-            for channel, message in overdue:
+            for channel, message in overdue_messages:
                 self._settle(channel, message, PublishOutcome.UNKNOWN)
-        for destination, suspect in list(self._suspects.items()):
-            if now > suspect.reopen_at + 2 * MAX_REOPEN_BACKOFF_SECONDS and (
-                suspect.channel is None or not suspect.channel.unconfirmed
+        for destination, failure_state in list(self._failing_destinations.items()):
+            if now > failure_state.reopen_at + 2 * MAX_REOPEN_BACKOFF_SECONDS and (
+                failure_state.dedicated_channel is None or not failure_state.dedicated_channel.unconfirmed_messages
             ):
-                del self._suspects[destination]
-        in_use = [self._shared_channel, *(suspect.channel for suspect in self._suspects.values())]
+                del self._failing_destinations[destination]
+        channels_in_use = [
+            self._shared_channel,
+            *(failure_state.dedicated_channel for failure_state in self._failing_destinations.values()),
+        ]
         for channel in [
-            candidate for candidate in self._channels if candidate not in in_use and not candidate.unconfirmed
+            candidate
+            for candidate in self._channels
+            if candidate not in channels_in_use and not candidate.unconfirmed_messages
         ]:
             self._channels.remove(channel)
             channel.close()
 
-    def _mark_suspect(self, destination: Destination, channel: ConfirmedChannel) -> None:
+    def _record_destination_failure(self, destination: Destination, channel: ConfirmedChannel) -> None:
         """Record a nack or confirm timeout for this destination on this channel."""
-        suspect = self._suspects.get(destination)
-        if channel is not (self._shared_channel if suspect is None else suspect.channel or self._shared_channel):
+        failure_state = self._failing_destinations.get(destination)
+        if channel is not (
+            self._shared_channel if failure_state is None else failure_state.dedicated_channel or self._shared_channel
+        ):
             return  # the destination already has a newer channel
-        if suspect is None:
-            if len(self._suspects) >= MAX_SUSPECT_DESTINATIONS:
+        if failure_state is None:
+            if len(self._failing_destinations) >= MAX_FAILING_DESTINATIONS:
                 return
             now = self._clock.monotonic()
-            suspect = self._suspects[destination] = _SuspectDestination(now)
-            self._stable_at = now + STABILIZATION_SECONDS
+            failure_state = self._failing_destinations[destination] = _FailingDestination(now)
+            self._confirms_required_until = now + FORCED_CONFIRM_PERIOD_SECONDS
             logger.warning(
                 "%s: the broker rejected or did not confirm a message (routing_key=%s); switching to a new channel",
                 self._app_id,
                 destination[1],
             )
-        suspect.needs_channel = True
+        failure_state.needs_channel = True
         if channel is self._shared_channel:
-            suspect.failed_channel = channel
+            failure_state.failed_channel = channel
 
-    def _clear_suspect(self, destination: Destination, channel: ConfirmedChannel) -> None:
+    def _record_destination_success(self, destination: Destination, channel: ConfirmedChannel) -> None:
         """Record a successful confirm for this destination on this channel."""
-        suspect = self._suspects.get(destination)
-        if suspect is not None and suspect.channel is channel:
-            if suspect.failed_channel is self._shared_channel:
+        failure_state = self._failing_destinations.get(destination)
+        if failure_state is not None and failure_state.dedicated_channel is channel:
+            if failure_state.failed_channel is self._shared_channel:
                 self._shared_channel = channel
-            suspect.channel = None
-            suspect.needs_channel = False
+            failure_state.dedicated_channel = None
+            failure_state.needs_channel = False
 
-    async def _open_suspect_channels(self, connection: FastConnection) -> None:
-        for suspect in list(self._suspects.values()):
+    async def _open_dedicated_channels(self, connection: FastConnection) -> None:
+        for failure_state in list(self._failing_destinations.values()):
             now = self._clock.monotonic()
-            if suspect.needs_channel and now >= suspect.reopen_at:
-                suspect.needs_channel = False
-                suspect.reopen_at = now + suspect.backoff
-                suspect.backoff = min(2 * suspect.backoff, MAX_REOPEN_BACKOFF_SECONDS)
+            if failure_state.needs_channel and now >= failure_state.reopen_at:
+                failure_state.needs_channel = False
+                failure_state.reopen_at = now + failure_state.reopen_backoff_seconds
+                failure_state.reopen_backoff_seconds = min(
+                    2 * failure_state.reopen_backoff_seconds, MAX_REOPEN_BACKOFF_SECONDS
+                )
                 async with asyncio.timeout(CHANNEL_OPEN_TIMEOUT_SECONDS):
-                    suspect.channel = await self._open_confirmed(connection)
-                self._channels.append(suspect.channel)
+                    failure_state.dedicated_channel = await self._open_confirmed_channel(connection)
+                self._channels.append(failure_state.dedicated_channel)
 
-    async def _open_confirmed(self, connection: FastConnection) -> ConfirmedChannel:
+    async def _open_confirmed_channel(self, connection: FastConnection) -> ConfirmedChannel:
         return await ConfirmedChannel.open(connection, self._on_confirm, self._stop_writing)
 
     def _stop_writing(self) -> None:
@@ -395,15 +421,17 @@ class Publisher:
             encode_publication(publication, channel, mandatory, self._user, self._app_id, timestamp, frame_max)
         )
 
-    def _detach(self) -> None:
+    def _end_session(self) -> None:
         self._connection = self._shared_channel = None
         channels, self._channels = self._channels, []
         messages = [message for channel in channels for message in channel.pop_overdue(math.inf)]
         self._unconfirmed_count = self._unconfirmed_bytes = 0
         self._all_confirmed.set()
-        for suspect in self._suspects.values():  # keep them off the next connection's shared channel too
-            suspect.failed_channel = suspect.channel = None
-            suspect.needs_channel, suspect.reopen_at = True, 0.0
+        for (
+            failure_state
+        ) in self._failing_destinations.values():  # keep them off the next connection's shared channel too
+            failure_state.failed_channel = failure_state.dedicated_channel = None
+            failure_state.needs_channel, failure_state.reopen_at = True, 0.0
         self._no_confirm_destinations.clear()
         self._confirmed_at.clear()
         for message in messages:
@@ -422,22 +450,22 @@ class ExternalPublisher:
 
     def __init__(self, publisher: Publisher) -> None:
         self.publisher = publisher
-        self._needed = asyncio.Event()
-        self._pending: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
+        self._channels_needed = asyncio.Event()
+        self._pending_messages: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
         """Messages that wait for the channels to open. The list is unbounded, because the senders limit their own
         pending messages.
         """
 
     def send(self, publication: Publication) -> bool:
-        self._needed.set()
+        self._channels_needed.set()
         return self.publisher.send(publication)
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        self._needed.set()
+        self._channels_needed.set()
         if self.publisher.can_publish:
             self.publisher.publish(publication, on_done)
         else:
-            self._pending.append((publication, on_done))
+            self._pending_messages.append((publication, on_done))
 
     async def run(
         self,
@@ -456,7 +484,7 @@ class ExternalPublisher:
             TimeoutError: The broker has stopped reading from the connection.
         """
         try:
-            await self._needed.wait()
+            await self._channels_needed.wait()
             while True:
                 try:
                     await self.publisher.run_session(connection, partial(self._flush_pending, on_ready))
@@ -465,12 +493,12 @@ class ExternalPublisher:
                         return
                     on_rejected(error)
         finally:
-            pending, self._pending = self._pending, []
-            for _, on_done in pending:
+            pending_messages, self._pending_messages = self._pending_messages, []
+            for _, on_done in pending_messages:
                 call_logging_errors(on_done, PublishOutcome.UNAVAILABLE)
 
     def _flush_pending(self, on_ready: Callable[[], None]) -> None:
-        pending, self._pending = self._pending, []
-        for publication, on_done in pending:
+        pending_messages, self._pending_messages = self._pending_messages, []
+        for publication, on_done in pending_messages:
             call_logging_errors(self.publisher.publish, publication, on_done)
         on_ready()

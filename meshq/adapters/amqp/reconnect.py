@@ -29,7 +29,7 @@ reset. RabbitMQ's heartbeat guide recommends 5 to 20 s, and warns of false posit
 """
 INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 
-Session = Callable[[FastConnection], Awaitable[None]]
+SessionCallback = Callable[[FastConnection], Awaitable[None]]
 
 
 @dataclass(eq=False, repr=False)  # a repr would show the password of `url`
@@ -47,9 +47,9 @@ class ReconnectingConnection:
 
     url: AmqpUrl
     name: str
-    password: Callable[[], str]
-    tls: Callable[[], ssl.SSLContext] | None
-    session: Session
+    get_password: Callable[[], str]
+    get_tls_context: Callable[[], ssl.SSLContext] | None
+    session: SessionCallback
     on_change: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -59,33 +59,33 @@ class ReconnectingConnection:
         self._next_host_index = random.randrange(len(self.url.hosts))
         self.first_attempt_done = asyncio.Event()
         """Set after the first successful connection, or after every host has failed once."""
-        self._stop = asyncio.Event()
+        self._stop_event = asyncio.Event()
 
     async def run(self) -> None:
         """Connect, run the session and reconnect, until `close` is called."""
-        failures = 0
-        while not self._stop.is_set():
+        failure_count = 0
+        while not self._stop_event.is_set():
             host, port = self.url.hosts[self._next_host_index % len(self.url.hosts)]
             self._next_host_index += 1
             error = await self._connect_and_run(host, port)
-            if self._stop.is_set():
+            if self._stop_event.is_set():
                 return
             # `mark_ready` clears the error, so an empty error means that this is the first consecutive failure.
-            failures = failures + 1 if self.error else 1
+            failure_count = failure_count + 1 if self.error else 1
             self._set_error(describe_connection_error(error, self.url, host, port))
             # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts.
-            rounds, remainder = divmod(failures, len(self.url.hosts))
+            rounds, remainder = divmod(failure_count, len(self.url.hosts))
             if rounds:
                 self.first_attempt_done.set()
             backoff = backoff_seconds(0 if remainder else rounds, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
-            await wait_for_event(self._stop, backoff * random.uniform(0.5, 1.5))
+            await wait_for_event(self._stop_event, backoff * random.uniform(0.5, 1.5))
 
     async def close(self, timeout: float) -> None:
         """Close the connection gracefully, waiting up to `timeout` seconds.
 
         The caller must then cancel `run`, to end any connection attempt in progress.
         """
-        self._stop.set()
+        self._stop_event.set()
         self.error = "closed"
         if self.connection is not None and not await close_gracefully(self.connection, timeout):
             logger.warning("%s: the broker did not confirm the connection close within %.0f s", self.name, timeout)
@@ -109,13 +109,13 @@ class ReconnectingConnection:
             self.connection = None
 
     async def _run_session(self, connection: FastConnection) -> BaseException:
-        if self._stop.is_set():
+        if self._stop_event.is_set():
             return ConnectionError("closed")
-        closed = connection.closed
+        closed_future = connection.closed
         session_task = asyncio.ensure_future(self.session(connection))
         try:
-            await asyncio.wait((session_task, closed), return_when=asyncio.FIRST_COMPLETED)
-            if not closed.done():
+            await asyncio.wait((session_task, closed_future), return_when=asyncio.FIRST_COMPLETED)
+            if not closed_future.done():
                 error = session_task.exception() or ConnectionError(
                     "the task that uses the connection ended unexpectedly"
                 )
@@ -124,7 +124,7 @@ class ReconnectingConnection:
                         "%s: unexpected error on the broker connection; reconnecting", self.name, exc_info=error
                     )
                 return error
-            return closed.result()
+            return closed_future.result()
         finally:
             session_task.cancel()
             await asyncio.gather(session_task, return_exceptions=True)
@@ -132,7 +132,7 @@ class ReconnectingConnection:
     def mark_ready(self) -> None:
         """Report that the connection's channels and topology are set up, and clear `error`."""
         self.first_attempt_done.set()
-        if self._stop.is_set():
+        if self._stop_event.is_set():
             return
         if self.error:
             logger.info("%s: connected to the broker", self.name)
@@ -151,8 +151,8 @@ class ReconnectingConnection:
         self.on_change()
 
     def _build_parameters(self, host: str, port: int) -> pika.ConnectionParameters:
-        tls = None if self.tls is None else self.tls()
-        return build_connection_parameters(self.url, host, port, self.name, self.password(), tls)
+        tls = None if self.get_tls_context is None else self.get_tls_context()
+        return build_connection_parameters(self.url, host, port, self.name, self.get_password(), tls)
 
 
 def build_connection_parameters(

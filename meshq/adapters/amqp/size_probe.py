@@ -20,12 +20,12 @@ from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
-MAX_UNPROBED_BYTES = 256 * 1024
+ASSUMED_SAFE_MESSAGE_BYTES = 256 * 1024
 """Messages up to this size are sent without first testing the broker's size limit.
 
 It is half of the smallest limit in common use.
 """
-PROBE_STEP_BYTES = 2**20
+TEST_MESSAGE_SIZE_STEP_BYTES = 2**20
 """Test message sizes are rounded up to a multiple of this, so that a slightly larger message needs no new test."""
 PRECONDITION_FAILED = 406
 
@@ -53,16 +53,20 @@ class MessageSizeProbe:
         self._tasks = tasks
         self._on_probe_done = on_probe_done
         self._connection: FastConnection | None = None
-        self._max_accepted_bytes = MAX_UNPROBED_BYTES
+        self._max_accepted_bytes = ASSUMED_SAFE_MESSAGE_BYTES
         """The largest message size that the broker is known or assumed to accept."""
         self._probing = False
-        self._pending: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
+        self._pending_messages: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
         """Large messages that are deferred until the current size test finishes, in publishing order."""
         self._pending_bytes = 0
 
     def on_connected(self, connection: FastConnection) -> None:
         """Forget the broker's message size limit, which may have changed or may differ on the new node."""
-        self._connection, self._max_accepted_bytes, self.max_message_bytes = connection, MAX_UNPROBED_BYTES, None
+        self._connection, self._max_accepted_bytes, self.max_message_bytes = (
+            connection,
+            ASSUMED_SAFE_MESSAGE_BYTES,
+            None,
+        )
 
     def send(self, publication: Publication) -> bool:
         size = len(publication.body)
@@ -77,10 +81,13 @@ class MessageSizeProbe:
             self._publisher.publish(publication, on_done)
         elif self.max_message_bytes is not None:
             on_done(PublishOutcome.TOO_LARGE)
-        elif len(self._pending) >= MAX_UNCONFIRMED_MESSAGES or self._pending_bytes + size > MAX_UNCONFIRMED_BYTES:
+        elif (
+            len(self._pending_messages) >= MAX_UNCONFIRMED_MESSAGES
+            or self._pending_bytes + size > MAX_UNCONFIRMED_BYTES
+        ):
             on_done(PublishOutcome.FULL)
         else:
-            self._pending.append((publication, on_done))
+            self._pending_messages.append((publication, on_done))
             self._pending_bytes += size
             self._start_probe(size)
 
@@ -98,7 +105,10 @@ class MessageSizeProbe:
         if self.max_message_bytes is None and not self._probing and self._connection is not None:
             self._probing = True
             self._tasks.start(
-                self._run_probe(self._connection, -(-size // PROBE_STEP_BYTES) * PROBE_STEP_BYTES), "message size probe"
+                self._run_probe(
+                    self._connection, -(-size // TEST_MESSAGE_SIZE_STEP_BYTES) * TEST_MESSAGE_SIZE_STEP_BYTES
+                ),
+                "message size probe",
             )
 
     async def _run_probe(self, connection: FastConnection, size: int) -> None:
@@ -110,8 +120,8 @@ class MessageSizeProbe:
             logger.warning("timed out testing whether the broker accepts a message of %d bytes", size)
         finally:
             self._probing = False
-            pending, self._pending, self._pending_bytes = self._pending, [], 0
-            for publication, on_done in pending:
+            pending_messages, self._pending_messages, self._pending_bytes = self._pending_messages, [], 0
+            for publication, on_done in pending_messages:
                 self.publish(publication, on_done)
             self._on_probe_done()
 
@@ -125,7 +135,7 @@ class MessageSizeProbe:
                 frames.encode_publish(channel.number, topology.REPLIES_EXCHANGE, unbound_key, mandatory=False) + message
             )
             # Round trip: the broker responds to this only after it has processed the probe.
-            await channel.call(channel.inner.confirm_delivery, ack_nack_callback=lambda _: None)
+            await channel.call(channel.pika_channel.confirm_delivery, ack_nack_callback=lambda _: None)
             channel.close()
         except ChannelClosedError as error:
             if error.code == PRECONDITION_FAILED and not self.update_limit_from_error(error):

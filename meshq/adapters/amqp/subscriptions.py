@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
-class ChannelSubscription:
+class QueueSubscription:
     """A subscription that outlives connections. `consumer` is its consumer on the current connection."""
 
     queue: str
@@ -26,7 +26,7 @@ class ChannelSubscription:
     on_delivery: Callable[[Delivery], None]
     offset: Offset | None
     in_order: bool
-    changed: asyncio.Event
+    changed_event: asyncio.Event
     consumer: ChannelConsumer | None = None
     cancelled: bool = False
 
@@ -49,7 +49,7 @@ class ChannelSubscription:
         self.cancelled = True
         if self.consumer is not None:
             self.consumer.stop()
-        self.changed.set()
+        self.changed_event.set()
 
 
 class ConsumerManager:
@@ -58,20 +58,20 @@ class ConsumerManager:
     Args:
         name: The client name, for log messages.
         user: The broker user, for error messages.
-        desired: The desired topology, which shows whether a queue has a single active consumer.
-        changed: An event that this class sets when `consume_all` needs to run.
+        desired_topology: The desired topology, which shows whether a queue has a single active consumer.
+        changed_event: An event that this class sets when `consume_all` needs to run.
     """
 
-    def __init__(self, name: str, user: str, desired: DesiredTopology, changed: asyncio.Event) -> None:
+    def __init__(self, name: str, user: str, desired_topology: DesiredTopology, changed_event: asyncio.Event) -> None:
         self._name = name
         self._user = user
-        self._desired = desired
-        self._changed = changed
-        self._subscriptions: list[ChannelSubscription] = []
+        self._desired_topology = desired_topology
+        self._changed_event = changed_event
+        self._subscriptions: list[QueueSubscription] = []
 
-    def add(self, subscription: ChannelSubscription) -> None:
+    def add(self, subscription: QueueSubscription) -> None:
         self._subscriptions.append(subscription)
-        self._changed.set()
+        self._changed_event.set()
 
     @property
     def has_broker_cancellations(self) -> bool:
@@ -100,22 +100,25 @@ class ConsumerManager:
 
     async def wait_stopped(self) -> None:
         """Wait until the broker has processed all cancellations, after which the connection may close."""
-        stopped = (s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None)
-        await run_with_timeout(asyncio.gather(*stopped), CONSUMER_STOP_TIMEOUT_SECONDS)
+        stop_waiters = (
+            s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None
+        )
+        await run_with_timeout(asyncio.gather(*stop_waiters), CONSUMER_STOP_TIMEOUT_SECONDS)
 
     def on_connection_lost(self) -> None:
         """Discard the consumers of the lost connection."""
         for subscription in self._subscriptions:
             subscription.consumer = None
 
-    async def _consume(self, connection: FastConnection, subscription: ChannelSubscription) -> list[str]:
+    async def _consume(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
         channel = await Channel.open(connection)
         if subscription.cancelled:
             channel.close()
             return []
         queue = subscription.queue
         single_active_consumer = any(
-            spec.name == queue and SINGLE_ACTIVE_CONSUMER in spec.arguments for spec in self._desired.combined.queues
+            spec.name == queue and SINGLE_ACTIVE_CONSUMER in spec.arguments
+            for spec in self._desired_topology.combined_topology.queues
         )
         in_order = subscription.in_order or single_active_consumer
         consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
@@ -129,5 +132,5 @@ class ConsumerManager:
                 raise
             return [describe_channel_error(f"queue {queue}", error, self._user, {queue: "read"})]
         for future in (channel.closed, consumer.cancelled):
-            future.add_done_callback(lambda _: self._changed.set())
+            future.add_done_callback(lambda _: self._changed_event.set())
         return []

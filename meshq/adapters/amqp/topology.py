@@ -25,7 +25,14 @@ from typing import Any, TypeVar
 
 from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology, shared_topology, subtract
+from meshq.core.protocol.declarations import (
+    Binding,
+    ExchangeSpec,
+    QueueSpec,
+    Topology,
+    shared_topology,
+    subtract_topology,
+)
 from meshq.core.protocol.topology import EVENTS_EXCHANGE, NAME_PREFIX
 from meshq.interfaces import BrokerUnavailableError, QueueStats
 
@@ -56,32 +63,32 @@ class TopologyDeclarer:
         self._user = user
         self._channel: Channel | None = None
 
-    async def declare_all(self, desired: Topology) -> list[str]:
+    async def declare_all(self, desired_topology: Topology) -> list[str]:
         """Declare the topology. Return an error message for each declaration that the broker rejected."""
-        service_part = subtract(desired, _SHARED_TOPOLOGY)
-        return await self._declare_shared(subtract(desired, service_part)) + await self._declare_service_part(
-            service_part
-        )
+        service_part = subtract_topology(desired_topology, _SHARED_TOPOLOGY)
+        return await self._declare_shared(
+            subtract_topology(desired_topology, service_part)
+        ) + await self._declare_service_part(service_part)
 
-    async def _declare_shared(self, shared: Topology) -> list[str]:
+    async def _declare_shared(self, shared_part: Topology) -> list[str]:
         """Declare the missing parts of the topology that all services share.
 
         The events exchange is declared last, so that its absence reveals an interrupted declaration.
         """
-        marker_exchanges = tuple(exchange for exchange in shared.exchanges if exchange.name == EVENTS_EXCHANGE)
-        complete = not await self.find_missing_exchange(marker_exchanges)
+        marker_exchanges = tuple(exchange for exchange in shared_part.exchanges if exchange.name == EVENTS_EXCHANGE)
+        is_complete = not await self.find_missing_exchange(marker_exchanges)
         errors = []
-        for exchange in shared.exchanges:
+        for exchange in shared_part.exchanges:
             if exchange not in marker_exchanges and await self.find_missing_exchange((exchange,)):
-                complete = False
+                is_complete = False
                 errors += await self._declare_exchange(exchange)
-        for queue in shared.queues:
+        for queue in shared_part.queues:
             if await self.stats(queue.name) is None:
-                complete = False
+                is_complete = False
                 errors += await self._declare_queue(queue)
-        if complete or errors:
+        if is_complete or errors:
             return errors
-        for binding in shared.bindings:
+        for binding in shared_part.bindings:
             errors += await self._bind(binding)
         for exchange in () if errors else marker_exchanges:
             errors += await self._declare_exchange(exchange)
@@ -105,10 +112,10 @@ class TopologyDeclarer:
                 return exchange.name
         return ""
 
-    async def unbind_all(self, obsolete: Topology) -> list[str]:
+    async def unbind_all(self, obsolete_topology: Topology) -> list[str]:
         """Remove the bindings, and return an error message for each failure. A missing binding is not an error."""
         errors = []
-        for binding in obsolete.bindings:
+        for binding in obsolete_topology.bindings:
             errors += await self._bind(binding, "unbind")
         return errors
 
@@ -133,7 +140,7 @@ class TopologyDeclarer:
             arguments=dict(exchange.arguments),
         )
 
-    async def _declare_queue(self, queue: Queue) -> list[str]:
+    async def _declare_queue(self, queue: QueueSpec) -> list[str]:
         return await self._try_operation(
             f"queue {queue.name}",
             {queue.name: "configure"},
@@ -178,7 +185,7 @@ class TopologyDeclarer:
         """Run the named channel operation. Return a list with one error message if the broker rejected it."""
         channel = await self._get_channel()
         try:
-            await channel.call(getattr(channel.inner, operation), **arguments)
+            await channel.call(getattr(channel.pika_channel, operation), **arguments)
         except ChannelClosedError as error:
             if error.code == 0:
                 raise
@@ -187,7 +194,7 @@ class TopologyDeclarer:
 
 
 async def _declare_exchange_passively(channel: Channel, name: str) -> object:
-    return await channel.call(channel.inner.exchange_declare, exchange=name, passive=True)
+    return await channel.call(channel.pika_channel.exchange_declare, exchange=name, passive=True)
 
 
 def describe_channel_error(subject: str, error: ChannelClosedError, user: str, permissions: RequiredPermissions) -> str:
@@ -200,8 +207,8 @@ def describe_channel_error(subject: str, error: ChannelClosedError, user: str, p
         permissions: The permissions that the operation requires.
     """
     match error.code:
-        case 406 if matched := _INEQUIVALENT_ARG_PATTERN.search(error.text):
-            argument, name, difference = matched.groups()
+        case 406 if error_match := _INEQUIVALENT_ARG_PATTERN.search(error.text):
+            argument, name, difference = error_match.groups()
             return (
                 f"{subject} exists with a different {argument} ({difference}). Arguments cannot be changed: once it is "
                 f"empty, delete it (rabbitmqctl delete_queue {name}), and meshq will recreate it"
@@ -227,14 +234,14 @@ def describe_access_error(text: str, user: str, permissions: RequiredPermissions
         user: The broker user.
         permissions: The permissions that the operation requires, from which the missing one is looked up.
     """
-    matched = _ACCESS_DENIED_PATTERN.search(text)
-    missing = (
-        f"the {permissions[matched[2]]} permission on {matched[1]}"
-        if matched and matched[2] in permissions
+    error_match = _ACCESS_DENIED_PATTERN.search(text)
+    missing_permission = (
+        f"the {permissions[error_match[2]]} permission on {error_match[1]}"
+        if error_match and error_match[2] in permissions
         else "a permission"
     )
     return (
-        f"the broker user {user!r} lacks {missing} ({text}): load broker-config/definitions.json for the shared "
+        f"the broker user {user!r} lacks {missing_permission} ({text}): load broker-config/definitions.json for the shared "
         "topology, and grant the user its service's permissions (rabbitmqctl set_permissions)"
     )
 
@@ -246,14 +253,14 @@ def parse_denied_destination(text: str) -> tuple[str, str] | None:
         (exchange, routing key), or None for any other error. The key is "" if the user may not publish to the exchange
         at all. The default exchange, which the text calls amq.default, is returned as "".
     """
-    matched = _PUBLISH_DENIED_PATTERN.search(text)
-    return None if matched is None else (matched[2].replace("amq.default", ""), matched[1] or "")
+    error_match = _PUBLISH_DENIED_PATTERN.search(text)
+    return None if error_match is None else (error_match[2].replace("amq.default", ""), error_match[1] or "")
 
 
 def parse_unusable_exchange(text: str) -> str:
     """Return the non-meshq exchange that the error text reports as missing or internal, or "" if there is none."""
-    matched = _UNUSABLE_EXCHANGE_PATTERN.search(text)
-    return "" if matched is None or matched[1].startswith(NAME_PREFIX) else matched[1]
+    error_match = _UNUSABLE_EXCHANGE_PATTERN.search(text)
+    return "" if error_match is None or error_match[1].startswith(NAME_PREFIX) else error_match[1]
 
 
 IDLE_POLL_INTERVAL_SECONDS = 0.1
@@ -263,7 +270,7 @@ MIN_IDLE_POLLS = 5
 Messages that were routed before the queue was unbound may still be in transit from another node.
 """
 MAX_IDLE_POLLS = 30
-MAX_COUNT_LATENCY_SECONDS = 0.25
+MAX_QUEUE_COUNTS_LATENCY_SECONDS = 0.25
 """A queue's message and consumer counts are ignored if the broker takes longer than this to report them.
 
 For a queue without a leader, the broker waits at least this long and then reports both counts as 0.
@@ -311,7 +318,7 @@ async def delete_queue_if_empty(connection: FastConnection, queue: str, user: st
     try:
         for _ in range(MAX_EMPTY_CHECKS):
             if await _is_empty_and_unused(connection, channel, queue):
-                await channel.call(channel.inner.queue_delete, queue=queue)
+                await channel.call(channel.pika_channel.queue_delete, queue=queue)
                 break
     except ChannelClosedError as error:
         if error.code == 0:
@@ -330,8 +337,8 @@ async def delete_queue_with_messages(connection: FastConnection, queue: str, use
     """Delete a queue and its messages, as described in `Broker.delete_queue`."""
     try:
         channel = await Channel.open(connection)
-        _, consumers = await channel.get_queue_counts(queue)
-        deleted = None if consumers else await channel.call(channel.inner.queue_delete, queue=queue)
+        _, consumer_count = await channel.get_queue_counts(queue)
+        delete_ok = None if consumer_count else await channel.call(channel.pika_channel.queue_delete, queue=queue)
         channel.close()
     except ChannelClosedError as error:
         if error.code == NOT_FOUND:
@@ -341,27 +348,27 @@ async def delete_queue_with_messages(connection: FastConnection, queue: str, use
         ) from error
     except TimeoutError as timeout_error:
         raise BrokerUnavailableError(f"timed out deleting queue {queue}: retry the operation") from timeout_error
-    return None if deleted is None else int(deleted.method.message_count)
+    return None if delete_ok is None else int(delete_ok.method.message_count)
 
 
 async def _is_empty_and_unused(connection: FastConnection, channel: Channel, queue: str) -> bool:
     """Return whether the queue is verifiably empty and has no other consumer."""
     deliveries: list[None] = []
-    connection.on_deliver[channel.number] = lambda *_: deliveries.append(None)
-    inner = channel.inner
+    connection.deliver_callbacks[channel.number] = lambda *_: deliveries.append(None)
+    pika_channel = channel.pika_channel
     counts = []
-    await channel.call(inner.basic_qos, prefetch_count=1)
+    await channel.call(pika_channel.basic_qos, prefetch_count=1)
     for tag in ("meshq-first", "meshq-second"):
         await channel.consume(queue, consumer_tag=tag)
-        counts.append(await _get_timely_counts(channel, queue))
-        await channel.call(inner.basic_cancel, consumer_tag=tag)
-        counts.append(await _get_timely_counts(channel, queue))
+        counts.append(await _get_counts_unless_slow(channel, queue))
+        await channel.call(pika_channel.basic_cancel, consumer_tag=tag)
+        counts.append(await _get_counts_unless_slow(channel, queue))
     return not deliveries and counts == [(0, 1), (0, 0)] * 2
 
 
-async def _get_timely_counts(channel: Channel, queue: str) -> tuple[int, int] | None:
+async def _get_counts_unless_slow(channel: Channel, queue: str) -> tuple[int, int] | None:
     """Return (ready messages, consumers), or None if the response was too slow to be trusted."""
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     counts = await channel.get_queue_counts(queue)
-    return counts if loop.time() - started_at < MAX_COUNT_LATENCY_SECONDS else None
+    return counts if loop.time() - started_at < MAX_QUEUE_COUNTS_LATENCY_SECONDS else None

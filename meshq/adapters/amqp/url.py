@@ -35,8 +35,8 @@ def parse_amqp_url(url: str) -> AmqpUrl:
     if parts.scheme not in ("amqp", "amqps"):
         raise ValueError("the broker's URL must begin with amqp:// or amqps://")
     tls = parts.scheme == "amqps"
-    login, _, hosts = parts.netloc.rpartition("@")
-    user, _, password = login.partition(":")
+    userinfo, _, hosts = parts.netloc.rpartition("@")
+    user, _, password = userinfo.partition(":")
     path = parts.path.removeprefix("/")
     # With a / ? or # in a password, or with a list of whole URLs, the rest of the login would look like a virtual host.
     if (path != "/" and "/" in path) or "@" in path + parts.query or parts.fragment:
@@ -70,13 +70,13 @@ def _parse_host(text: str, default_port: int) -> tuple[str, int]:
 
 def describe_connection_error(cause: BaseException, url: AmqpUrl, host: str, port: int) -> str:
     """Return an error message that explains a connection failure and its fix."""
-    broker = f"the broker at {host}:{port}"
+    broker_label = f"the broker at {host}:{port}"
     match cause:
         case pika.exceptions.ProbableAuthenticationError() | pika.exceptions.AuthenticationError():
-            return f"{broker} rejected the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
+            return f"{broker_label} rejected the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
         case pika.exceptions.ProbableAccessDeniedError():
             return (
-                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker}: create it, or grant the user "
+                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker_label}: create it, or grant the user "
                 "permissions on it (rabbitmqctl add_vhost, set_permissions)"
             )
         case pika.exceptions.IncompatibleProtocolError():
@@ -89,17 +89,19 @@ def describe_connection_error(cause: BaseException, url: AmqpUrl, host: str, por
                 "another service, a TLS port (amqps), or an unresponsive broker?"
             )
         case ssl.SSLCertVerificationError():
-            return f"{broker} has a certificate that meshq does not trust: {cause.verify_message}; set MESHQ_TLS_CA"
+            return (
+                f"{broker_label} has a certificate that meshq does not trust: {cause.verify_message}; set MESHQ_TLS_CA"
+            )
         case ssl.SSLError():
-            return f"TLS with {broker} failed: {getattr(cause, 'reason', None) or cause}"
+            return f"TLS with {broker_label} failed: {getattr(cause, 'reason', None) or cause}"
         case socket.gaierror():
             return f"the broker's host {host!r} is unknown: check the host in MESHQ_BROKER_URL and the DNS"
         case ConnectionRefusedError():
             return f"nothing listens on {host}:{port}: is the broker running?"
         case TimeoutError() | pika.exceptions.AMQPHeartbeatTimeout():
-            return f"{broker} is not responding"
+            return f"{broker_label} is not responding"
         case pika.exceptions.ConnectionClosedByBroker():
-            return f"{broker} closed the connection: {cause.reply_text}"
+            return f"{broker_label} closed the connection: {cause.reply_text}"
         case pika.exceptions.StreamLostError():
-            return f"the connection to {broker} was lost"
-    return f"{broker}: {str(cause) or type(cause).__name__}"
+            return f"the connection to {broker_label} was lost"
+    return f"{broker_label}: {str(cause) or type(cause).__name__}"

@@ -33,7 +33,7 @@ from meshq.adapters.embedded.messages import MessageManager
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.scheduler import QueueScheduler
 from meshq.adapters.embedded.storage import DiskStreamStorage, MessageStore
-from meshq.core.protocol.declarations import DesiredTopology, Queue, Topology, reply_queue_topology, shared_topology
+from meshq.core.protocol.declarations import DesiredTopology, QueueSpec, Topology, reply_queue_topology, shared_topology
 from meshq.core.protocol.topology import reply_routing_key
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
@@ -64,7 +64,7 @@ class EmbeddedBroker:
         self.max_message_bytes: int | None = hub.messages.max_message_bytes
         self.priority_support: PrioritySupport | None = None
         self._hub = hub
-        self._desired = DesiredTopology(Topology())
+        self._desired_topology = DesiredTopology(Topology())
         self._subscriptions: list[EmbeddedSubscription] = []
         self._reply_config: tuple[str, str, ReplyHandler] | None = None
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
@@ -83,7 +83,7 @@ class EmbeddedBroker:
             return
         self._hub.attach(self)
         self._connected, self._disconnect_reason, self.priority_support = True, "", PrioritySupport.STRICT
-        self._topology_errors = self._hub.declare(self._desired.combined, self)
+        self._topology_errors = self._hub.declare(self._desired_topology.combined_topology, self)
         for subscription in self._subscriptions:
             if not subscription.cancelled:
                 self._hub.router.consume(subscription.queue, subscription.consumer, self)
@@ -139,27 +139,27 @@ class EmbeddedBroker:
             call_logging_errors(callback, self.state)
 
     async def declare(self, topology: Topology) -> None:
-        self._desired.add(topology)
+        self._desired_topology.add(topology)
         if self._connected:
-            self._declare_desired()
+            self._declare_desired_topology()
 
     async def undeclare(self, topology: Topology) -> None:
         """Remove queues and bindings, except those that another declaration still needs."""
-        removed = self._desired.remove(topology)
+        removed_topology = self._desired_topology.remove(topology)
         if self._connected:
-            self._hub.router.undeclare(removed, self)
-            self._declare_desired()
+            self._hub.router.undeclare(removed_topology, self)
+            self._declare_desired_topology()
 
     def forget_topology(self, topology: Topology) -> None:
-        self._desired.remove(topology)
+        self._desired_topology.remove(topology)
 
     async def delete_queue(self, queue: str) -> int | None:
         if not self._connected:
             raise BrokerUnavailableError(f"queue {queue!r} cannot be deleted: {self._disconnect_reason}")
         return self._hub.router.delete(queue, self)
 
-    def _declare_desired(self) -> None:
-        self._topology_errors = self._hub.declare(self._desired.combined, self)
+    def _declare_desired_topology(self) -> None:
+        self._topology_errors = self._hub.declare(self._desired_topology.combined_topology, self)
         self.notify_if_state_changed()
 
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
@@ -211,14 +211,14 @@ class EmbeddedBroker:
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
         if not self._connected:
             raise BrokerUnavailableError(f"the messages of queue {queue!r} cannot be read: {self._disconnect_reason}")
-        consumer, remaining = self._hub.browse(queue, max_messages, self)
+        consumer, remaining_count = self._hub.browse(queue, max_messages, self)
         self._browse_consumers.add(consumer)
 
         async def release() -> None:
             self._browse_consumers.discard(consumer)
             consumer.requeue_all()
 
-        return BrowseResult(list(consumer.unsettled.values()), remaining, release)
+        return BrowseResult(list(consumer.unsettled_deliveries.values()), remaining_count, release)
 
     def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
         self._reply_config = (service, instance, handler)
@@ -253,7 +253,7 @@ class EmbeddedSubscription:
     @property
     def is_finished(self) -> bool:
         """Whether the subscription is cancelled and all of its messages are settled."""
-        return self.cancelled and not self.consumer.unsettled
+        return self.cancelled and not self.consumer.unsettled_deliveries
 
 
 def _dispatch_reply(handler: ReplyHandler, delivery: Delivery) -> None:
@@ -325,9 +325,9 @@ class EmbeddedHub:
     async def flush(self) -> None:
         """Wait until all earlier messages are written or rejected, and their publishers have been notified."""
         if self._store is not None and self._store.started:
-            written = asyncio.Event()
-            self._store.append([], lambda _: written.set())
-            await written.wait()
+            written_event = asyncio.Event()
+            self._store.append([], lambda _: written_event.set())
+            await written_event.wait()
 
     def _on_store_error(self, path: Path, error: str) -> None:
         self._store_error = ""
@@ -370,7 +370,7 @@ class EmbeddedHub:
         queue.browse(consumer, max_messages, self._clock.monotonic())
         return consumer, queue.current_stats.ready or 0
 
-    def _create_queue(self, spec: Queue) -> BaseQueue:
+    def _create_queue(self, spec: QueueSpec) -> BaseQueue:
         now = self._clock.monotonic()
         if dict(spec.arguments).get("x-queue-type") != "stream":
             return EmbeddedQueue(spec, self.messages, now)
@@ -387,5 +387,5 @@ class EmbeddedHub:
 
     def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         now = self._clock.monotonic()
-        matches = [self.router.queues.get(name) for name in queues]
-        return [queue.stats(now) for queue in matches if queue is not None]
+        found_queues = [self.router.queues.get(name) for name in queues]
+        return [queue.stats(now) for queue in found_queues if queue is not None]

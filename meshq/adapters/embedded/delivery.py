@@ -14,14 +14,14 @@ from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
-from meshq.core.protocol.declarations import Queue
+from meshq.core.protocol.declarations import QueueSpec
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery, Publication, QueueStats
 
 log = logging.getLogger(__name__)
-EXPIRED = "expired"
-DELIVERY_LIMIT = "delivery_limit"
+REASON_EXPIRED = "expired"
+REASON_DELIVERY_LIMIT = "delivery_limit"
 
 
 class DeadLetterTarget(NamedTuple):
@@ -63,10 +63,10 @@ def parse_dead_letter_target(arguments: Mapping[str, str | int]) -> DeadLetterTa
 
 
 def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
-    for earlier in history:
-        if (earlier.queue, earlier.reason) == (death.queue, death.reason):
-            updated = earlier._replace(death_count=earlier.death_count + 1)
-            return (updated, *(other for other in history if other is not earlier))
+    for earlier_death in history:
+        if (earlier_death.queue, earlier_death.reason) == (death.queue, death.reason):
+            updated_death = earlier_death._replace(death_count=earlier_death.death_count + 1)
+            return (updated_death, *(other for other in history if other is not earlier_death))
     return (death, *history)
 
 
@@ -90,8 +90,8 @@ def pack_deaths(deaths: DeathHistory) -> bytes | None:
     return msgpack.packb(deaths) if deaths else None
 
 
-def unpack_deaths(packed: bytes | None) -> DeathHistory:
-    return tuple(DeathRecord(*fields) for fields in msgpack.unpackb(packed)) if packed else ()
+def unpack_deaths(packed_deaths: bytes | None) -> DeathHistory:
+    return tuple(DeathRecord(*fields) for fields in msgpack.unpackb(packed_deaths)) if packed_deaths else ()
 
 
 MESSAGE_OVERHEAD_BYTES = 512
@@ -133,10 +133,10 @@ class QueuedMessage:
     size: int = field(init=False)
 
     def __post_init__(self) -> None:
-        wait_ms, ttl_ms = self.publication.expiration_ms, self.queue.ttl_ms
-        if ttl_ms is not None and (wait_ms is None or ttl_ms < wait_ms):
-            wait_ms = ttl_ms
-        self.expires_at = None if wait_ms is None else self.arrived_at + wait_ms / 1000
+        effective_ttl_ms, ttl_ms = self.publication.expiration_ms, self.queue.ttl_ms
+        if ttl_ms is not None and (effective_ttl_ms is None or ttl_ms < effective_ttl_ms):
+            effective_ttl_ms = ttl_ms
+        self.expires_at = None if effective_ttl_ms is None else self.arrived_at + effective_ttl_ms / 1000
         self.size = MESSAGE_OVERHEAD_BYTES + (
             len(self.publication.body) if self.disk_body is None else self.disk_body.size
         )
@@ -199,18 +199,18 @@ class ConsumerState:
     """The consumed queue or stream. None until the queue exists, and after the consumer is cancelled."""
     draining_from: "BaseQueue | None" = None
     """The single-active-consumer queue that waits for this cancelled consumer to settle its messages."""
-    unsettled: dict[int, EmbeddedDelivery] = field(default_factory=dict)
-    requeued: list[QueuedMessage] = field(default_factory=list)
+    unsettled_deliveries: dict[int, EmbeddedDelivery] = field(default_factory=dict)
+    requeued_messages: list[QueuedMessage] = field(default_factory=list)
     """Messages that this consumer requeued after it was cancelled. They return to the queue together, in order."""
 
     @property
     def free_slots(self) -> int:
         """The number of further messages that the consumer can receive."""
-        return self.prefetch - len(self.unsettled) if self.draining_from is None else 0
+        return self.prefetch - len(self.unsettled_deliveries) if self.draining_from is None else 0
 
     def deliver(self, entry: QueuedMessage, body: bytes) -> None:
         delivery = EmbeddedDelivery(entry, self, body)
-        self.unsettled[entry.seq] = delivery
+        self.unsettled_deliveries[entry.seq] = delivery
         try:
             self.on_delivery(delivery)
         except Exception:
@@ -222,20 +222,20 @@ class ConsumerState:
 
     def settle(self, delivery: EmbeddedDelivery, *, requeue: bool) -> None:
         entry = delivery.entry
-        del self.unsettled[entry.seq]
+        del self.unsettled_deliveries[entry.seq]
         if not requeue:
             entry.queue.ack(entry)
         elif self.draining_from is None:
             entry.queue.requeue(entry)
         else:
-            self.requeued.append(entry)
-        if not self.unsettled:
+            self.requeued_messages.append(entry)
+        if not self.unsettled_deliveries:
             self._finish_draining()
 
     def requeue_all(self) -> None:
         """Requeue all unsettled messages. Their deliveries can no longer be settled."""
-        unsettled, self.unsettled = self.unsettled, {}
-        for delivery in unsettled.values():
+        unsettled_deliveries, self.unsettled_deliveries = self.unsettled_deliveries, {}
+        for delivery in unsettled_deliveries.values():
             delivery.consumer = None
             delivery.entry.queue.requeue(delivery.entry)
         self._finish_draining()
@@ -243,7 +243,7 @@ class ConsumerState:
     def _finish_draining(self) -> None:
         if self.draining_from is not None:
             queue, self.draining_from = self.draining_from, None
-            for entry in self.requeued:
+            for entry in self.requeued_messages:
                 queue.requeue(entry)
             queue.remove_consumer(self)
 
@@ -284,7 +284,7 @@ class BaseQueue(ABC):
     dead_letter_target: DeadLetterTarget | None = None
     is_stream = False
 
-    def __init__(self, spec: Queue, hooks: QueueHooks, now: float) -> None:
+    def __init__(self, spec: QueueSpec, hooks: QueueHooks, now: float) -> None:
         self.spec = spec
         self.closed = False
         self.dispatch_scheduled = False
@@ -296,8 +296,8 @@ class BaseQueue(ABC):
         self.pending_dead_letters = 0
         """The number of dead letters that have not reached their target queue yet."""
         self._hooks = hooks
-        self._arrivals = RateMeter(now)
-        self._departures = RateMeter(now)
+        self._arrival_rate = RateMeter(now)
+        self._departure_rate = RateMeter(now)
 
     @property
     def is_persistent(self) -> bool:
@@ -353,10 +353,10 @@ class BaseQueue(ABC):
 class RateMeter:
     """Measures events per second, averaged over the last `RATE_WINDOW_SECONDS` whole seconds."""
 
-    __slots__ = ("_buckets", "_start")
+    __slots__ = ("_buckets", "_first_full_second")
 
     def __init__(self, now: float) -> None:
-        self._start = int(now) + 1
+        self._first_full_second = int(now) + 1
         """The start of the first complete one-second bucket."""
         self._buckets: deque[list[int]] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
 
@@ -369,8 +369,10 @@ class RateMeter:
 
     def per_second(self, now: float) -> float | None:
         """Return the rate, or None until one complete second has been measured."""
-        end = int(now)
-        begin = max(self._start, end - RATE_WINDOW_SECONDS)
-        if begin >= end:
+        window_end = int(now)
+        window_start = max(self._first_full_second, window_end - RATE_WINDOW_SECONDS)
+        if window_start >= window_end:
             return None
-        return sum(n for second, n in self._buckets if begin <= second < end) / (end - begin)
+        return sum(n for second, n in self._buckets if window_start <= second < window_end) / (
+            window_end - window_start
+        )

@@ -8,7 +8,7 @@ from random import Random
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,
-    GRACE_SPACING_FACTOR,
+    GRACE_PERIOD_SPACING_FACTOR,
     LEASE_TTL_MS,
     PAUSE_RETENTION_MS,
     SECOND_MS,
@@ -109,8 +109,8 @@ class LeaseTable:
     def __init__(self, ttl_ms: int, rng: Random) -> None:
         self._ttl_ms = ttl_ms
         self._rng = rng
-        self._services: dict[str, dict[str, Lease]] = {}
-        self._retained_pauses: dict[tuple[str, str], tuple[Pause, int]] = {}
+        self._leases_by_service: dict[str, dict[str, Lease]] = {}
+        self._retained_operator_pauses: dict[tuple[str, str], tuple[Pause, int]] = {}
         """Pauses that an operator set on instances that have since been removed.
 
         Maps (service, instance ID) to (pause, time until which it is retained), so that the pause applies again if the
@@ -128,7 +128,7 @@ class LeaseTable:
         self.self_preservation = False
 
     def for_service(self, service: str) -> Mapping[str, Lease]:
-        return self._services.get(service, {})
+        return self._leases_by_service.get(service, {})
 
     def get(self, service: str, instance: str) -> Lease | None:
         return self.for_service(service).get(instance)
@@ -136,14 +136,17 @@ class LeaseTable:
     def put(self, record: Instance, now_ms: int) -> None:
         ttl_ms = record.ttl_ms or self._ttl_ms
         lease = Lease(record, ttl_ms, now_ms + ttl_ms, record.state)
-        self._services.setdefault(record.service, {})[record.id] = lease
+        self._leases_by_service.setdefault(record.service, {})[record.id] = lease
         self.touch(lease, now_ms)
 
     def renew(self, lease: Lease, load: InstanceLoad, now_ms: int) -> bool:
         """Renew the lease. Return whether its visible state changed, as it does if the instance was suspect or down."""
-        guard_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
-        if now_ms >= lease.deadline_ms and now_ms >= self._grace_until_ms + (GRACE_SPACING_FACTOR - 1) * guard_ms:
-            self._grace_until_ms = now_ms + guard_ms
+        grace_period_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
+        if (
+            now_ms >= lease.deadline_ms
+            and now_ms >= self._grace_until_ms + (GRACE_PERIOD_SPACING_FACTOR - 1) * grace_period_ms
+        ):
+            self._grace_until_ms = now_ms + grace_period_ms
         lease.record = replace(lease.record, load=load, last_seen_ms=now_ms)
         lease.deadline_ms, lease.evicted_at_ms = now_ms + lease.ttl_ms, None
         changed = lease.refresh_state(now_ms)
@@ -159,21 +162,26 @@ class LeaseTable:
         ]
 
     def remove(self, record: Instance, now_ms: int) -> None:
-        del self._services[record.service][record.id]
+        del self._leases_by_service[record.service][record.id]
         if record.commands.pause is not None:
-            self._retained_pauses = {
-                key: retained for key, retained in self._retained_pauses.items() if now_ms < retained[1]
+            self._retained_operator_pauses = {
+                key: retained_pause
+                for key, retained_pause in self._retained_operator_pauses.items()
+                if now_ms < retained_pause[1]
             }
-            self._retained_pauses[record.service, record.id] = record.commands.pause, now_ms + PAUSE_RETENTION_MS
+            self._retained_operator_pauses[record.service, record.id] = (
+                record.commands.pause,
+                now_ms + PAUSE_RETENTION_MS,
+            )
         self._force_reevaluation()
 
     def pop_retained_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
         """Pop the pause that an operator had set on a removed instance. Return None if none is retained."""
-        pause, expires_at_ms = self._retained_pauses.pop((service, instance), (None, 0))
+        pause, expires_at_ms = self._retained_operator_pauses.pop((service, instance), (None, 0))
         return pause if now_ms < expires_at_ms else None
 
     def forget_service(self, service: str) -> None:
-        self._services.pop(service, None)
+        self._leases_by_service.pop(service, None)
         self._force_reevaluation()
 
     def touch(self, lease: Lease, now_ms: int) -> None:
@@ -188,12 +196,12 @@ class LeaseTable:
         """Apply the changes that are due by `now_ms`. Return the services whose visible state changed."""
         if now_ms < self.next_change_ms:
             return set()
-        changed = self._forget_evicted(now_ms)
+        changed_services = self._forget_evicted(now_ms)
         self._evict_expired(now_ms)
         for lease in self:
             pause_expired = lease.clear_expired_pauses(now_ms)
             if lease.refresh_state(now_ms) or pause_expired:
-                changed.add(lease.record.service)
+                changed_services.add(lease.record.service)
         next_eviction_slot_ms = self._recent_evictions[0][0] + SECOND_MS if self._recent_evictions else NEVER_MS
         change_times = (
             at_ms
@@ -203,10 +211,10 @@ class LeaseTable:
         self.next_change_ms = min(
             (at_ms if at_ms > now_ms else next_eviction_slot_ms for at_ms in change_times), default=NEVER_MS
         )
-        return changed
+        return changed_services
 
     def __iter__(self) -> Iterator[Lease]:
-        return (lease for leases in self._services.values() for lease in leases.values())
+        return (lease for leases in self._leases_by_service.values() for lease in leases.values())
 
     def _force_reevaluation(self) -> None:
         """Make `advance` re-evaluate expired leases, whose eviction depends on the number of instances."""
@@ -214,33 +222,39 @@ class LeaseTable:
             self.next_change_ms = 0
 
     def _forget_evicted(self, now_ms: int) -> set[str]:
-        forgotten = [
+        forgotten_instances = [
             lease.record
             for lease in self
             if lease.evicted_at_ms is not None and now_ms >= lease.evicted_at_ms + DOWN_RETENTION_MS
         ]
-        for record in forgotten:
+        for record in forgotten_instances:
             self.remove(record, now_ms)
-        return {record.service for record in forgotten}
+        return {record.service for record in forgotten_instances}
 
     def _evict_expired(self, now_ms: int) -> None:
         """Evict the instances that are due, within the limits defined in core/registry/instances.py."""
-        active = [lease for lease in self if lease.evicted_at_ms is None]
-        expired = [lease for lease in active if now_ms >= lease.deadline_ms]
-        in_self_preservation = should_self_preserve(len(active), len(expired))
-        due = [
-            lease for lease in expired if now_ms >= lease.get_eviction_time(in_self_preservation, self._grace_until_ms)
+        active_leases = [lease for lease in self if lease.evicted_at_ms is None]
+        expired_leases = [lease for lease in active_leases if now_ms >= lease.deadline_ms]
+        in_self_preservation = should_self_preserve(len(active_leases), len(expired_leases))
+        due_leases = [
+            lease
+            for lease in expired_leases
+            if now_ms >= lease.get_eviction_time(in_self_preservation, self._grace_until_ms)
         ]
-        evicted = self._rng.sample(due, min(self._remaining_eviction_budget(len(active), now_ms), len(due)))
-        for lease in evicted:
+        evicted_leases = self._rng.sample(
+            due_leases, min(self._remaining_eviction_budget(len(active_leases), now_ms), len(due_leases))
+        )
+        for lease in evicted_leases:
             lease.evicted_at_ms, lease.report = now_ms, None
-        if evicted:
-            self._recent_evictions.append((now_ms, len(evicted)))
-        still_expired = [lease for lease in expired if lease.evicted_at_ms is None]
-        self._any_expired = bool(still_expired)
-        self._too_many_expired = should_self_preserve(len(active) - len(evicted), len(still_expired))
+        if evicted_leases:
+            self._recent_evictions.append((now_ms, len(evicted_leases)))
+        remaining_expired_leases = [lease for lease in expired_leases if lease.evicted_at_ms is None]
+        self._any_expired = bool(remaining_expired_leases)
+        self._too_many_expired = should_self_preserve(
+            len(active_leases) - len(evicted_leases), len(remaining_expired_leases)
+        )
         in_grace_period = now_ms < self._grace_until_ms and any(
-            now_ms >= lease.earliest_eviction_ms for lease in still_expired
+            now_ms >= lease.earliest_eviction_ms for lease in remaining_expired_leases
         )
         self.self_preservation = self._too_many_expired or in_grace_period
 

@@ -18,7 +18,7 @@ from meshq.adapters.embedded.delivery import (
     QueuedMessage,
     QueueHooks,
 )
-from meshq.core.protocol.declarations import Queue
+from meshq.core.protocol.declarations import QueueSpec
 from meshq.interfaces import Publication, QueueStats
 
 SEGMENT_BYTES = 1024 * 1024
@@ -43,21 +43,21 @@ class StreamStorage(Protocol):
     def add(self, record: StreamRecord) -> None:
         """Make the record available to `read`. In a disk-backed stream, the record has already been written."""
 
-    def read(self, start: int, max_records: int) -> list[StreamRecord]:
-        """Return up to `max_records` records from the offset `start`, or fewer if they are large."""
+    def read(self, start_offset: int, max_records: int) -> list[StreamRecord]:
+        """Return up to `max_records` records from the offset `start_offset`, or fewer if they are large."""
 
-    def find_offset(self, start: int, at_ms: int) -> int | None:
-        """Return the first offset from `start` whose record was written at or after `at_ms`, or None."""
+    def find_offset(self, start_offset: int, at_ms: int) -> int | None:
+        """Return the first offset from `start_offset` whose record was written at or after `at_ms`, or None."""
 
-    def truncate_before(self, start: int) -> None:
-        """Delete the records before the offset `start`."""
+    def truncate_before(self, start_offset: int) -> None:
+        """Delete the records before the offset `start_offset`."""
 
 
 @dataclass(slots=True)
 class _Segment:
     first_offset: int
-    last_ms: int = 0
-    bytes: int = 0
+    newest_record_ms: int = 0
+    size_bytes: int = 0
     record_count: int = 0
 
 
@@ -75,20 +75,20 @@ class EmbeddedStream(BaseQueue):
     is_stream = True
 
     def __init__(
-        self, spec: Queue, hooks: QueueHooks, records: StreamStorage, max_bytes: int | None, now: float
+        self, spec: QueueSpec, hooks: QueueHooks, storage: StreamStorage, max_bytes: int | None, now: float
     ) -> None:
         super().__init__(spec, hooks, now)
         arguments = dict(spec.arguments)
         limits = [int(limit) for limit in (arguments.get("x-max-length-bytes"), max_bytes) if limit is not None]
         self._max_bytes = min(limits, default=None)
-        age = str(arguments.get("x-max-age", ""))
-        self._max_age_ms = int(age[:-1]) * _SECONDS_PER_UNIT[age[-1]] * 1000 if age else None
+        max_age = str(arguments.get("x-max-age", ""))
+        self._max_age_ms = int(max_age[:-1]) * _SECONDS_PER_UNIT[max_age[-1]] * 1000 if max_age else None
         self._segment_bytes = min(SEGMENT_BYTES, (self._max_bytes or 8 * SEGMENT_BYTES) // 8)
-        self._records = records
-        self._readers: dict[ConsumerState, int] = {}
+        self._storage = storage
+        self._consumer_offsets: dict[ConsumerState, int] = {}
         """The offset of the next record for each consumer."""
         self._segments: deque[_Segment] = deque()
-        self._bytes = 0
+        self._total_bytes = 0
         self._end_offset = 0
         """The offset after the last readable record."""
         self._next_offset = 0
@@ -100,8 +100,8 @@ class EmbeddedStream(BaseQueue):
 
     def put(self, entry: QueuedMessage, now: float) -> None:
         at_ms = self._hooks.mesh_ms()
-        self._arrivals.count(now)
-        self._records.add(StreamRecord(entry.seq, at_ms, entry.publication, entry.user))
+        self._arrival_rate.count(now)
+        self._storage.add(StreamRecord(entry.seq, at_ms, entry.publication, entry.user))
         self._add_to_segment(entry.seq, at_ms, entry.size)
         self._trim(at_ms)
         self._hooks.on_removed(entry)
@@ -115,26 +115,28 @@ class EmbeddedStream(BaseQueue):
         self._trim(self._hooks.mesh_ms())
 
     def _add_to_segment(self, offset: int, at_ms: int, size: int) -> None:
-        if not self._segments or self._segments[-1].bytes >= self._segment_bytes:
+        if not self._segments or self._segments[-1].size_bytes >= self._segment_bytes:
             self._segments.append(_Segment(offset))
         segment = self._segments[-1]
-        segment.last_ms = max(segment.last_ms, at_ms)
-        segment.bytes += size
+        segment.newest_record_ms = max(segment.newest_record_ms, at_ms)
+        segment.size_bytes += size
         segment.record_count += 1
-        self._bytes += size
+        self._total_bytes += size
         self._end_offset = offset + 1
 
     def _trim(self, now_ms: int) -> None:
         """Delete the segments that exceed the retention limits. As in RabbitMQ, the last one is always kept."""
-        first = self._first_offset
+        previous_first_offset = self._first_offset
         while len(self._segments) > 1 and self._exceeds_retention(now_ms):
-            self._bytes -= self._segments.popleft().bytes
-        if self._first_offset != first:
-            self._records.truncate_before(self._first_offset)
+            self._total_bytes -= self._segments.popleft().size_bytes
+        if self._first_offset != previous_first_offset:
+            self._storage.truncate_before(self._first_offset)
 
     def _exceeds_retention(self, now_ms: int) -> bool:
-        too_large = self._max_bytes is not None and self._bytes > self._max_bytes
-        return too_large or (self._max_age_ms is not None and self._segments[0].last_ms < now_ms - self._max_age_ms)
+        too_large = self._max_bytes is not None and self._total_bytes > self._max_bytes
+        return too_large or (
+            self._max_age_ms is not None and self._segments[0].newest_record_ms < now_ms - self._max_age_ms
+        )
 
     @property
     def _first_offset(self) -> int:
@@ -143,7 +145,7 @@ class EmbeddedStream(BaseQueue):
     def attach(self, consumer: ConsumerState) -> None:
         consumer.queue = self
         self._trim(self._hooks.mesh_ms())
-        self._readers[consumer] = self._resolve_start_offset(consumer)
+        self._consumer_offsets[consumer] = self._resolve_start_offset(consumer)
         self._schedule_dispatch()
 
     def _resolve_start_offset(self, consumer: ConsumerState) -> int:
@@ -158,8 +160,8 @@ class EmbeddedStream(BaseQueue):
 
     def _find_offset(self, at_ms: int) -> int:
         for segment in self._segments:
-            if segment.last_ms >= at_ms:
-                offset = self._records.find_offset(segment.first_offset, at_ms)
+            if segment.newest_record_ms >= at_ms:
+                offset = self._storage.find_offset(segment.first_offset, at_ms)
                 return self._end_offset if offset is None else offset
         return self._end_offset
 
@@ -168,31 +170,31 @@ class EmbeddedStream(BaseQueue):
         self.remove_consumer(consumer)
 
     def remove_consumer(self, consumer: ConsumerState) -> None:
-        del self._readers[consumer]
+        del self._consumer_offsets[consumer]
 
     def deliver(self, now: float, max_messages: int) -> bool:
-        has_more = [self._deliver_to(consumer, now, max_messages) for consumer in list(self._readers)]
+        has_more = [self._deliver_to(consumer, now, max_messages) for consumer in list(self._consumer_offsets)]
         return any(has_more)
 
     def _deliver_to(self, consumer: ConsumerState, now: float, max_messages: int) -> bool:
-        start = max(self._readers.get(consumer, self._end_offset), self._first_offset)
-        if start >= self._end_offset or consumer.free_slots <= 0:
+        start_offset = max(self._consumer_offsets.get(consumer, self._end_offset), self._first_offset)
+        if start_offset >= self._end_offset or consumer.free_slots <= 0:
             return False
-        records = self._records.read(start, min(max_messages, consumer.free_slots, MAX_RECORDS_PER_READ))
+        records = self._storage.read(start_offset, min(max_messages, consumer.free_slots, MAX_RECORDS_PER_READ))
         for offset, _, publication, user in records:
-            if consumer not in self._readers:  # the consumer was cancelled while handling the previous record
+            if consumer not in self._consumer_offsets:  # the consumer was cancelled while handling the previous record
                 return False
-            self._readers[consumer] = offset + 1
+            self._consumer_offsets[consumer] = offset + 1
             consumer.deliver(QueuedMessage(offset, self, publication, user, now), publication.body)
         # If no record could be read, wait for the next scheduled dispatch.
         return (
             bool(records)
-            and self._readers.get(consumer, self._end_offset) < self._end_offset
+            and self._consumer_offsets.get(consumer, self._end_offset) < self._end_offset
             and consumer.free_slots > 0
         )
 
     def ack(self, entry: QueuedMessage) -> None:
-        self._departures.count(self._hooks.now())
+        self._departure_rate.count(self._hooks.now())
         self._schedule_dispatch()
 
     def requeue(self, entry: QueuedMessage) -> None:
@@ -202,7 +204,7 @@ class EmbeddedStream(BaseQueue):
         return {"x-stream-offset": delivery.entry.seq}
 
     def _schedule_dispatch(self) -> None:
-        if self._readers and not self.closed:
+        if self._consumer_offsets and not self.closed:
             self._hooks.schedule_dispatch(self)
 
     def expire(self, now: float) -> None:
@@ -210,17 +212,17 @@ class EmbeddedStream(BaseQueue):
 
     def close(self) -> None:
         self.closed = True
-        self._records.truncate_before(self._end_offset)
+        self._storage.truncate_before(self._end_offset)
 
     def stats(self, now: float) -> QueueStats:
         """Return the stream's statistics. All records count as ready, and the oldest record's age is not reported."""
         return QueueStats(
             self.spec.name,
             ready=sum(segment.record_count for segment in self._segments),
-            in_flight=sum(len(consumer.unsettled) for consumer in self._readers),
-            consumers=len(self._readers),
-            in_rate=self._arrivals.per_second(now),
-            out_rate=self._departures.per_second(now),
+            in_flight=sum(len(consumer.unsettled_deliveries) for consumer in self._consumer_offsets),
+            consumers=len(self._consumer_offsets),
+            in_rate=self._arrival_rate.per_second(now),
+            out_rate=self._departure_rate.per_second(now),
         )
 
 
@@ -233,15 +235,17 @@ class MemoryStreamStorage:
     def add(self, record: StreamRecord) -> None:
         self._records.append(record)
 
-    def read(self, start: int, max_records: int) -> list[StreamRecord]:
-        index = self._to_index(start)
+    def read(self, start_offset: int, max_records: int) -> list[StreamRecord]:
+        index = self._to_index(start_offset)
         return self._records[index : index + max_records]
 
-    def find_offset(self, start: int, at_ms: int) -> int | None:
-        return next((record.offset for record in self._records[self._to_index(start) :] if record.at_ms >= at_ms), None)
+    def find_offset(self, start_offset: int, at_ms: int) -> int | None:
+        return next(
+            (record.offset for record in self._records[self._to_index(start_offset) :] if record.at_ms >= at_ms), None
+        )
 
-    def truncate_before(self, start: int) -> None:
-        del self._records[: self._to_index(start)]
+    def truncate_before(self, start_offset: int) -> None:
+        del self._records[: self._to_index(start_offset)]
 
     def _to_index(self, offset: int) -> int:
         """Convert an offset to a list index. In-memory offsets are contiguous."""

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshq.adapters.embedded.delivery import (
-    EXPIRED,
     MESSAGE_OVERHEAD_BYTES,
+    REASON_EXPIRED,
     BaseQueue,
     DeathHistory,
     DeathRecord,
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 MAX_MESSAGES = 200_000
 """Maximum number of messages across all queues of a hub. A message in three queues counts three times."""
-MAX_BYTES = 256 * 1024 * 1024
+MAX_TOTAL_BYTES = 256 * 1024 * 1024
 """Maximum total size of all queues, excluding streams. Each message counts as its body plus 512 bytes."""
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 """Maximum size of one message body. It equals RabbitMQ's default `max_message_size` since 4.0."""
@@ -63,7 +63,7 @@ class MessageManager:
         on_capacity: Callable[[], None],
         *,
         max_messages: int = MAX_MESSAGES,
-        max_bytes: int = MAX_BYTES,
+        max_bytes: int = MAX_TOTAL_BYTES,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
         max_cached_bytes: int = BODY_CACHE_BYTES,
     ) -> None:
@@ -80,9 +80,9 @@ class MessageManager:
         self._max_messages = max_messages
         self._max_bytes = max_bytes
         self._max_cached_bytes = max_cached_bytes
-        self._seq = 0
+        self._last_seq = 0
         self._message_count = 0
-        self._bytes = 0
+        self._total_bytes = 0
         self._cached_bytes = 0
         self._unroutable_dead_letters: list[tuple[QueuedMessage, str]] = []
         """Unroutable dead letters, each with its dead-letter reason."""
@@ -108,8 +108,10 @@ class MessageManager:
             on_done(queues)
             return
         body = self._new_body(queues, publication)
-        bodies: list[Statement] = [] if body is None else [(INSERT_BODY, (body.body_id, publication.body))]
-        self._persist_and_enqueue(self._create_entries(queues, publication, user, self.now(), body), bodies, on_done)
+        body_inserts: list[Statement] = [] if body is None else [(INSERT_BODY, (body.body_id, publication.body))]
+        self._persist_and_enqueue(
+            self._create_entries(queues, publication, user, self.now(), body), body_inserts, on_done
+        )
 
     def _admit(self, publication: Publication) -> Sequence[BaseQueue] | PublishOutcome:
         """Return the queues and streams that receive the message, or the reason for rejecting it."""
@@ -124,13 +126,13 @@ class MessageManager:
 
     def _check_capacity(self, copies: int, publication: Publication) -> bool:
         size = copies * (MESSAGE_OVERHEAD_BYTES + len(publication.body))
-        if self._message_count + copies <= self._max_messages and self._bytes + size <= self._max_bytes:
+        if self._message_count + copies <= self._max_messages and self._total_bytes + size <= self._max_bytes:
             return True
         now = self.now()
         for queue in self._router.queues.values():
             queue.expire(now)
         self._was_full = not (
-            self._message_count + copies <= self._max_messages and self._bytes + size <= self._max_bytes
+            self._message_count + copies <= self._max_messages and self._total_bytes + size <= self._max_bytes
         )
         return not self._was_full
 
@@ -140,7 +142,7 @@ class MessageManager:
         size = len(publication.body)
         cached = self._cached_bytes + size <= self._max_cached_bytes
         self._cached_bytes += size if cached else 0
-        return DiskBody(self._seq + 1, size, cached)
+        return DiskBody(self._last_seq + 1, size, cached)
 
     def _create_entries(
         self,
@@ -152,7 +154,7 @@ class MessageManager:
         deaths: DeathHistory = (),
     ) -> list[QueuedMessage]:
         """Create one entry per queue or stream. Only persistent queues use the on-disk `body`."""
-        bodyless = publication._replace(body=b"") if body is not None and not body.cached else publication
+        stored_publication = publication._replace(body=b"") if body is not None and not body.cached else publication
         entries = []
         for queue in queues:
             queue.pending_writes += 1
@@ -160,7 +162,7 @@ class MessageManager:
                 entry = QueuedMessage(queue.reserve_offset(), queue, publication, user, now)
             elif body is not None and queue.is_persistent:
                 body.ref_count += 1
-                entry = QueuedMessage(self._next_seq(), queue, bodyless, user, now, body, deaths)
+                entry = QueuedMessage(self._next_seq(), queue, stored_publication, user, now, body, deaths)
             else:
                 entry = QueuedMessage(self._next_seq(), queue, publication, user, now, None, deaths)
             self._add_usage(entry)
@@ -168,13 +170,13 @@ class MessageManager:
         return entries
 
     def _next_seq(self) -> int:
-        self._seq += 1
-        return self._seq
+        self._last_seq += 1
+        return self._last_seq
 
     def _persist_and_enqueue(
-        self, entries: list[QueuedMessage], bodies: list[Statement], on_done: Callable[[PublishOutcome], None]
+        self, entries: list[QueuedMessage], body_inserts: list[Statement], on_done: Callable[[PublishOutcome], None]
     ) -> None:
-        if self._store is None or not (statements := bodies + build_inserts(entries, self.now(), self.mesh_ms())):
+        if self._store is None or not (statements := body_inserts + build_inserts(entries, self.now(), self.mesh_ms())):
             self._enqueue(entries, on_done, True)
         else:
             self._store.append(statements, partial(self._enqueue, entries, on_done))
@@ -195,14 +197,20 @@ class MessageManager:
         if target is None:
             self.on_removed(entry)
             return
-        original = entry.publication
-        key = original.routing_key if target.key is None else target.key
+        original_publication = entry.publication
+        key = original_publication.routing_key if target.key is None else target.key
         queues = self._router.route(target.exchange, key)
         # Streams and non-persistent queues need the body in memory.
-        body = self.read_body(entry) if any(p.is_stream or not p.is_persistent for p in queues) else original.body
+        body = (
+            self.read_body(entry)
+            if any(target_queue.is_stream or not target_queue.is_persistent for target_queue in queues)
+            else original_publication.body
+        )
         if queues and body is not None:
-            moved = original._replace(exchange=target.exchange, routing_key=key, body=body, expiration_ms=None)
-            self._move(entry, reason, moved, queues)
+            moved_publication = original_publication._replace(
+                exchange=target.exchange, routing_key=key, body=body, expiration_ms=None
+            )
+            self._move_dead_letter(entry, reason, moved_publication, queues)
         elif target.at_least_once:
             if not self._unroutable_dead_letters:
                 name = entry.queue.spec.name
@@ -217,33 +225,40 @@ class MessageManager:
         else:
             self.on_removed(entry)
 
-    def _move(self, entry: QueuedMessage, reason: str, moved: Publication, queues: Sequence[BaseQueue]) -> None:
-        source, original, body = entry.queue, entry.publication, entry.disk_body
+    def _move_dead_letter(
+        self, entry: QueuedMessage, reason: str, moved_publication: Publication, queues: Sequence[BaseQueue]
+    ) -> None:
+        source, original_publication, body = entry.queue, entry.publication, entry.disk_body
         death = DeathRecord(
-            source.spec.name, reason, original.exchange, original.routing_key, self.mesh_ms(), original.expiration_ms
+            source.spec.name,
+            reason,
+            original_publication.exchange,
+            original_publication.routing_key,
+            self.mesh_ms(),
+            original_publication.expiration_ms,
         )
         # The next TTL starts at the scheduled expiry, not when the timer fired, so that chained delays do not drift.
-        wait_started_at = entry.expires_at if reason == EXPIRED and entry.expires_at is not None else self.now()
+        wait_started_at = entry.expires_at if reason == REASON_EXPIRED and entry.expires_at is not None else self.now()
         entries = self._create_entries(
-            queues, moved, entry.user, wait_started_at, body, record_death(entry.deaths, death)
+            queues, moved_publication, entry.user, wait_started_at, body, record_death(entry.deaths, death)
         )
         source.pending_dead_letters += 1
-        on_done = partial(self._on_moved, entry, entries)
+        on_done = partial(self._on_dead_letter_moved, entry, entries)
         statements = [] if self._store is None else build_inserts(entries, self.now(), self.mesh_ms())
         if self._store is not None and (statements or body is not None):
             self._store.move(statements, None if body is None else entry.seq, self._release_body(body), on_done)
         else:
             on_done()
 
-    def _on_moved(self, entry: QueuedMessage, entries: list[QueuedMessage]) -> None:
+    def _on_dead_letter_moved(self, entry: QueuedMessage, entries: list[QueuedMessage]) -> None:
         entry.queue.pending_dead_letters -= 1
         self._release_usage(entry)
         self._enqueue(entries, noop, True)
 
     def retry_dead_letters(self) -> None:
         """Retry the unroutable dead letters, because a declaration may have created a queue for them."""
-        pending, self._unroutable_dead_letters = self._unroutable_dead_letters, []
-        for entry, reason in pending:
+        pending_dead_letters, self._unroutable_dead_letters = self._unroutable_dead_letters, []
+        for entry, reason in pending_dead_letters:
             entry.queue.pending_dead_letters -= 1
             self.dead_letter(entry, reason)
 
@@ -265,11 +280,11 @@ class MessageManager:
 
     def _add_usage(self, entry: QueuedMessage) -> None:
         self._message_count += 1
-        self._bytes += entry.size
+        self._total_bytes += entry.size
 
     def _release_usage(self, entry: QueuedMessage) -> None:
         self._message_count -= 1
-        self._bytes -= entry.size
+        self._total_bytes -= entry.size
         if self._was_full:
             self._was_full = False
             self._on_capacity()
@@ -286,7 +301,7 @@ class MessageManager:
 
     def restore(self, store: MessageStore) -> None:
         """Load all confirmed but unacknowledged messages from `store`, in order."""
-        self._seq = store.last_seq()  # a message that is dead-lettered while loading needs a new number
+        self._last_seq = store.last_seq()  # a message that is dead-lettered while loading needs a new number
         queues = {name: queue for name, queue in self._router.queues.items() if isinstance(queue, EmbeddedQueue)}
         for entry in store.load_messages(queues, self.now(), self.mesh_ms()):
             self._add_usage(entry)

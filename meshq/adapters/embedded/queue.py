@@ -5,8 +5,8 @@ from collections import deque
 from typing import Any
 
 from meshq.adapters.embedded.delivery import (
-    DELIVERY_LIMIT,
-    EXPIRED,
+    REASON_DELIVERY_LIMIT,
+    REASON_EXPIRED,
     BaseQueue,
     ConsumerState,
     EmbeddedDelivery,
@@ -15,7 +15,7 @@ from meshq.adapters.embedded.delivery import (
     build_x_death_header,
     parse_dead_letter_target,
 )
-from meshq.core.protocol.declarations import Queue
+from meshq.core.protocol.declarations import QueueSpec
 from meshq.interfaces import QueueStats
 
 DEFAULT_PRIORITY = 4
@@ -29,17 +29,17 @@ class EmbeddedQueue(BaseQueue):
     queue. A queue with a message TTL ignores priorities, so its messages expire in arrival order.
     """
 
-    def __init__(self, spec: Queue, hooks: QueueHooks, now: float) -> None:
+    def __init__(self, spec: QueueSpec, hooks: QueueHooks, now: float) -> None:
         super().__init__(spec, hooks, now)
         arguments = dict(spec.arguments)
-        ttl, limit = arguments.get("x-message-ttl"), arguments.get("x-delivery-limit")
+        ttl, delivery_limit = arguments.get("x-message-ttl"), arguments.get("x-delivery-limit")
         self.ttl_ms = None if ttl is None else int(ttl)
         self.dead_letter_target = parse_dead_letter_target(arguments)
-        self._delivery_limit = None if limit is None else int(limit)
+        self._delivery_limit = None if delivery_limit is None else int(delivery_limit)
         self._single_active_consumer = arguments.get("x-single-active-consumer") is True
         self._counts_deliveries = arguments.get("x-queue-type") == "quorum"
-        self._ready: list[tuple[int, int, QueuedMessage]] = []
-        self._in_flight: dict[int, QueuedMessage] = {}
+        self._ready_heap: list[tuple[int, int, QueuedMessage]] = []
+        self._in_flight_messages: dict[int, QueuedMessage] = {}
         self._consumers: deque[ConsumerState] = deque()
         self._dequeued_total = 0
         """The number of messages acknowledged since this process started.
@@ -49,42 +49,42 @@ class EmbeddedQueue(BaseQueue):
         """
 
     def put(self, entry: QueuedMessage, now: float) -> None:
-        self._arrivals.count(now)
+        self._arrival_rate.count(now)
         self._push(entry)
 
     def requeue(self, entry: QueuedMessage) -> None:
         if not self.closed:
-            self._in_flight.pop(entry.seq, None)
+            self._in_flight_messages.pop(entry.seq, None)
             entry.delivery_count += 1
             self.restore(entry)
 
     def ack(self, entry: QueuedMessage) -> None:
         if not self.closed:
-            self._in_flight.pop(entry.seq, None)
+            self._in_flight_messages.pop(entry.seq, None)
             self._dequeued_total += 1
-            self._departures.count(self._hooks.now())
+            self._departure_rate.count(self._hooks.now())
             self._hooks.on_removed(entry)
             self._schedule_dispatch()
 
     def restore(self, entry: QueuedMessage) -> None:
         """Put back a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
         if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
-            self._dead_letter(entry, DELIVERY_LIMIT)
+            self._dead_letter(entry, REASON_DELIVERY_LIMIT)
         else:
             self._push(entry)
 
     def expire(self, now: float) -> None:
-        ready = self._ready
-        while ready and (expires_at := ready[0][2].expires_at) is not None and expires_at <= now:
-            self._dead_letter(heapq.heappop(ready)[2], EXPIRED)
+        ready_heap = self._ready_heap
+        while ready_heap and (expires_at := ready_heap[0][2].expires_at) is not None and expires_at <= now:
+            self._dead_letter(heapq.heappop(ready_heap)[2], REASON_EXPIRED)
         self._schedule_expiry()
 
     def close(self) -> None:
         self.closed = True
-        for entry in [*(heap_item[2] for heap_item in self._ready), *self._in_flight.values()]:
+        for entry in [*(heap_item[2] for heap_item in self._ready_heap), *self._in_flight_messages.values()]:
             self._hooks.on_removed(entry)
-        self._ready.clear()
-        self._in_flight.clear()
+        self._ready_heap.clear()
+        self._in_flight_messages.clear()
 
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]:
         headers: dict[str, Any] = {"x-delivery-count": delivery.delivery_count} if self._counts_deliveries else {}
@@ -104,7 +104,7 @@ class EmbeddedQueue(BaseQueue):
         messages. Otherwise later messages could overtake requeued ones.
         """
         consumer.queue = None
-        if self._single_active_consumer and consumer.unsettled:
+        if self._single_active_consumer and consumer.unsettled_deliveries:
             consumer.draining_from = self
         else:
             self.remove_consumer(consumer)
@@ -115,13 +115,13 @@ class EmbeddedQueue(BaseQueue):
 
     def deliver(self, now: float, max_messages: int) -> bool:
         """Deliver up to `max_messages` messages round-robin. Expired messages count towards the limit."""
-        ready = self._ready
-        while ready:
-            expires_at = ready[0][2].expires_at
+        ready_heap = self._ready_heap
+        while ready_heap:
+            expires_at = ready_heap[0][2].expires_at
             if expires_at is not None and expires_at <= now:
                 if max_messages == 0:
                     return True
-                self._dead_letter(heapq.heappop(ready)[2], EXPIRED)
+                self._dead_letter(heapq.heappop(ready_heap)[2], REASON_EXPIRED)
             else:
                 consumer = self._next_available_consumer()
                 if consumer is None:
@@ -137,18 +137,18 @@ class EmbeddedQueue(BaseQueue):
     def browse(self, consumer: ConsumerState, max_messages: int, now: float) -> None:
         """Deliver the first `max_messages` messages to `consumer` without attaching it to the queue."""
         self.expire(now)
-        while max_messages > 0 and self._ready and self._deliver_head(consumer):
+        while max_messages > 0 and self._ready_heap and self._deliver_head(consumer):
             max_messages -= 1
             self.expire(now)
 
     def _deliver_head(self, consumer: ConsumerState) -> bool:
         """Deliver the first message to `consumer`. Return False if its body cannot be read now."""
-        entry = self._ready[0][2]
+        entry = self._ready_heap[0][2]
         body = self._hooks.read_body(entry)
         if body is None:
             return False
-        heapq.heappop(self._ready)
-        self._in_flight[entry.seq] = entry
+        heapq.heappop(self._ready_heap)
+        self._in_flight_messages[entry.seq] = entry
         if entry.disk_body is not None:
             self._hooks.on_delivered(entry)
         consumer.deliver(entry, body)
@@ -169,7 +169,7 @@ class EmbeddedQueue(BaseQueue):
         priority = entry.publication.priority
         if priority is None or self.ttl_ms is not None:
             priority = DEFAULT_PRIORITY
-        heapq.heappush(self._ready, (-priority, entry.seq, entry))
+        heapq.heappush(self._ready_heap, (-priority, entry.seq, entry))
         self._schedule_expiry()
         self._schedule_dispatch()
 
@@ -178,25 +178,25 @@ class EmbeddedQueue(BaseQueue):
 
     def _schedule_expiry(self) -> None:
         """Schedule an expiry check for the first message, unless an earlier check is already scheduled."""
-        expires_at = self._ready[0][2].expires_at if self._ready else None
+        expires_at = self._ready_heap[0][2].expires_at if self._ready_heap else None
         if expires_at is not None and (self.next_expiry_at is None or expires_at < self.next_expiry_at):
             self._hooks.schedule_expiry(self, expires_at)
 
     def _schedule_dispatch(self) -> None:
-        if self._consumers and self._ready:
+        if self._consumers and self._ready_heap:
             self._hooks.schedule_dispatch(self)
 
     def stats(self, now: float) -> QueueStats:
         self.expire(now)
-        oldest = min((entry.arrived_at for _, _, entry in self._ready), default=None)
+        oldest_arrived_at = min((entry.arrived_at for _, _, entry in self._ready_heap), default=None)
         return QueueStats(
             self.spec.name,
-            ready=len(self._ready),
-            in_flight=len(self._in_flight),
+            ready=len(self._ready_heap),
+            in_flight=len(self._in_flight_messages),
             consumers=len(self._consumers),
-            oldest_age_seconds=None if oldest is None else max(0.0, now - oldest),
-            in_rate=self._arrivals.per_second(now),
-            out_rate=self._departures.per_second(now),
+            oldest_age_seconds=None if oldest_arrived_at is None else max(0.0, now - oldest_arrived_at),
+            in_rate=self._arrival_rate.per_second(now),
+            out_rate=self._departure_rate.per_second(now),
             dequeued_total=float(self._dequeued_total),
             single_active_consumer=self._single_active_consumer,
         )

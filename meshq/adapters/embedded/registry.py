@@ -68,12 +68,12 @@ class EmbeddedRegistry:
         self._epoch = f"{rng.getrandbits(64):016x}"
         self._leases = LeaseTable(ttl_ms, rng)
         self._callers: dict[str, dict[tuple[int, str], int]] = {}
-        self._current: dict[str, CurrentVersionRecord] = {}
+        self._current_versions: dict[str, CurrentVersionRecord] = {}
         self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
         """The known major versions by service. A service that has had an instance may have an empty entry."""
         self._policies: dict[str, Policy] = {}
-        self._policy_ms: dict[str, int] = {}
+        self._policy_updated_ms: dict[str, int] = {}
         self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
         """Subscription records with the time of their latest report, by service and then by record key."""
         self._path = path
@@ -92,7 +92,7 @@ class EmbeddedRegistry:
         """Do nothing, because there is no connection to close."""
 
     async def register(self, instance: Instance) -> int:
-        now = self._advance()
+        now = self._apply_due_changes()
         self._generation += 1
         commands = OperatorCommands(pause=self._get_operator_pause(instance, now))
         record = replace(instance, generation=self._generation, last_seen_ms=now, commands=commands)
@@ -104,7 +104,7 @@ class EmbeddedRegistry:
     async def heartbeat(
         self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
     ) -> HeartbeatAck | None:
-        now = self._advance()
+        now = self._apply_due_changes()
         lease = self._get_lease(service, instance, generation)
         if lease is None:
             return None
@@ -125,13 +125,13 @@ class EmbeddedRegistry:
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         if (lease := self._get_lease(service, instance, generation)) is not None:
-            self._leases.remove(lease.record, self._advance())
+            self._leases.remove(lease.record, self._apply_due_changes())
             self._note_change(service)
 
     async def pause(
         self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
     ) -> bool:
-        until_ms = None if duration_ms is None else self._advance() + duration_ms
+        until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
         return self._set_pause(service, instance, Pause(reason, until_ms), generation)
 
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
@@ -144,13 +144,13 @@ class EmbeddedRegistry:
         return lease is not None
 
     async def snapshot(self) -> Snapshot:
-        self._advance()
+        self._apply_due_changes()
         services = {name: self._build_service_record(name, majors) for name, majors in sorted(self._majors.items())}
         return Snapshot(
             self._revision,
             MappingProxyType({name: s for name, s in services.items() if s.majors or s.instances}),
             policies=MappingProxyType(dict(sorted(self._policies.items()))),
-            policy_updated_ms=MappingProxyType(dict(self._policy_ms)),
+            policy_updated_ms=MappingProxyType(dict(self._policy_updated_ms)),
             epoch=self._epoch,
             self_preservation=self._leases.self_preservation,
         )
@@ -158,7 +158,7 @@ class EmbeddedRegistry:
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while self._advance() and self._revision == revision:
+                while self._apply_due_changes() and self._revision == revision:
                     next_change_ms = self._leases.next_change_ms
                     await wait_for_event(
                         self._changed,
@@ -172,36 +172,36 @@ class EmbeddedRegistry:
         self._changed = asyncio.Event()
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        self._store_policy(service, policy, max(self._advance(), self._policy_ms.get(service, 0) + 1))
+        self._store_policy(service, policy, max(self._apply_due_changes(), self._policy_updated_ms.get(service, 0) + 1))
         self._note_change()
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
-        self._advance()
-        if lost_data.policy_updated_ms > self._policy_ms.get(service, 0):
+        self._apply_due_changes()
+        if lost_data.policy_updated_ms > self._policy_updated_ms.get(service, 0):
             self._store_policy(service, lost_data.policy, lost_data.policy_updated_ms)
         if lost_data.majors:
             self._majors[service] = {**lost_data.majors, **self._majors.get(service, {})}
         self._note_change()
 
     def _store_policy(self, service: str, policy: Policy | None, at_ms: int) -> None:
-        self._policy_ms[service] = at_ms
+        self._policy_updated_ms[service] = at_ms
         if policy is None:
             self._policies.pop(service, None)
         else:
             self._policies[service] = policy
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
-        self._advance()
-        if service not in self._current or self._current[service].revision < current.revision:
-            self._current[service] = current
+        self._apply_due_changes()
+        if service not in self._current_versions or self._current_versions[service].revision < current.revision:
+            self._current_versions[service] = current
             self._note_change()
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
         for service, major in map(parse_topic, topics):
-            self._callers[service] = {**await self.get_callers(service), (major, caller): self._advance()}
+            self._callers[service] = {**await self.get_callers(service), (major, caller): self._apply_due_changes()}
 
     async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
-        now = self._advance()
+        now = self._apply_due_changes()
         return {
             caller_key: at_ms
             for caller_key, at_ms in self._callers.get(service, {}).items()
@@ -211,7 +211,7 @@ class EmbeddedRegistry:
     async def sync_subscriptions(
         self, service: str, reported: Sequence[SubscriptionRecord] = ()
     ) -> Sequence[SubscriptionRecord]:
-        now = self._advance()
+        now = self._apply_due_changes()
         if reported:
             records = self._subscriptions.setdefault(service, {})
             is_new = any(record.record_key not in records for record in reported)
@@ -226,13 +226,13 @@ class EmbeddedRegistry:
         return [await self.sync_subscriptions(service) for service in services]
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
-        removed = self._subscriptions.get(service, {}).pop(record.record_key, None)
-        if removed is not None:
+        removed_entry = self._subscriptions.get(service, {}).pop(record.record_key, None)
+        if removed_entry is not None:
             self._note_change()
-        return removed is not None
+        return removed_entry is not None
 
     async def retire(self, service: str, major: int) -> bool:
-        self._advance()
+        self._apply_due_changes()
         live_leases = [
             lease
             for lease in self._leases.for_service(service).values()
@@ -241,8 +241,8 @@ class EmbeddedRegistry:
         if any(major in lease.record.majors for lease in live_leases):
             return False
         if self._majors.get(service, {}).pop(major, None) is not None:
-            if service in self._current and self._current[service].major == major:
-                del self._current[service]
+            if service in self._current_versions and self._current_versions[service].major == major:
+                del self._current_versions[service]
             if not (self._majors[service] or live_leases):
                 self._leases.forget_service(service)
                 del self._majors[service]
@@ -250,14 +250,14 @@ class EmbeddedRegistry:
         return True
 
     async def get_reports(self) -> Sequence[InstanceReport]:
-        self._advance()
+        self._apply_due_changes()
         return [*self._leases.reports(), *self._replay_progress.values()]
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         self._replay_progress.pop((service, queue), None)
         if progress is not None:
             self._replay_progress[service, queue] = InstanceReport(
-                service, f":{queue}", self._advance(), LoadReport(replay_progress=progress)
+                service, f":{queue}", self._apply_due_changes(), LoadReport(replay_progress=progress)
             )
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
@@ -266,23 +266,23 @@ class EmbeddedRegistry:
         self.tick()
 
     async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        retained, position = self._broadcasts[channel], int(after) if after else self._broadcast_count
+        retained_broadcasts, position = self._broadcasts[channel], int(after) if after else self._broadcast_count
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while not retained or retained[-1].position <= position:
+                while not retained_broadcasts or retained_broadcasts[-1].position <= position:
                     await self._changed.wait()
         messages = dict.fromkeys(
-            message for entry in retained if entry.position > position for message in entry.messages
+            message for entry in retained_broadcasts if entry.position > position for message in entry.messages
         )
         return str(self._broadcast_count), tuple(messages)
 
-    def _advance(self) -> int:
+    def _apply_due_changes(self) -> int:
         """Apply the lease and pause expirations that are due, and return the current mesh time in milliseconds."""
         now = self._clock.mesh_ms()
         was_self_preserving = self._leases.self_preservation
-        changed = self._leases.advance(now)
-        if changed or was_self_preserving is not self._leases.self_preservation:
-            self._note_change(*changed)
+        changed_services = self._leases.advance(now)
+        if changed_services or was_self_preserving is not self._leases.self_preservation:
+            self._note_change(*changed_services)
         return now
 
     def _get_lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
@@ -291,7 +291,7 @@ class EmbeddedRegistry:
         Raises:
             FencedError: `generation` is stale. Operators pass None, which skips this check.
         """
-        self._advance()
+        self._apply_due_changes()
         lease = self._leases.get(service, instance)
         if lease is not None and generation not in (None, lease.record.generation):
             raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
@@ -300,7 +300,7 @@ class EmbeddedRegistry:
     def _update_record(self, lease: Lease, record: Instance) -> None:
         if record != lease.record:
             lease.record = record
-            self._leases.touch(lease, self._advance())
+            self._leases.touch(lease, self._apply_due_changes())
             self._note_change(record.service)
 
     def _set_pause(self, service: str, instance: str, pause: Pause | None, generation: int | None) -> bool:
@@ -329,19 +329,21 @@ class EmbeddedRegistry:
     def _build_service_record(self, name: str, majors: Mapping[int, Version]) -> ServiceRecord:
         leases = sorted(self._leases.for_service(name).items())
         instances = (replace(lease.record, state=lease.published_state) for _, lease in leases)
-        declared = tuple(record.declaration for _, (record, _) in sorted(self._subscriptions.get(name, {}).items()))
-        return ServiceRecord(name, MappingProxyType(dict(majors)), tuple(instances), self._current.get(name), declared)
+        declarations = tuple(record.declaration for _, (record, _) in sorted(self._subscriptions.get(name, {}).items()))
+        return ServiceRecord(
+            name, MappingProxyType(dict(majors)), tuple(instances), self._current_versions.get(name), declarations
+        )
 
     def _note_change(self, *services: str) -> None:
         for name in services:
             majors = self._majors.get(name, {})
-            ready = [
+            ready_instances = [
                 lease.record
                 for lease in self._leases.for_service(name).values()
                 if lease.published_state is InstanceState.READY
             ]
             for major in majors:
-                majors[major] = lowest_ready_version(ready, major) or majors[major]
+                majors[major] = lowest_ready_version(ready_instances, major) or majors[major]
         # As in Redis, the revision is a time, so revisions do not repeat after a restart.
         self._revision = max(self._revision + 1, self._clock.mesh_ms())
         self.tick()
@@ -364,7 +366,7 @@ class EmbeddedRegistry:
                 validate_service_name(name): decode_policy(name, policy)[0]
                 for name, policy in content["policies"].items()
             }
-            policy_ms = {validate_service_name(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
+            policy_updated_ms = {validate_service_name(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
             subscriptions = {
                 name: {record.record_key: (record, now) for record in map(parse_record, entries)}
                 for name, entries in content.get("subscriptions", {}).items()
@@ -373,7 +375,7 @@ class EmbeddedRegistry:
             log.warning("ignoring the registry file %s: %s", self._path, error)
             return
         self._saved_content, self._majors, self._policies = content, majors, policies
-        self._policy_ms, self._subscriptions = policy_ms, subscriptions
+        self._policy_updated_ms, self._subscriptions = policy_updated_ms, subscriptions
 
     def _save(self) -> None:
         """Write the registry file. A failure is only logged, because the file is not needed until the next start."""
@@ -386,7 +388,7 @@ class EmbeddedRegistry:
         content = {
             "majors": {name: {str(m): str(v) for m, v in majors.items()} for name, majors in self._majors.items()},
             "policies": {name: policy_as_json(policy) for name, policy in self._policies.items()},
-            "policyMs": self._policy_ms.copy(),
+            "policyMs": self._policy_updated_ms.copy(),
             "subscriptions": {name: records for name, records in subscriptions.items() if records},
         }
         if content == self._saved_content:

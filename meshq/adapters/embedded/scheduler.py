@@ -20,8 +20,8 @@ class QueueScheduler:
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._scheduled: list[BaseQueue] = []
-        self._deadlines: list[tuple[float, int, BaseQueue]] = []
+        self._queues_to_dispatch: list[BaseQueue] = []
+        self._expiry_heap: list[tuple[float, int, BaseQueue]] = []
         """A heap of (time, tiebreaker, queue). An entry is stale if its queue has since been rescheduled."""
         self._tiebreaker = count()
 
@@ -37,21 +37,21 @@ class QueueScheduler:
     def schedule_dispatch(self, queue: BaseQueue) -> None:
         if not queue.dispatch_scheduled and self._loop is not None:
             queue.dispatch_scheduled = True
-            if not self._scheduled:
+            if not self._queues_to_dispatch:
                 self._loop.call_soon(self._dispatch)
-            self._scheduled.append(queue)
+            self._queues_to_dispatch.append(queue)
 
     def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
         queue.next_expiry_at = when
-        heapq.heappush(self._deadlines, (when, next(self._tiebreaker), queue))
-        if self._deadlines[0][2] is queue:
+        heapq.heappush(self._expiry_heap, (when, next(self._tiebreaker), queue))
+        if self._expiry_heap[0][2] is queue:
             self._set_timer()
 
     def tick(self) -> None:
         """Handle expired messages now. The timer calls this, and so may tests that control the clock."""
         now = self._clock.monotonic()
-        while self._deadlines and self._deadlines[0][0] <= now:
-            when, _, queue = heapq.heappop(self._deadlines)
+        while self._expiry_heap and self._expiry_heap[0][0] <= now:
+            when, _, queue = heapq.heappop(self._expiry_heap)
             if queue.next_expiry_at == when:
                 queue.next_expiry_at = None
                 self.schedule_dispatch(queue)
@@ -60,14 +60,14 @@ class QueueScheduler:
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._loop is not None and self._deadlines:
-            remaining = self._deadlines[0][0] - self._clock.monotonic()
-            self._timer = self._loop.call_later(max(MIN_TIMER_SECONDS, remaining), self.tick)
+        if self._loop is not None and self._expiry_heap:
+            remaining_seconds = self._expiry_heap[0][0] - self._clock.monotonic()
+            self._timer = self._loop.call_later(max(MIN_TIMER_SECONDS, remaining_seconds), self.tick)
 
     def _dispatch(self) -> None:
-        scheduled, self._scheduled = self._scheduled, []
+        queues_to_dispatch, self._queues_to_dispatch = self._queues_to_dispatch, []
         now = self._clock.monotonic()
-        for queue in scheduled:
+        for queue in queues_to_dispatch:
             queue.dispatch_scheduled = False
             if queue.deliver(now, MAX_MESSAGES_PER_DISPATCH):
                 self.schedule_dispatch(queue)

@@ -28,7 +28,7 @@ from meshq.adapters.embedded.delivery import BaseQueue, DiskBody, QueuedMessage,
 from meshq.adapters.embedded.log import StreamRecord
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.adapters.sqlite import CommitCallback, GroupCommitter, prepare_database
-from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.interfaces import Publication
 
 log = logging.getLogger(__name__)
@@ -42,18 +42,18 @@ Statement = tuple[str, Sequence[object]]
 
 @dataclass
 class _Batch:
-    retryable: list[Statement] = field(default_factory=list)
+    retryable_statements: list[Statement] = field(default_factory=list)
     """Statements that are retried if the commit fails."""
-    rejectable: list[Statement] = field(default_factory=list)
+    rejectable_statements: list[Statement] = field(default_factory=list)
     """Statements that are dropped if the commit fails."""
     callbacks: list[CommitCallback] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.retryable or self.rejectable or self.callbacks)
+        return bool(self.retryable_statements or self.rejectable_statements or self.callbacks)
 
     def merge_for_retry(self, newer: "_Batch") -> "_Batch":
-        waiting = [w for w in self.callbacks if w.retry] + newer.callbacks
-        return _Batch(self.retryable + newer.retryable, newer.rejectable, waiting)
+        callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
+        return _Batch(self.retryable_statements + newer.retryable_statements, newer.rejectable_statements, callbacks)
 
 
 class SqliteFile:
@@ -61,20 +61,20 @@ class SqliteFile:
 
     Args:
         path: The file, which is created if necessary.
-        tables: SQL that creates any missing tables.
+        schema_sql: SQL that creates any missing tables.
         on_error: Called with an error message when writes start to fail, and with "" when they recover.
 
     Raises:
         StorageUnavailableError: The file is locked, corrupt or from a newer version of meshq.
     """
 
-    def __init__(self, path: Path, tables: str, on_error: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, schema_sql: str, on_error: Callable[[str], None]) -> None:
         self._path = path
         with ExitStack() as stack, self._translate_errors():
             self._lock_fd = lock.acquire_file_lock(path.with_name(path.name + ".lock"), path)
             stack.callback(os.close, self._lock_fd)
             self._db = stack.enter_context(closing(self._connect()))
-            self._create_schema(tables)
+            self._create_schema(schema_sql)
             self._read_db = stack.enter_context(closing(self._connect()))
             self._exit_stack = stack.pop_all()
         self._committer = GroupCommitter(path, _Batch, self._commit, on_error)
@@ -87,21 +87,21 @@ class SqliteFile:
     def _connect(self) -> sqlite3.Connection:
         return prepare_database(sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), "")
 
-    def _create_schema(self, tables: str) -> None:
+    def _create_schema(self, schema_sql: str) -> None:
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
         if version > SCHEMA_VERSION:
             raise StorageUnavailableError(
                 f"{self._path} was written by a later version of meshq: run that version, or use another directory"
             )
         if version < SCHEMA_VERSION:
-            self._db.executescript(f"BEGIN IMMEDIATE; {tables} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
+            self._db.executescript(f"BEGIN IMMEDIATE; {schema_sql} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
 
     def _commit(self, batch: _Batch) -> None:
         with self._db:
             cursor = self._db.execute("BEGIN IMMEDIATE")
             if self._committer.last_error:  # force a write: an empty batch would not show whether writes have recovered
                 cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-            for sql, parameters in batch.retryable + batch.rejectable:
+            for sql, parameters in batch.retryable_statements + batch.rejectable_statements:
                 cursor.execute(sql, parameters)
 
     @contextmanager
@@ -115,7 +115,7 @@ class SqliteFile:
             ) from error
 
 
-TABLES = """
+SCHEMA_SQL = """
 CREATE TABLE IF NOT EXISTS exchange (name TEXT PRIMARY KEY, kind TEXT, internal INTEGER, arguments BLOB) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS queue (name TEXT PRIMARY KEY, arguments BLOB) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS binding (source TEXT, destination TEXT, key TEXT, to_exchange INTEGER,
@@ -154,8 +154,14 @@ def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list
     """
     statements: list[Statement] = []
     for entry in entries:
-        name, p = entry.queue.spec.name, entry.publication
-        metadata = (p.exchange, p.routing_key, p.message_id, p.kind, p.reply_to)
+        name, publication = entry.queue.spec.name, entry.publication
+        metadata = (
+            publication.exchange,
+            publication.routing_key,
+            publication.message_id,
+            publication.kind,
+            publication.reply_to,
+        )
         if entry.disk_body is not None:
             arrived_ms = now_ms - round((now - entry.arrived_at) * 1000)
             queue_columns = (
@@ -166,9 +172,16 @@ def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list
                 pack_deaths(entry.deaths),
                 entry.disk_body.body_id,
             )
-            statements.append((_INSERT_MESSAGE, (*queue_columns, *metadata, p.expiration_ms, p.priority)))
+            statements.append(
+                (_INSERT_MESSAGE, (*queue_columns, *metadata, publication.expiration_ms, publication.priority))
+            )
         elif entry.queue.is_stream:
-            statements.append((_INSERT_RECORD, (name, entry.seq, now_ms, entry.user, *metadata, p.priority, p.body)))
+            statements.append(
+                (
+                    _INSERT_RECORD,
+                    (name, entry.seq, now_ms, entry.user, *metadata, publication.priority, publication.body),
+                )
+            )
     return statements
 
 
@@ -179,7 +192,7 @@ class MessageStore(SqliteFile):
     """
 
     def __init__(self, path: Path, on_error: Callable[[str], None]) -> None:
-        super().__init__(path, TABLES, on_error)
+        super().__init__(path, SCHEMA_SQL, on_error)
         self.start = self._committer.start
 
     def load_topology(self) -> Topology:
@@ -190,10 +203,10 @@ class MessageStore(SqliteFile):
             bindings = execute("SELECT source, destination, key, to_exchange FROM binding").fetchall()
         return Topology(
             tuple(
-                ExchangeSpec(name, kind, bool(internal), _unpack_arguments(packed))
-                for name, kind, internal, packed in exchanges
+                ExchangeSpec(name, kind, bool(internal), _unpack_arguments(packed_arguments))
+                for name, kind, internal, packed_arguments in exchanges
             ),
-            tuple(Queue(name, _unpack_arguments(packed)) for name, packed in queues),
+            tuple(QueueSpec(name, _unpack_arguments(packed_arguments)) for name, packed_arguments in queues),
             tuple(
                 Binding(source, destination, key, bool(to_exchange))
                 for source, destination, key, to_exchange in bindings
@@ -208,32 +221,32 @@ class MessageStore(SqliteFile):
         """Yield the stored messages of these queues in arrival order, without loading their bodies."""
         execute = self._db.execute
         with self._translate_errors():
-            delivered = dict(execute("SELECT seq, times FROM delivered"))
+            delivery_counts = dict(execute("SELECT seq, times FROM delivered"))
             sizes = execute("SELECT number, length(content) FROM body")
-            bodies = {number: DiskBody(number, size, cached=False) for number, size in sizes}
+            bodies = {body_id: DiskBody(body_id, size, cached=False) for body_id, size in sizes}
             messages = execute(f"SELECT {_MESSAGE_COLUMNS} FROM message ORDER BY seq").fetchall()
-        for seq, queue, user, arrived_ms, deaths, number, exchange, key, *other_columns in messages:
+        for seq, queue, user, arrived_ms, deaths, body_id, exchange, key, *other_columns in messages:
             if queue in queues:
-                publication, body = Publication(exchange, key, b"", *other_columns), bodies[number]
-                arrived = now - max(0, now_ms - arrived_ms) / 1000
-                entry = QueuedMessage(seq, queues[queue], publication, user, arrived, body, unpack_deaths(deaths))
-                entry.delivery_count = delivered.get(seq, 0)
+                publication, body = Publication(exchange, key, b"", *other_columns), bodies[body_id]
+                arrived_at = now - max(0, now_ms - arrived_ms) / 1000
+                entry = QueuedMessage(seq, queues[queue], publication, user, arrived_at, body, unpack_deaths(deaths))
+                entry.delivery_count = delivery_counts.get(seq, 0)
                 body.ref_count += 1
                 yield entry
 
-    def load_record_sizes(self, log_name: str) -> Iterator[tuple[int, int, int]]:
+    def load_record_sizes(self, stream_name: str) -> Iterator[tuple[int, int, int]]:
         """Yield (offset, time in ms, body size) for each record of a stream, in order. Call before `start`."""
         with self._translate_errors():
             sql = "SELECT number, at_ms, length(body) FROM record WHERE log = ? ORDER BY number"
-            yield from self._db.execute(sql, (log_name,))
+            yield from self._db.execute(sql, (stream_name,))
 
     @property
     def started(self) -> bool:
         return self._committer.started
 
-    def read_body(self, number: int) -> bytes | None:
+    def read_body(self, body_id: int) -> bytes | None:
         """Return the body with this ID. If it cannot be read now, log the error and return None."""
-        rows = self.query("SELECT content FROM body WHERE number = ?", (number,))
+        rows = self.query("SELECT content FROM body WHERE number = ?", (body_id,))
         return rows[0][0] if rows else None
 
     def query(self, sql: str, parameters: tuple[object, ...], max_bytes: int = 0) -> list[Any]:
@@ -259,7 +272,7 @@ class MessageStore(SqliteFile):
         row = (spec.name, spec.kind, spec.internal, msgpack.packb(spec.arguments))
         self.write("INSERT OR REPLACE INTO exchange VALUES (?, ?, ?, ?)", row)
 
-    def put_queue(self, queue: Queue) -> None:
+    def put_queue(self, queue: QueueSpec) -> None:
         self.write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (queue.name, msgpack.packb(queue.arguments)))
 
     def put_binding(self, binding: Binding) -> None:
@@ -276,10 +289,12 @@ class MessageStore(SqliteFile):
     def append(self, statements: list[Statement], on_done: Callable[[bool], None]) -> None:
         """Write new rows. `on_done` receives True once they are on disk, or False if the commit failed."""
         with self._committer as batch:
-            batch.rejectable += statements
+            batch.rejectable_statements += statements
             batch.callbacks.append(CommitCallback(on_done, retry=False))
 
-    def move(self, statements: list[Statement], seq: int | None, body: int | None, on_done: Callable[[], None]) -> None:
+    def move(
+        self, statements: list[Statement], seq: int | None, body_id: int | None, on_done: Callable[[], None]
+    ) -> None:
         """Atomically replace a message with new rows, retrying until the commit succeeds.
 
         Args:
@@ -289,62 +304,62 @@ class MessageStore(SqliteFile):
             on_done: Called after the commit.
         """
         with self._committer as batch:
-            batch.retryable += statements if seq is None else statements + _build_deletes(seq, body)
+            batch.retryable_statements += statements if seq is None else statements + _build_deletes(seq, body_id)
             batch.callbacks.append(CommitCallback(lambda _: on_done(), retry=True))
 
     def mark_delivered(self, seq: int) -> None:
         with self._committer as batch:
-            batch.retryable.append((_INCREMENT_DELIVERY_COUNT, (seq,)))
+            batch.retryable_statements.append((_INCREMENT_DELIVERY_COUNT, (seq,)))
 
-    def delete(self, seq: int, body: int | None) -> None:
+    def delete(self, seq: int, body_id: int | None) -> None:
         """Delete a message. `body` is the ID of its body, or None if other messages still share it."""
         with self._committer as batch:
-            batch.retryable += _build_deletes(seq, body)
+            batch.retryable_statements += _build_deletes(seq, body_id)
 
     def write(self, sql: str, row: tuple[object, ...]) -> None:
         """Add a statement to the next commit. It is retried until it succeeds."""
         with self._committer as batch:
-            batch.retryable.append((sql, row))
+            batch.retryable_statements.append((sql, row))
 
 
 class DiskStreamStorage:
     """A `StreamStorage` in the broker's SQLite file."""
 
-    def __init__(self, store: MessageStore, log: str) -> None:
+    def __init__(self, store: MessageStore, stream_name: str) -> None:
         self._store = store
-        self._log = log
+        self._stream_name = stream_name
 
     def add(self, record: StreamRecord) -> None:
         """Do nothing, because `MessageStore.append` has already written the record to disk."""
 
-    def read(self, start: int, max_records: int) -> list[StreamRecord]:
+    def read(self, start_offset: int, max_records: int) -> list[StreamRecord]:
         return [
             StreamRecord(
-                number, at_ms, Publication(exchange, key, body, message_id, kind, reply_to, None, priority), user
+                offset, at_ms, Publication(exchange, key, body, message_id, kind, reply_to, None, priority), user
             )
-            for number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body in self._store.query(
-                _SELECT_RECORDS, (self._log, start, max_records), MAX_READ_BYTES
+            for offset, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body in self._store.query(
+                _SELECT_RECORDS, (self._stream_name, start_offset, max_records), MAX_READ_BYTES
             )
         ]
 
-    def find_offset(self, start: int, at_ms: int) -> int | None:
-        rows = self._store.query(_SELECT_OFFSET_BY_TIME, (self._log, start, at_ms))
+    def find_offset(self, start_offset: int, at_ms: int) -> int | None:
+        rows = self._store.query(_SELECT_OFFSET_BY_TIME, (self._stream_name, start_offset, at_ms))
         return rows[0][0] if rows else None
 
-    def truncate_before(self, start: int) -> None:
-        self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._log, start))
+    def truncate_before(self, start_offset: int) -> None:
+        self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._stream_name, start_offset))
 
 
-def _build_deletes(seq: int, body: int | None) -> list[Statement]:
+def _build_deletes(seq: int, body_id: int | None) -> list[Statement]:
     row = (seq,)
     statements: list[Statement] = [
         ("DELETE FROM message WHERE seq = ?", row),
         ("DELETE FROM delivered WHERE seq = ?", row),
     ]
-    if body is not None:
-        statements.append(("DELETE FROM body WHERE number = ?", (body,)))
+    if body_id is not None:
+        statements.append(("DELETE FROM body WHERE number = ?", (body_id,)))
     return statements
 
 
-def _unpack_arguments(packed: bytes) -> tuple[tuple[str, str | int], ...]:
-    return tuple((name, value) for name, value in msgpack.unpackb(packed))
+def _unpack_arguments(packed_arguments: bytes) -> tuple[tuple[str, str | int], ...]:
+    return tuple((name, value) for name, value in msgpack.unpackb(packed_arguments))

@@ -65,7 +65,7 @@ class KeyStore(SqliteFile):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, _SCHEMA, noop)
-        self._unwritten: dict[str, _Entry | None] = {}
+        self._unwritten_entries: dict[str, _Entry | None] = {}
         """Uncommitted changes by key name. None marks a deletion."""
 
     def load(self, now_ms: int) -> Iterator[tuple[str, _Entry | None]]:
@@ -76,26 +76,26 @@ class KeyStore(SqliteFile):
 
     def get(self, name: str) -> _Entry | None:
         """Return the key's latest entry, even if it has expired."""
-        if name in self._unwritten:
-            return self._unwritten[name]
+        if name in self._unwritten_entries:
+            return self._unwritten_entries[name]
         with self._translate_errors(StoreUnavailableError):
             rows = self._read_db.execute(f"{_SELECT_ALL} WHERE name = ?", (name,)).fetchall()
         return _decode_entry(*rows[0]) if rows else None
 
     def find_expired(self, now_ms: int) -> dict[str, _Entry | None]:
         """Return one batch of expired keys, which is empty if there are none."""
-        expired = {}
+        expired_entries = {}
         size = 0
         with self._translate_errors(StoreUnavailableError):
             rows = self._read_db.execute(f"{_SELECT_ALL} WHERE until_ms <= ? ORDER BY until_ms", (now_ms,))
             for name, value, until_ms in rows:
-                if name not in self._unwritten:
-                    expired[name] = _decode_entry(name, value, until_ms)
+                if name not in self._unwritten_entries:
+                    expired_entries[name] = _decode_entry(name, value, until_ms)
                     size += len(value)
-                if len(expired) >= MAX_EXPIRED_KEYS_PER_SWEEP or size > MAX_EXPIRED_BYTES_PER_SWEEP:
+                if len(expired_entries) >= MAX_EXPIRED_KEYS_PER_SWEEP or size > MAX_EXPIRED_BYTES_PER_SWEEP:
                     break
             rows.close()  # an unfinished read would keep SQLite from resetting its WAL
-        return expired
+        return expired_entries
 
     def put(self, name: str, entry: _Entry | None) -> None:
         """Write the entry asynchronously, or delete the key if `entry` is None."""
@@ -103,22 +103,22 @@ class KeyStore(SqliteFile):
         if entry is not None:
             fields = entry.value if isinstance(entry.value, tuple) else (entry.value,)
             statement = ("INSERT OR REPLACE INTO key VALUES (?, ?, ?)", (name, msgpack.packb(fields), entry.until_ms))
-        self._unwritten[name] = entry
+        self._unwritten_entries[name] = entry
         with self._committer.start() as batch:
-            batch.retryable.append(statement)
+            batch.retryable_statements.append(statement)
             batch.callbacks.append(CommitCallback(partial(self._on_written, name, entry), retry=True))
 
     def _on_written(self, name: str, entry: _Entry | None, _: bool) -> None:
-        if name in self._unwritten and self._unwritten[name] is entry:
-            del self._unwritten[name]
+        if name in self._unwritten_entries and self._unwritten_entries[name] is entry:
+            del self._unwritten_entries[name]
 
     async def sync(self) -> None:
         """Wait until all earlier changes are on disk."""
-        if self._unwritten:
-            written: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self._unwritten_entries:
+            write_future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             with self._committer as batch:
-                batch.callbacks.append(CommitCallback(partial(resolve_future, written), retry=False))
-            if not await written:
+                batch.callbacks.append(CommitCallback(partial(resolve_future, write_future), retry=False))
+            if not await write_future:
                 raise StoreUnavailableError(
                     f"{self._path} cannot be written ({self._committer.last_error}): free some disk space"
                 )
@@ -183,7 +183,7 @@ class EmbeddedStore:
         self._next_sweep_ms = 0
         self._used_bytes: Counter[str] = Counter()
         """The total size of the stored responses and results, by service."""
-        self._tombstones = 0
+        self._tombstone_count = 0
         """The number of durable call records that are kept after their result expires, to report that it has expired.
         """
         self._file = None if path is None else KeyStore(path)
@@ -209,16 +209,16 @@ class EmbeddedStore:
     async def claim_key(
         self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
     ) -> IdempotencyClaim:
-        name, existing = self._find_key(key)
-        if existing is not None:
-            if existing.digest != key.digest:
+        name, existing_entry = self._find_key(key)
+        if existing_entry is not None:
+            if existing_entry.digest != key.digest:
                 return IdempotencyClaim(ClaimState.REUSED)
-            if existing.response is not None:
-                return IdempotencyClaim(ClaimState.DONE, existing.response)
-            if existing.status is not None:
-                return IdempotencyClaim(ClaimState.NOT_STORED, status=existing.status)
+            if existing_entry.response is not None:
+                return IdempotencyClaim(ClaimState.DONE, existing_entry.response)
+            if existing_entry.status is not None:
+                return IdempotencyClaim(ClaimState.NOT_STORED, status=existing_entry.status)
             until_ms = self._entries[name].until_ms or 0
-            if existing.owner != owner and until_ms != lost_claim_expiry_ms:
+            if existing_entry.owner != owner and until_ms != lost_claim_expiry_ms:
                 return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=until_ms)
         self._put(name, _IdempotencyEntry(key.digest, owner), lease_seconds)
         return IdempotencyClaim(ClaimState.NEW, retry_state=self._get(_retry_state_name(key), str) or "")
@@ -226,8 +226,8 @@ class EmbeddedStore:
     async def complete_key(
         self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
     ) -> None:
-        name, existing = self._find_key(key)
-        if existing is None or existing == _IdempotencyEntry(key.digest, owner):
+        name, existing_entry = self._find_key(key)
+        if existing_entry is None or existing_entry == _IdempotencyEntry(key.digest, owner):
             quota = response_quota(len(response), self._retention.max_bytes)
             stored_response = (
                 response if is_storable(response) and self._has_quota_for(response, key.service, quota) else None
@@ -236,8 +236,8 @@ class EmbeddedStore:
         await self._sync()
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
-        name, existing = self._find_key(key)
-        if existing == _IdempotencyEntry(key.digest, owner):
+        name, existing_entry = self._find_key(key)
+        if existing_entry == _IdempotencyEntry(key.digest, owner):
             self._drop(name)
             if retry_state:
                 self._put(_retry_state_name(key), retry_state, KEY_TTL_SECONDS, on_disk=True)
@@ -248,14 +248,14 @@ class EmbeddedStore:
         A key may apply to one request digest or to all requests in its scope, so both names are looked up.
         """
         name = f"once:{key.service}:{key.scope}"
-        per_call_name = f"{name}:{key.digest}"
-        if existing := self._get(per_call_name, _IdempotencyEntry):
-            return per_call_name, existing
-        existing = self._get(name, _IdempotencyEntry)
+        per_digest_name = f"{name}:{key.digest}"
+        if existing_entry := self._get(per_digest_name, _IdempotencyEntry):
+            return per_digest_name, existing_entry
+        existing_entry = self._get(name, _IdempotencyEntry)
         return (
-            (per_call_name, None)
-            if key.per_digest and (existing is None or existing.digest != key.digest)
-            else (name, existing)
+            (per_digest_name, None)
+            if key.is_scoped_by_digest and (existing_entry is None or existing_entry.digest != key.digest)
+            else (name, existing_entry)
         )
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
@@ -267,12 +267,12 @@ class EmbeddedStore:
 
     async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
         name, retention = f"req:{caller}:{message_id}", self._retention
-        existing = self._get(name, _CallEntry)
-        if existing is None or existing.status is None or existing.status >= 400:
+        existing_entry = self._get(name, _CallEntry)
+        if existing_entry is None or existing_entry.status is None or existing_entry.status >= 400:
             self._drop(f"result:{caller}:{message_id}")
             if is_storable(result) and self._has_quota_for(result, caller, retention.max_bytes):
                 self._put(f"result:{caller}:{message_id}", result, retention.result_ttl, on_disk=True)
-            tombstone_seconds = retention.tombstone_ttl if self._tombstones < retention.max_tombstones else 0.0
+            tombstone_seconds = retention.tombstone_ttl if self._tombstone_count < retention.max_tombstones else 0.0
             until_ms = self._to_expiry_ms(retention.result_ttl)
             self._put(
                 name, _CallEntry(callee, status, until_ms), retention.result_ttl + tombstone_seconds, on_disk=True
@@ -284,15 +284,15 @@ class EmbeddedStore:
         await self._sync()
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
-        existing = self._get(f"req:{caller}:{message_id}", _CallEntry)
-        if existing is None:
+        existing_entry = self._get(f"req:{caller}:{message_id}", _CallEntry)
+        if existing_entry is None:
             return None
-        if existing.status is None:
-            return RequestRecord(None, existing.callee)
-        if self._clock.mesh_ms() >= existing.until_ms:
-            return RequestRecord(None, existing.callee, expired=True)
+        if existing_entry.status is None:
+            return RequestRecord(None, existing_entry.callee)
+        if self._clock.mesh_ms() >= existing_entry.until_ms:
+            return RequestRecord(None, existing_entry.callee, expired=True)
         result = self._get(f"result:{caller}:{message_id}", bytes)
-        return RequestRecord(result, existing.callee, status=existing.status if result is None else None)
+        return RequestRecord(result, existing_entry.callee, status=existing_entry.status if result is None else None)
 
     async def record_failed_attempt(
         self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
@@ -333,22 +333,22 @@ class EmbeddedStore:
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         now = self._clock.monotonic()
-        balances = {}
+        bucket_levels = {}
         for name, usage in usage_seconds.items():
             drained_at = max(now, self._get(f"spent:{service}:{name}", float) or 0.0) + usage
             self._put(f"spent:{service}:{name}", drained_at, drained_at - now)
-            balances[name] = drained_at - now
-        return balances
+            bucket_levels[name] = drained_at - now
+        return bucket_levels
 
-    def _to_expiry_ms(self, seconds: float) -> int:
-        return self._clock.mesh_ms() + max(1, round(seconds * 1000))
+    def _to_expiry_ms(self, ttl_seconds: float) -> int:
+        return self._clock.mesh_ms() + max(1, round(ttl_seconds * 1000))
 
     def _has_quota_for(self, data: bytes, service: str, quota: int) -> bool:
-        self._expire()
+        self._delete_expired_entries()
         return is_within_quota(len(data), self._used_bytes[service], self._used_bytes.total(), quota)
 
     def _get(self, name: str, value_type: type[V]) -> V | None:
-        self._expire()
+        self._delete_expired_entries()
         entry = self._get_entry(name)
         if entry is None or (entry.until_ms is not None and entry.until_ms <= self._clock.mesh_ms()):
             return None
@@ -360,8 +360,8 @@ class EmbeddedStore:
             return self._entries.get(name)
         return self._file.get(name)
 
-    def _put(self, name: str, value: Any, seconds: float | None, *, on_disk: bool = False) -> None:
-        entry = _Entry(value, None if seconds is None else self._to_expiry_ms(seconds))
+    def _put(self, name: str, value: Any, ttl_seconds: float | None, *, on_disk: bool = False) -> None:
+        entry = _Entry(value, None if ttl_seconds is None else self._to_expiry_ms(ttl_seconds))
         self._drop(name)
         self._update_usage(name, entry, 1)
         if on_disk and self._file is not None:
@@ -388,9 +388,9 @@ class EmbeddedStore:
             case _Entry(_CallEntry(until_ms=result_expiry_ms), until_ms) if (
                 result_expiry_ms and until_ms != result_expiry_ms
             ):
-                self._tombstones += sign
+                self._tombstone_count += sign
 
-    def _expire(self) -> None:
+    def _delete_expired_entries(self) -> None:
         now = self._clock.mesh_ms()
         while self._expiry_heap and self._expiry_heap[0][0] <= now:
             until_ms, name = heappop(self._expiry_heap)
@@ -398,11 +398,11 @@ class EmbeddedStore:
             if entry is not None and entry.until_ms == until_ms:
                 self._drop(name)
         if self._file is not None and now >= self._next_sweep_ms:
-            expired = self._file.find_expired(now)
-            for name, entry in expired.items():
+            expired_entries = self._file.find_expired(now)
+            for name, entry in expired_entries.items():
                 self._update_usage(name, entry, -1)
                 self._file.put(name, None)
-            self._next_sweep_ms = now if expired else now + SWEEP_INTERVAL_MS
+            self._next_sweep_ms = now if expired_entries else now + SWEEP_INTERVAL_MS
 
     def _restore(self, file: KeyStore) -> None:
         for name, entry in file.load(self._clock.mesh_ms()):

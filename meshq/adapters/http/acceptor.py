@@ -40,9 +40,9 @@ class PendingHandshakes:
 
     def add(self, task: asyncio.Task[None], address: str) -> None:
         if len(self._tasks) >= self._max_handshakes:
-            oldest = next(iter(self._tasks.get_largest_group()))
-            self._tasks.remove(oldest)
-            oldest.cancel()
+            oldest_task = next(iter(self._tasks.get_largest_group()))
+            self._tasks.remove(oldest_task)
+            oldest_task.cancel()
         self._tasks.add(task, get_client_id(address))
         task.add_done_callback(self._tasks.remove)
 
@@ -79,9 +79,9 @@ class Acceptor:
         proxy_protocol: bool,
     ) -> None:
         self._protocol_factory = protocol_factory
-        self._handshakes = handshakes
-        self._tls = tls
-        self._proxy_protocol = proxy_protocol
+        self._pending_handshakes = handshakes
+        self._get_tls_context = tls
+        self._expects_proxy_header = proxy_protocol
         self._tasks = BackgroundTasks()
         self._timers = TimerGroup()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -93,7 +93,7 @@ class Acceptor:
 
     def _accept(self) -> None:
         try:
-            client, (address, *_) = self._socket.accept()
+            client_socket, (address, *_) = self._socket.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
         except OSError as error:
@@ -101,34 +101,38 @@ class Acceptor:
             self._loop.remove_reader(self._socket)
             self._timers.call_later(ACCEPT_RETRY_SECONDS, self._loop.add_reader, self._socket, self._accept)
             return
-        client.setblocking(False)
-        task = self._tasks.start(self._handshake(client), f"complete a handshake on port {self.port}")
+        client_socket.setblocking(False)
+        task = self._tasks.start(self._perform_handshakes(client_socket), f"complete a handshake on port {self.port}")
         # The task can be cancelled before it starts, and then could not close the socket itself.
-        task.add_done_callback(lambda task: client.close() if task.cancelled() else None)
-        self._handshakes.add(task, address)
+        task.add_done_callback(lambda task: client_socket.close() if task.cancelled() else None)
+        self._pending_handshakes.add(task, address)
 
-    async def _handshake(self, client: socket.socket) -> None:
+    async def _perform_handshakes(self, client_socket: socket.socket) -> None:
         """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
-                source_address = parse_client_address(await read_header(client)) if self._proxy_protocol else None
+                source_address = (
+                    parse_client_address(await read_header(client_socket)) if self._expects_proxy_header else None
+                )
             if source_address is not None:
-                self._handshakes.set_client_address(cast("asyncio.Task[None]", asyncio.current_task()), source_address)
+                self._pending_handshakes.set_client_address(
+                    cast("asyncio.Task[None]", asyncio.current_task()), source_address
+                )
         except (OSError, ValueError) as error:
             log.debug("failed to read the PROXY header on port %d: %s", self.port, error)
-            client.close()
+            client_socket.close()
             return
-        tls = None if self._tls is None else self._tls()
-        handshake_timeout = None if tls is None else HANDSHAKE_TIMEOUT_SECONDS
-        # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client` after a cancellation
+        tls_context = None if self._get_tls_context is None else self._get_tls_context()
+        handshake_timeout = None if tls_context is None else HANDSHAKE_TIMEOUT_SECONDS
+        # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client_socket` after a cancellation
         # would close a descriptor that the loop is still using.
-        detached_socket = socket.socket(fileno=client.detach())
+        detached_socket = socket.socket(fileno=client_socket.detach())
         detached_socket.setblocking(False)
         try:
             await self._loop.connect_accepted_socket(
                 lambda: self._protocol_factory(source_address),
                 detached_socket,
-                ssl=tls,
+                ssl=tls_context,
                 ssl_handshake_timeout=handshake_timeout,
             )
         except OSError as error:

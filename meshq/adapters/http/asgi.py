@@ -18,7 +18,12 @@ from uvicorn import Config
 from uvicorn.protocols.http.h11_impl import STATUS_PHRASES, H11Protocol
 from uvicorn.server import ServerState
 
-from meshq.adapters.http.connection import LARGE_BODY_BYTES, LINGER_IDLE_SECONDS, LINGER_SECONDS, HttpConnection
+from meshq.adapters.http.connection import (
+    LARGE_BODY_BYTES,
+    LINGERING_CLOSE_IDLE_SECONDS,
+    MAX_LINGERING_CLOSE_SECONDS,
+    HttpConnection,
+)
 from meshq.adapters.http.request import CHUNKED, Limits, MalformedRequestError, parse_head
 from meshq.adapters.http.response import encode_response, rejection_response
 from meshq.adapters.http.server import Server
@@ -86,39 +91,41 @@ class AsgiServer:
         await asyncio.gather(*self._state.tasks, return_exceptions=True)
 
 
-class _Parser(h11.Connection):
+class _RequestParser(h11.Connection):
     """An h11 parser that retains what uvicorn discards: the raw request head and the reason for a parse error."""
 
-    head = b""
-    error = rejection_response(400, "the request is malformed")
+    raw_head = b""
+    error_response = rejection_response(400, "the request is malformed")
 
     def next_event(self) -> Any:
         try:
             event = super().next_event()
         except h11.RemoteProtocolError as error:
-            self.error = rejection_response(error.error_status_hint, f"the request is malformed: {str(error)[:200]}")
+            self.error_response = rejection_response(
+                error.error_status_hint, f"the request is malformed: {str(error)[:200]}"
+            )
             raise
         if isinstance(event, h11.Request):
-            line = b"%b %b HTTP/%b" % (event.method, event.target, event.http_version)
-            self.head = b"\r\n".join([line, *map(b": ".join, event.headers.raw_items()), b"\r\n"])
+            request_line = b"%b %b HTTP/%b" % (event.method, event.target, event.http_version)
+            self.raw_head = b"\r\n".join([request_line, *map(b": ".join, event.headers.raw_items()), b"\r\n"])
         return event
 
 
 class _AsgiConnection(H11Protocol, HttpConnection):
     """A uvicorn connection that enforces the server's `Limits`."""
 
-    conn: _Parser
+    conn: _RequestParser
 
     def __init__(self, server: Server, config: Config, state: ServerState) -> None:
         super().__init__(config, state, {})
         self._server = server
         self._limits = server.limits
-        self.conn = _Parser(h11.SERVER, 2 * self._limits.max_header)  # the request line plus the headers
+        self.conn = _RequestParser(h11.SERVER, 2 * self._limits.max_header_bytes)  # the request line plus the headers
         self.app = self._run_app
-        self._progress: object = None
-        self._progress_at = server.now()
-        self._unsent_reservation: MemoryReservation | None = None
-        self._memory_available = asyncio.Event()
+        self._last_progress_marker: object = None
+        self._last_progress_at = server.now()
+        self._write_buffer_reservation: MemoryReservation | None = None
+        self._memory_available_event = asyncio.Event()
         """Set to resume a request that is waiting for the body memory budget."""
         self._is_half_closed = False
         self._awaits_disconnect = False
@@ -130,8 +137,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._unset_keepalive_if_required()  # after a reset, uvicorn leaves this timer running
-        self._unsent_reservation = None
-        self._memory_available.set()
+        self._write_buffer_reservation = None
+        self._memory_available_event.set()
         self._server.on_connection_lost(self)
 
     def eof_received(self) -> bool:  # type: ignore[override]
@@ -140,8 +147,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         A half-close cannot be distinguished from a disconnect. If the application is waiting for an `http.disconnect`
         message, the connection is therefore closed.
         """
-        is_running = not (self.is_evictable or self.cycle.more_body or self._awaits_disconnect)
-        self._is_half_closed = is_running and self.scheme == "http"  # TLS has no half-close
+        is_handling_request = not (self.is_evictable or self.cycle.more_body or self._awaits_disconnect)
+        self._is_half_closed = is_handling_request and self.scheme == "http"  # TLS has no half-close
         return self._is_half_closed
 
     def on_response_complete(self) -> None:
@@ -151,7 +158,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
-        self._reject(self.conn.error)
+        self._reject(self.conn.error_response)
 
     def _reject(self, response: HttpResponse) -> None:
         if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
@@ -167,7 +174,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                 return
             messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
 
-            async def replay() -> Message:
+            async def receive_buffered_request() -> Message:
                 if messages:
                     return messages.pop()
                 self._awaits_disconnect = True
@@ -175,7 +182,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                     self.transport.close()
                 return await receive()
 
-            await self.config.loaded_app({**scope, RAW_REQUEST_KEY: request}, replay, send)
+            await self.config.loaded_app({**scope, RAW_REQUEST_KEY: request}, receive_buffered_request, send)
         except (ClientDisconnect, asyncio.CancelledError):
             pass  # the connection is closed, and uvicorn would log either as a failure of the application
         except Exception:
@@ -189,8 +196,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         """Read the whole request, and return it with its body's memory reservation (None if the body is small)."""
         limits, loop = self._limits, self.loop
         # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
-        head = parse_head(self.conn.head, limits)
-        body, reservation, more_body = bytearray(), None, head.length is not None
+        head = parse_head(self.conn.raw_head, limits)
+        body, reservation, more_body = bytearray(), None, head.body_length is not None
         if not more_body:
             await receive()
         deadline = loop.time() + limits.body_grace_period
@@ -200,7 +207,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                     message = await receive()
             except TimeoutError:
                 raise MalformedRequestError(
-                    408, f"the request body arrived slower than the minimum rate of {limits.min_body_rate} bytes/s"
+                    408,
+                    f"the request body arrived slower than the minimum rate of {limits.min_body_bytes_per_second} bytes/s",
                 ) from None
             if message["type"] == "http.disconnect":
                 raise ClientDisconnect
@@ -209,13 +217,16 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             if len(body) > limits.max_body:
                 raise MalformedRequestError(413, f"the request body is larger than {limits.max_body} bytes")
             if reservation is None and len(body) >= LARGE_BODY_BYTES:
-                reservation = await self._reserve(limits.max_body if head.length == CHUNKED else head.length or 0)
+                reservation = await self._reserve_body_memory(
+                    limits.max_body if head.body_length == CHUNKED else head.body_length or 0
+                )
                 deadline = loop.time() + limits.body_grace_period
             # Each received byte extends the deadline, but never to more than one grace period from now.
             deadline = min(
-                deadline + len(message["body"]) / limits.min_body_rate, loop.time() + limits.body_grace_period
+                deadline + len(message["body"]) / limits.min_body_bytes_per_second,
+                loop.time() + limits.body_grace_period,
             )
-        content = None if head.length is None else bytes(body)
+        content = None if head.body_length is None else bytes(body)
         return HttpRequest(head.method, head.target, head.headers, content), reservation
 
     async def _reject_and_linger(self, response: HttpResponse, receive: Receive, send: Send) -> None:
@@ -227,37 +238,37 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         await send({"type": "http.response.start", "status": response.status, "headers": headers})
         await send({"type": "http.response.body", "body": response.body, "more_body": True})
         with suppress(TimeoutError):
-            async with asyncio.timeout(LINGER_SECONDS):
+            async with asyncio.timeout(MAX_LINGERING_CLOSE_SECONDS):
                 while self.cycle.more_body and not self.cycle.disconnected:
-                    await asyncio.wait_for(receive(), LINGER_IDLE_SECONDS)
+                    await asyncio.wait_for(receive(), LINGERING_CLOSE_IDLE_SECONDS)
         await send({"type": "http.response.body"})
 
-    async def _reserve(self, size: int) -> MemoryReservation:
+    async def _reserve_body_memory(self, size: int) -> MemoryReservation:
         body_budget = self._server.body_budget
         while not body_budget.has_capacity(size):
             if self.transport.is_closing():  # otherwise closed connections could leave any number of bodies behind
                 raise ClientDisconnect
-            self._memory_available.clear()
-            body_budget.call_when_available(size, self._memory_available.set)
-            await self._memory_available.wait()
+            self._memory_available_event.clear()
+            body_budget.call_when_available(size, self._memory_available_event.set)
+            await self._memory_available_event.wait()
         return MemoryReservation(body_budget, size, "")
 
     def check_timeouts(self, now: float) -> None:
         """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
         unsent_bytes = self.transport.get_write_buffer_size()
-        is_in_head = self.is_evictable and bool(self.conn.trailing_data[0])
-        progress = self.cycle, self.is_evictable, is_in_head, unsent_bytes
-        if progress != self._progress:
-            self._progress, self._progress_at = progress, now
-        stalled_seconds, response_budget = now - self._progress_at, self._server.response_budget
-        self._unsent_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
+        is_reading_head = self.is_evictable and bool(self.conn.trailing_data[0])
+        progress_marker = self.cycle, self.is_evictable, is_reading_head, unsent_bytes
+        if progress_marker != self._last_progress_marker:
+            self._last_progress_marker, self._last_progress_at = progress_marker, now
+        stalled_seconds, response_budget = now - self._last_progress_at, self._server.response_budget
+        self._write_buffer_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
         if unsent_bytes:
             if stalled_seconds >= self._limits.idle_timeout or (
                 stalled_seconds and response_budget.reserved_bytes > response_budget.max_bytes
             ):
-                self._unsent_reservation = None
+                self._write_buffer_reservation = None
                 self.abort()
-        elif is_in_head and stalled_seconds >= self._limits.header_timeout:
+        elif is_reading_head and stalled_seconds >= self._limits.header_timeout:
             self._reject(
                 rejection_response(
                     408, f"the request line and headers were still incomplete after {self._limits.header_timeout:g} s"

@@ -22,7 +22,7 @@ from typing import cast
 
 from meshq.adapters.http.address import HttpAddress
 from meshq.adapters.http.response_reader import ResponseReader
-from meshq.adapters.http.sockets import is_accepted, read_remaining, send_quick_ack
+from meshq.adapters.http.sockets import is_accepted, read_data_after_reset, send_quick_ack
 from meshq.core.http import (
     FailureKind,
     Headers,
@@ -40,7 +40,7 @@ from meshq.tasks import BackgroundTasks, noop
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_TIMEOUT_SECONDS = 5.0
 """Timeout for connecting to the app, which either accepts immediately or has a full listen backlog."""
-BACKLOG_CHECK_SECONDS = 0.1
+ACCEPT_CHECK_DELAY_SECONDS = 0.1
 """How long to wait for a response before checking whether the app has accepted a new connection.
 
 A single-threaded server serves one connection until it closes, while other connections wait in its listen backlog. For
@@ -49,7 +49,7 @@ such an app, the client switches to short keep-alive mode, in which it reuses a 
 _ACCEPT_POLL_SECONDS = 0.002
 SHORT_KEEPALIVE_MODE_SECONDS = 60.0
 """How long the client shortens keep-alive after it finds a connection stuck in the app's listen backlog."""
-MIN_LIMIT_PROBE_SECONDS, MAX_LIMIT_PROBE_SECONDS = 0.2, 5.0
+MIN_LIMIT_INCREASE_DELAY_SECONDS, MAX_LIMIT_INCREASE_DELAY_SECONDS = 0.2, 5.0
 """Bounds of the backoff between attempts to raise `Client.app_connection_limit`."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
 """Bodies up to this size are concatenated with the head, which is cheaper than writing two buffers."""
@@ -62,7 +62,7 @@ connection instead, even though its response indicates keep-alive.
 
 _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 """HTTP authentication schemes that apply to the whole connection, not to one request (RFC 4559 section 6)."""
-_CHALLENGE_HEADERS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
+_AUTH_CHALLENGE_HEADER_BY_STATUS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
 
@@ -73,7 +73,7 @@ class _PendingRequest:
 
     client: "Client"
     request: HttpRequest
-    head: bytes
+    encoded_head: bytes
     on_done: ResponseCallback | None
     """The completion callback, or None once it has been called."""
     has_large_body: bool
@@ -83,32 +83,34 @@ class _PendingRequest:
     connection: "_ClientConnection | None" = None
     send_count: int = 0
     """How many times the request has been sent."""
-    timer: asyncio.TimerHandle | None = None
+    timeout_timer: asyncio.TimerHandle | None = None
 
     def detach(self) -> None:
         """Stop the timeout timer and unlink the connection, so that a timeout or cancellation cannot close it."""
-        if self.timer is not None:
-            self.timer.cancel()
-        self.timer = self.connection = None
+        if self.timeout_timer is not None:
+            self.timeout_timer.cancel()
+        self.timeout_timer = self.connection = None
 
     def finish(self, outcome: HttpResponse | RequestFailure) -> None:
         on_done, self.on_done = self.on_done, None
         if on_done is None:
             return
-        if self.timer is not None:
+        if self.timeout_timer is not None:
             self.detach()
         if self.send_count and isinstance(outcome, RequestFailure):
-            failure = FailureKind.CONNECTION_BROKEN if outcome.kind is FailureKind.CONNECTION_REFUSED else outcome.kind
-            outcome = outcome._replace(kind=failure, possible_starts=self.send_count)
+            failure_kind = (
+                FailureKind.CONNECTION_BROKEN if outcome.kind is FailureKind.CONNECTION_REFUSED else outcome.kind
+            )
+            outcome = outcome._replace(kind=failure_kind, possible_start_count=self.send_count)
         on_done(outcome)
 
-    def fail(self, failure: FailureKind, detail: str) -> None:
-        self.finish(RequestFailure(failure, detail))
+    def fail(self, failure_kind: FailureKind, detail: str) -> None:
+        self.finish(RequestFailure(failure_kind, detail))
 
     def cancel(self) -> None:
         self._abandon(RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request"))
 
-    def expire(self) -> None:
+    def on_timeout(self) -> None:
         if self.connection is None:
             self._abandon(
                 RequestFailure(FailureKind.CONNECTION_REFUSED, "the app did not accept the connection in time")
@@ -133,16 +135,16 @@ class _PendingRequest:
 class _ClientConnection(asyncio.Protocol):
     """A connection to the app that carries one request at a time."""
 
-    def __init__(self, client: "Client", max_response: int, max_header: int) -> None:
-        self.reader = ResponseReader(max_response, max_header)
-        self.idle_until = 0.0
+    def __init__(self, client: "Client", max_response_bytes: int, max_header_bytes: int) -> None:
+        self.reader = ResponseReader(max_response_bytes, max_header_bytes)
+        self.idle_deadline = 0.0
         self._client = client
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
-        self._pending: _PendingRequest | None = None
+        self._pending_request: _PendingRequest | None = None
         self.is_reused = False
         """Whether the connection has already carried a response."""
-        self._now = asyncio.get_running_loop().time
-        self.connected_at = self._now()
+        self._get_loop_time = asyncio.get_running_loop().time
+        self.connected_at = self._get_loop_time()
         self.response_count_at_connect = client.response_count
         self._is_accepted: bool | None = None
 
@@ -159,85 +161,87 @@ class _ClientConnection(asyncio.Protocol):
         return self._is_accepted
 
     async def wait_until_accepted(self) -> None:
-        """Wait until the app accepts the connection, for at most `BACKLOG_CHECK_SECONDS`.
+        """Wait until the app accepts the connection, for at most `ACCEPT_CHECK_DELAY_SECONDS`.
 
         The wait is bounded because some servers accept a connection only after request data has arrived.
         """
-        deadline, delay = self._now() + BACKLOG_CHECK_SECONDS, _ACCEPT_POLL_SECONDS
+        deadline, delay = self._get_loop_time() + ACCEPT_CHECK_DELAY_SECONDS, _ACCEPT_POLL_SECONDS
         # poll: the kernel has no event for this
-        while self.is_usable and not self.is_accepted and self._now() < deadline:
-            await asyncio.sleep(min(delay, deadline - self._now() + _ACCEPT_POLL_SECONDS))
+        while self.is_usable and not self.is_accepted and self._get_loop_time() < deadline:
+            await asyncio.sleep(min(delay, deadline - self._get_loop_time() + _ACCEPT_POLL_SECONDS))
             delay *= 2
 
-    def send(self, pending: _PendingRequest) -> None:
-        self._pending = pending
-        pending.connection = self
-        pending.send_count += 1
-        self.reader.start_response(pending.request.method)
-        body = pending.request.body
+    def send(self, pending_request: _PendingRequest) -> None:
+        self._pending_request = pending_request
+        pending_request.connection = self
+        pending_request.send_count += 1
+        self.reader.start_response(pending_request.request.method)
+        body = pending_request.request.body
         if not body:
-            self._transport.write(pending.head)
+            self._transport.write(pending_request.encoded_head)
         elif len(body) <= _MAX_COALESCED_BODY_BYTES:
-            self._transport.write(pending.head + body)
+            self._transport.write(pending_request.encoded_head + body)
         else:
-            self._transport.writelines([pending.head, body])
+            self._transport.writelines([pending_request.encoded_head, body])
 
     def data_received(self, data: bytes) -> None:
-        if self._pending is None:
+        if self._pending_request is None:
             self.close()  # unsolicited data from the app
             return
         self.reader.feed(data)
         if self.reader.outcome is None:
             send_quick_ack(self._transport)
         else:
-            self._finish()
+            self._finish_request()
 
     def eof_received(self) -> None:
-        if self._pending is not None and self.reader.has_started:
+        if self._pending_request is not None and self.reader.has_started:
             self.reader.on_eof()
-            self._finish()
+            self._finish_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._client.on_connection_lost(self)
-        if exc is not None and self._pending is not None and self._pending.has_large_body:
+        if exc is not None and self._pending_request is not None and self._pending_request.has_large_body:
             # Writing the body failed before the event loop had read the app's early response, so read it now.
-            for data in read_remaining(self._transport):
+            for data in read_data_after_reset(self._transport):
                 self.reader.feed(data)
                 if self.reader.outcome is not None:
                     break
             self.reader.on_reset()
             if self.reader.outcome is not None:
-                self._finish()
+                self._finish_request()
                 return
         self.reader.take_outcome()  # drop any partial response
-        pending = self._pending
-        if pending is None:
+        pending_request = self._pending_request
+        if pending_request is None:
             return
-        self._pending = None
-        if self.is_reused and not self.reader.has_started and pending.request.method in _IDEMPOTENT_METHODS:
+        self._pending_request = None
+        if self.is_reused and not self.reader.has_started and pending_request.request.method in _IDEMPOTENT_METHODS:
             # Retry on a new connection. That connection is not `is_reused`, so there is at most one retry.
-            pending.connection = None
-            self._client.connect(pending)
+            pending_request.connection = None
+            self._client.connect(pending_request)
             return
         reason = "reset the connection" if exc is not None else "closed the connection"
-        state = "in the middle of its response" if self.reader.has_started else "without a response"
-        pending.fail(FailureKind.CONNECTION_BROKEN, f"the app {reason} {state}")
+        response_stage = "in the middle of its response" if self.reader.has_started else "without a response"
+        pending_request.fail(FailureKind.CONNECTION_BROKEN, f"the app {reason} {response_stage}")
 
-    def _finish(self) -> None:
-        pending, self._pending = self._pending, None
+    def _finish_request(self) -> None:
+        pending_request, self._pending_request = self._pending_request, None
         outcome = self.reader.take_outcome()
-        assert pending is not None
+        assert pending_request is not None
         assert outcome is not None
         unsent_bytes = self._transport.get_write_buffer_size()
         is_reusable = self.reader.is_reusable and not (
-            pending.has_large_body or pending.uses_connection_auth or _is_connection_auth_challenge(outcome)
+            pending_request.has_large_body
+            or pending_request.uses_connection_auth
+            or _is_connection_auth_challenge(outcome)
         )
         if is_reusable and not unsent_bytes and not self._transport.is_closing():
             self.is_reused = True
-            self._client.return_to_pool(self, self.reader.idle_seconds, self._now())
+            self._client.return_to_pool(self, self.reader.keep_alive_timeout, self._get_loop_time())
         else:
             self.close()
-        self._client.schedule_completion(pending, outcome)
+        self._client.schedule_completion(pending_request, outcome)
 
     @property
     def is_usable(self) -> bool:
@@ -246,15 +250,15 @@ class _ClientConnection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection and stop counting it toward the limit. A request in flight is aborted."""
         self._client.on_connection_closing(self)
-        pending, self._pending = self._pending, None
-        if pending is not None or self._transport.get_write_buffer_size():
+        pending_request, self._pending_request = self._pending_request, None
+        if pending_request is not None or self._transport.get_write_buffer_size():
             self._transport.abort()
         else:
             self._transport.close()
 
     def cancel(self) -> None:
-        if self._pending is not None:
-            self._pending.cancel()
+        if self._pending_request is not None:
+            self._pending_request.cancel()
         else:
             self.close()
 
@@ -287,15 +291,15 @@ class Client:
         sibling: "Client | None" = None,
     ) -> None:
         self._address = HttpAddress(host, port)
-        self._max_response = max_response
-        self._max_header = max_header
+        self._max_response_bytes = max_response
+        self._max_header_bytes = max_header
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
         self._idle_connections: list[_ClientConnection] = []  # used as a stack (LIFO)
         self._open_connections: dict[_ClientConnection, None] = {}  # oldest first
         self._closing_connections: set[_ClientConnection] = set()
         """Connections that are closing. They no longer count towards the limit."""
-        self._sibling = sibling
+        self._sibling_client = sibling
         self._short_keepalive_until = 0.0
         self.response_count = 0
         self.app_connection_limit: int | None = None
@@ -304,67 +308,67 @@ class Client:
         """Called when `app_connection_limit` changes."""
         self._is_limit_reached = False
         """Whether the connections in use have reached `app_connection_limit` since it was last raised."""
-        self._probe_backoff = MIN_LIMIT_PROBE_SECONDS
-        self._probe_timer: asyncio.TimerHandle | None = None
-        self._backlog_timer: asyncio.TimerHandle | None = None
-        self._queued: list[_PendingRequest] = []
+        self._limit_increase_delay = MIN_LIMIT_INCREASE_DELAY_SECONDS
+        self._limit_increase_timer: asyncio.TimerHandle | None = None
+        self._backlog_check_timer: asyncio.TimerHandle | None = None
+        self._queued_requests: list[_PendingRequest] = []
         """The requests to send in the next event-loop iteration."""
-        self._connecting: set[_PendingRequest] = set()
+        self._connecting_requests: set[_PendingRequest] = set()
         self._tasks = BackgroundTasks()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._closed = False
-        self._all_closed = asyncio.Event()
+        self._all_closed_event = asyncio.Event()
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""
         loop = asyncio.get_running_loop()
         head = _encode_head(request)
         has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES
-        pending = _PendingRequest(
+        pending_request = _PendingRequest(
             self, request, head or b"", on_done, has_large_body, _uses_connection_auth(request.headers)
         )
         if head is None:
             loop.call_soon(
-                pending.fail,
+                pending_request.fail,
                 FailureKind.CONNECTION_BROKEN,
                 "the request's method, target or headers are not valid HTTP",
             )
-            return pending.cancel
-        pending.timer = loop.call_later(timeout, pending.expire)
-        if not self._queued:
-            loop.call_soon(self._send_queued, loop)
-        self._queued.append(pending)
-        return pending.cancel
+            return pending_request.cancel
+        pending_request.timeout_timer = loop.call_later(timeout, pending_request.on_timeout)
+        if not self._queued_requests:
+            loop.call_soon(self._send_queued_requests, loop)
+        self._queued_requests.append(pending_request)
+        return pending_request.cancel
 
-    def schedule_completion(self, pending: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
+    def schedule_completion(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
         """Schedule the request's callback for the next event-loop iteration, and detach it from its connection."""
         self.response_count += 1
-        pending.detach()
-        asyncio.get_running_loop().call_soon(pending.finish, outcome)
+        pending_request.detach()
+        asyncio.get_running_loop().call_soon(pending_request.finish, outcome)
 
-    def _send_queued(self, loop: asyncio.AbstractEventLoop) -> None:
-        queued, self._queued = self._queued, []
-        for pending in queued:
-            if pending.on_done is not None:
-                self._send(pending, loop)
+    def _send_queued_requests(self, loop: asyncio.AbstractEventLoop) -> None:
+        queued_requests, self._queued_requests = self._queued_requests, []
+        for pending_request in queued_requests:
+            if pending_request.on_done is not None:
+                self._send(pending_request, loop)
 
-    def _send(self, pending: _PendingRequest, loop: asyncio.AbstractEventLoop) -> None:
+    def _send(self, pending_request: _PendingRequest, loop: asyncio.AbstractEventLoop) -> None:
         connection = self._pop_idle_connection(loop.time())
         if connection is not None:
-            connection.send(pending)
+            connection.send(pending_request)
         elif self._closed:
-            loop.call_soon(pending.fail, FailureKind.CONNECTION_REFUSED, "the HTTP client is closed")
-        elif len(self._open_connections) + len(self._connecting) >= self._max_connections:
+            loop.call_soon(pending_request.fail, FailureKind.CONNECTION_REFUSED, "the HTTP client is closed")
+        elif len(self._open_connections) + len(self._connecting_requests) >= self._max_connections:
             loop.call_soon(
-                pending.fail,
+                pending_request.fail,
                 FailureKind.CONNECTION_REFUSED,
                 f"all {self._max_connections} connections to the app are in use",
             )
         else:
-            self.connect(pending)
+            self.connect(pending_request)
         if (
             self.app_connection_limit is not None
-            and len(self._open_connections) + len(self._connecting) - len(self._idle_connections)
+            and len(self._open_connections) + len(self._connecting_requests) - len(self._idle_connections)
             >= self.app_connection_limit
         ):
             self._is_limit_reached = True
@@ -372,64 +376,64 @@ class Client:
     async def close(self) -> None:
         """Cancel all requests and close every connection."""
         self._closed = True
-        for pending in (*self._queued, *self._connecting):
-            pending.cancel()
+        for pending_request in (*self._queued_requests, *self._connecting_requests):
+            pending_request.cancel()
         for connection in list(self._open_connections):
             connection.cancel()
-        for timer in (self._idle_timer, self._probe_timer, self._backlog_timer):
+        for timer in (self._idle_timer, self._limit_increase_timer, self._backlog_check_timer):
             if timer is not None:
                 timer.cancel()
         await self._tasks.close()
         if self._open_connections or self._closing_connections:
-            self._all_closed.clear()
-            await self._all_closed.wait()
+            self._all_closed_event.clear()
+            await self._all_closed_event.wait()
 
-    def connect(self, pending: _PendingRequest) -> None:
+    def connect(self, pending_request: _PendingRequest) -> None:
         if self._closed:
-            pending.fail(FailureKind.CANCELLED, "the HTTP client is closed")
+            pending_request.fail(FailureKind.CANCELLED, "the HTTP client is closed")
             return
-        self._connecting.add(pending)
-        self._tasks.start(self._connect(pending), "connect to the app")
+        self._connecting_requests.add(pending_request)
+        self._tasks.start(self._connect(pending_request), "connect to the app")
 
-    def cancel_connect(self, pending: _PendingRequest) -> None:
+    def cancel_connect(self, pending_request: _PendingRequest) -> None:
         """Stop counting a request toward the connection limit, because it ended while still connecting."""
-        self._connecting.discard(pending)
+        self._connecting_requests.discard(pending_request)
 
-    async def _connect(self, pending: _PendingRequest) -> None:
+    async def _connect(self, pending_request: _PendingRequest) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 _, connection = await self._address.connect(
-                    lambda: _ClientConnection(self, self._max_response, self._max_header)
+                    lambda: _ClientConnection(self, self._max_response_bytes, self._max_header_bytes)
                 )
             if connection.is_usable:
                 self._open_connections[connection] = None
-            if pending.send_count:
+            if pending_request.send_count:
                 # A crashing process closes its sockets one at a time, so its listening socket can still be open.
                 # Sending the retry there would count as a second delivery and make the request look like the cause of
                 # the crash.
                 await connection.wait_until_accepted()
         except OSError as error:
             reason = error.strerror or error
-            pending.fail(
+            pending_request.fail(
                 FailureKind.CONNECTION_REFUSED, f"cannot connect to the app on port {self._address.port}: {reason}"
             )
             return
         finally:
-            self._connecting.discard(pending)
+            self._connecting_requests.discard(pending_request)
         if not connection.is_usable:
-            pending.fail(
+            pending_request.fail(
                 FailureKind.CONNECTION_REFUSED, "the app closed the connection immediately after it was opened"
             )
-        elif pending.on_done is None:
+        elif pending_request.on_done is None:
             connection.close()  # the request has ended, and another may have taken its slot
         else:
-            connection.send(pending)
-            if self._backlog_timer is None:
-                self._backlog_timer = asyncio.get_running_loop().call_later(
-                    BACKLOG_CHECK_SECONDS, self._check_backlog, self.response_count
+            connection.send(pending_request)
+            if self._backlog_check_timer is None:
+                self._backlog_check_timer = asyncio.get_running_loop().call_later(
+                    ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.response_count
                 )
 
-    def _check_backlog(self, response_count: int) -> None:
+    def _check_listen_backlog(self, response_count: int) -> None:
         """Check whether a connection is stuck in the app's listen backlog, and close idle connections if so.
 
         The backlog is a FIFO queue, so only the oldest unaccepted connection is checked. This takes one kernel query,
@@ -439,67 +443,79 @@ class Client:
             response_count: The value of `self.response_count` when this check was scheduled.
         """
         loop = asyncio.get_running_loop()
-        oldest = next((connection for connection in self._open_connections if not connection.is_accepted), None)
-        if oldest is None:
-            self._backlog_timer = None
-            return
-        count_at_connect, remaining = (
-            oldest.response_count_at_connect,
-            oldest.connected_at + BACKLOG_CHECK_SECONDS - loop.time(),
+        oldest_unaccepted = next(
+            (connection for connection in self._open_connections if not connection.is_accepted), None
         )
-        if remaining > _ACCEPT_POLL_SECONDS:
-            self._backlog_timer = loop.call_later(remaining, self._check_backlog, count_at_connect)
+        if oldest_unaccepted is None:
+            self._backlog_check_timer = None
             return
-        self._backlog_timer = loop.call_later(BACKLOG_CHECK_SECONDS, self._check_backlog, self.response_count)
+        count_at_connect, remaining_seconds = (
+            oldest_unaccepted.response_count_at_connect,
+            oldest_unaccepted.connected_at + ACCEPT_CHECK_DELAY_SECONDS - loop.time(),
+        )
+        if remaining_seconds > _ACCEPT_POLL_SECONDS:
+            self._backlog_check_timer = loop.call_later(remaining_seconds, self._check_listen_backlog, count_at_connect)
+            return
+        self._backlog_check_timer = loop.call_later(
+            ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.response_count
+        )
         # Distinguish a connection limit from a busy app: a busy app accepts all waiting connections right after its
         # current response, before it responds to later requests.
-        is_limited = response_count > count_at_connect or self.response_count > count_at_connect + 1
-        if self.app_connection_limit is None and is_limited and oldest is not next(iter(self._open_connections)):
-            self._record_limit(self._accepted_count)  # counted before the idle connections close
+        app_limits_connections = response_count > count_at_connect or self.response_count > count_at_connect + 1
+        if (
+            self.app_connection_limit is None
+            and app_limits_connections
+            and oldest_unaccepted is not next(iter(self._open_connections))
+        ):
+            self._record_app_connection_limit(
+                self._accepted_connection_count
+            )  # counted before the idle connections close
         self._close_idle_connections()
-        if self._sibling is not None:
-            self._sibling._close_idle_connections()
+        if self._sibling_client is not None:
+            self._sibling_client._close_idle_connections()
 
     def _close_idle_connections(self) -> None:
         """Close idle connections and temporarily shorten keep-alive, because an idle one may be blocking the app."""
         self._short_keepalive_until = asyncio.get_running_loop().time() + SHORT_KEEPALIVE_MODE_SECONDS
-        idle, self._idle_connections = self._idle_connections, []
-        for connection in idle:
+        idle_connections, self._idle_connections = self._idle_connections, []
+        for connection in idle_connections:
             connection.close()
 
     @property
-    def _accepted_count(self) -> int:
+    def _accepted_connection_count(self) -> int:
         return sum(connection.is_accepted is True for connection in self._open_connections)
 
-    def _record_limit(self, limit: int) -> None:
+    def _record_app_connection_limit(self, limit: int) -> None:
         """Record that the app serves only `limit` concurrent connections, and wait longer before trying more."""
         if limit:  # 0 means that the app is busy with another client's connection
-            self._set_limit(limit)
-        self._probe_backoff = min(2 * self._probe_backoff, MAX_LIMIT_PROBE_SECONDS)
-        self._schedule_probe(self._probe_backoff)
+            self._set_app_connection_limit(limit)
+        self._limit_increase_delay = min(2 * self._limit_increase_delay, MAX_LIMIT_INCREASE_DELAY_SECONDS)
+        self._schedule_limit_increase(self._limit_increase_delay)
 
-    def _probe_higher_limit(self) -> None:
+    def _try_raising_connection_limit(self) -> None:
         assert self.app_connection_limit is not None
-        cutoff = asyncio.get_running_loop().time() - BACKLOG_CHECK_SECONDS / 4
+        connected_before = asyncio.get_running_loop().time() - ACCEPT_CHECK_DELAY_SECONDS / 4
         if any(
-            connection.connected_at < cutoff and connection.is_accepted is False
+            connection.connected_at < connected_before and connection.is_accepted is False
             for connection in self._open_connections
         ):
-            self._record_limit(self._accepted_count)
+            self._record_app_connection_limit(self._accepted_connection_count)
         elif self._is_limit_reached:
             self._is_limit_reached = False
-            self._set_limit(2 * self.app_connection_limit)
-            self._schedule_probe(MIN_LIMIT_PROBE_SECONDS)
+            self._set_app_connection_limit(2 * self.app_connection_limit)
+            self._schedule_limit_increase(MIN_LIMIT_INCREASE_DELAY_SECONDS)
         else:
-            self._schedule_probe(self._probe_backoff)
+            self._schedule_limit_increase(self._limit_increase_delay)
 
-    def _schedule_probe(self, delay: float) -> None:
+    def _schedule_limit_increase(self, delay: float) -> None:
         if self.app_connection_limit is not None:
-            self._probe_timer = asyncio.get_running_loop().call_later(delay, self._probe_higher_limit)
+            self._limit_increase_timer = asyncio.get_running_loop().call_later(
+                delay, self._try_raising_connection_limit
+            )
 
-    def _set_limit(self, limit: int) -> None:
+    def _set_app_connection_limit(self, limit: int) -> None:
         if limit >= self._max_connections:
-            self.app_connection_limit, self._probe_backoff = None, MIN_LIMIT_PROBE_SECONDS
+            self.app_connection_limit, self._limit_increase_delay = None, MIN_LIMIT_INCREASE_DELAY_SECONDS
         else:
             self.app_connection_limit = limit
         self.on_limit_change()
@@ -515,17 +531,19 @@ class Client:
         if connection in self._idle_connections:
             self._idle_connections.remove(connection)
         if not self._open_connections and not self._closing_connections:
-            self._all_closed.set()
+            self._all_closed_event.set()
 
     def return_to_pool(self, connection: _ClientConnection, idle_seconds: float | None, now: float) -> None:
         """Pool an idle connection for the shorter of the client's and the app's keep-alive timeouts."""
         is_short_keepalive = now < self._short_keepalive_until
-        if self._closed or (is_short_keepalive and now - connection.connected_at > BACKLOG_CHECK_SECONDS):
+        if self._closed or (is_short_keepalive and now - connection.connected_at > ACCEPT_CHECK_DELAY_SECONDS):
             connection.close()
             return
         # Use only half of the app's idle timeout: its timer started earlier, and a request takes time to arrive.
         idle_timeout = self._idle_timeout if idle_seconds is None else min(self._idle_timeout, idle_seconds / 2)
-        connection.idle_until = now + (min(idle_timeout, BACKLOG_CHECK_SECONDS) if is_short_keepalive else idle_timeout)
+        connection.idle_deadline = now + (
+            min(idle_timeout, ACCEPT_CHECK_DELAY_SECONDS) if is_short_keepalive else idle_timeout
+        )
         self._idle_connections.append(connection)
         if self._idle_timer is None:
             self._close_expired_connections()
@@ -533,7 +551,7 @@ class Client:
     def _pop_idle_connection(self, now: float) -> _ClientConnection | None:
         while self._idle_connections:
             connection = self._idle_connections.pop()
-            if connection.idle_until > now and connection.is_usable:
+            if connection.idle_deadline > now and connection.is_usable:
                 return connection
             connection.close()
         return None
@@ -541,12 +559,12 @@ class Client:
     def _close_expired_connections(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
-        unexpired = [connection for connection in self._idle_connections if connection.idle_until > now]
+        unexpired_connections = [connection for connection in self._idle_connections if connection.idle_deadline > now]
         for connection in self._idle_connections:
-            if connection.idle_until <= now:
+            if connection.idle_deadline <= now:
                 connection.close()
-        self._idle_connections = unexpired
-        next_expiry = min((connection.idle_until for connection in unexpired), default=None)
+        self._idle_connections = unexpired_connections
+        next_expiry = min((connection.idle_deadline for connection in unexpired_connections), default=None)
         self._idle_timer = None if next_expiry is None else loop.call_at(next_expiry, self._close_expired_connections)
 
 
@@ -558,8 +576,8 @@ def _encode_head(request: HttpRequest) -> bytes | None:
         are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)
     ):
         return None
-    end = b"\r\n" if body is None else b"Content-Length: %d\r\n\r\n" % len(body)
-    return b"\r\n".join([b"%b %b HTTP/1.1" % (method, target), *map(b": ".join, headers), end])
+    head_terminator = b"\r\n" if body is None else b"Content-Length: %d\r\n\r\n" % len(body)
+    return b"\r\n".join([b"%b %b HTTP/1.1" % (method, target), *map(b": ".join, headers), head_terminator])
 
 
 def _uses_connection_auth(headers: Headers) -> bool:
@@ -569,8 +587,8 @@ def _uses_connection_auth(headers: Headers) -> bool:
 
 
 def _is_connection_auth_challenge(outcome: HttpResponse | RequestFailure) -> bool:
-    if not isinstance(outcome, HttpResponse) or outcome.status not in _CHALLENGE_HEADERS:
+    if not isinstance(outcome, HttpResponse) or outcome.status not in _AUTH_CHALLENGE_HEADER_BY_STATUS:
         return False
-    challenge_header = _CHALLENGE_HEADERS[outcome.status]
+    challenge_header = _AUTH_CHALLENGE_HEADER_BY_STATUS[outcome.status]
     challenges = b",".join([value for name, value in outcome.headers if name.lower() == challenge_header]).lower()
     return any(scheme in challenges for scheme in _CONNECTION_AUTH_SCHEMES)

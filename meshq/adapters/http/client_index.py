@@ -22,23 +22,23 @@ class ClientIndex(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(self._client_by_item)
 
-    def add(self, item: T, client: str) -> None:
-        self._client_by_item[item] = client
-        if client:
-            self._items_by_client.setdefault(client, {})[item] = None
+    def add(self, item: T, client_id: str) -> None:
+        self._client_by_item[item] = client_id
+        if client_id:
+            self._items_by_client.setdefault(client_id, {})[item] = None
 
     def remove(self, item: T) -> str:
         """Remove an item and return its client, or "" if the item is not present."""
-        client = self._client_by_item.pop(item, "")
-        if client:
-            items = self._items_by_client[client]
+        client_id = self._client_by_item.pop(item, "")
+        if client_id:
+            items = self._items_by_client[client_id]
             del items[item]
             if not items:
-                del self._items_by_client[client]
-        return client
+                del self._items_by_client[client_id]
+        return client_id
 
-    def get_items(self, client: str) -> Collection[T]:
-        return self._items_by_client.get(client, ())
+    def get_items(self, client_id: str) -> Collection[T]:
+        return self._items_by_client.get(client_id, ())
 
     def get_largest_group(self) -> Collection[T]:
         """Return the items of the client with the most items, oldest first."""

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 LARGE_BODY_BYTES = 256 * 1024
 """A body of this size or more needs a reservation in the server's memory budget before it is read."""
-MIN_CONTENDED_BYTES_PER_SECOND = 64 * 1024
+MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE = 64 * 1024
 """Minimum upload rate for a large body while other requests are waiting for the memory that it has reserved.
 
 A body can be slower if it still completes within `Limits.idle_timeout`. The rate applies only to untrusted clients: a
@@ -25,15 +25,15 @@ TLS_WRITE_CHUNK_BYTES = 64 * 1024
 """Chunk size for writing large responses over TLS, and the high-water mark of the TLS transport."""
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The HTTP/2 connection preface (RFC 9113 section 3.4). No HTTP/1 request starts like this."""
-LINGER_SECONDS = 30.0
-LINGER_IDLE_SECONDS = 5.0
+MAX_LINGERING_CLOSE_SECONDS = 30.0
+LINGERING_CLOSE_IDLE_SECONDS = 5.0
 """A lingering close, which discards input after the last response, ends when the client is idle for this long.
 
-It also ends after `LINGER_SECONDS` in total. The two correspond to nginx's `lingering_timeout` and `lingering_time`.
+It also ends after `MAX_LINGERING_CLOSE_SECONDS` in total. The two correspond to nginx's `lingering_timeout` and `lingering_time`.
 """
 SHUTDOWN_LINGER_SECONDS = 1.0
 """Maximum time to discard a client's input after its last response while the server is shutting down."""
-TOO_MANY_SLOW_REQUESTS = Problem(Code.UNAVAILABLE, "too many slow requests are in progress: retry later")
+SLOW_REQUESTS_PROBLEM = Problem(Code.UNAVAILABLE, "too many slow requests are in progress: retry later")
 
 
 class HttpConnection(asyncio.Protocol, ABC):
@@ -73,7 +73,9 @@ class ConnectionOwner(Protocol):
     def call_soon(self, callback: Callable[[], None]) -> None: ...
     def on_connection_made(self, connection: "Http1Connection", client: str) -> None: ...
     def on_connection_lost(self, connection: "Http1Connection | UpgradedConnection") -> None: ...
-    def on_connection_upgraded(self, connection: "Http1Connection", upgraded: UpgradedConnection) -> None: ...
+    def on_connection_upgraded(
+        self, connection: "Http1Connection", upgraded_connection: UpgradedConnection
+    ) -> None: ...
 
 
 class ClientContext(NamedTuple):
@@ -97,5 +99,8 @@ def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
     """
     limits = server.limits
     if limits.max_slow_request_bytes is None or not server.body_budget.has_waiters:
-        return limits.min_body_rate
-    return max(limits.min_body_rate, min(MIN_CONTENDED_BYTES_PER_SECOND, reserved_bytes / limits.idle_timeout))
+        return limits.min_body_bytes_per_second
+    return max(
+        limits.min_body_bytes_per_second,
+        min(MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE, reserved_bytes / limits.idle_timeout),
+    )

@@ -4,7 +4,7 @@
   that is full.
 - Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
   waits for the preceding responses.
-- One event-loop iteration handles at most about `max_pipelined` requests per connection, however many are buffered.
+- One event-loop iteration handles at most about `max_pipelined_requests` requests per connection, however many are buffered.
 - A request that is rejected during parsing is the last on its connection, because the end of its body is unknown. After
   the response, further input is discarded (a lingering close). Closing with unread data would make the kernel send a
   reset, and a client that sends its whole body before reading would lose the response.
@@ -23,11 +23,11 @@ from typing import cast
 from meshq.adapters.http.connection import (
     HTTP2_PREFACE,
     LARGE_BODY_BYTES,
-    LINGER_IDLE_SECONDS,
-    LINGER_SECONDS,
+    LINGERING_CLOSE_IDLE_SECONDS,
+    MAX_LINGERING_CLOSE_SECONDS,
     SHUTDOWN_LINGER_SECONDS,
+    SLOW_REQUESTS_PROBLEM,
     TLS_WRITE_CHUNK_BYTES,
-    TOO_MANY_SLOW_REQUESTS,
     ClientContext,
     ConnectionOwner,
     HttpConnection,
@@ -97,7 +97,7 @@ class _Http1Exchange(BaseHttpExchange):
         self._disconnect_callback = None
 
     @property
-    def is_safe(self) -> bool:
+    def has_safe_method(self) -> bool:
         return self.request.method in _SAFE_METHODS
 
     def respond(self, response: HttpResponse) -> None:
@@ -114,7 +114,7 @@ class _Http1Exchange(BaseHttpExchange):
                 self.release_request()
                 self.body_reservation = None
             self.response = response
-            connection.advance()
+            connection.advance_state_machine()
 
     def upgrade(self, protocol: str, upgraded: UpgradedConnection) -> bool:
         # HTTP/1.0 has no upgrades (RFC 9110 section 7.8).
@@ -129,7 +129,7 @@ class _Http1Exchange(BaseHttpExchange):
 class Http1Connection(HttpConnection):
     """The server side of one HTTP/1.0 or HTTP/1.1 connection.
 
-    `advance` drives the state machine; the event callbacks record their event and then call it.
+    `advance_state_machine` drives the state machine; the event callbacks record their event and then call it.
 
     Args:
         server: The server that owns the connection.
@@ -144,19 +144,19 @@ class Http1Connection(HttpConnection):
         "_awaits_memory",
         "_body_reservation",
         "_deferred_exchange",
-        "_eof",
         "_exchanges",
         "_handler",
         "_has_discarded_input",
+        "_has_received_eof",
         "_has_sent_continue",
         "_http2_factory",
         "_identify_client",
+        "_input_discarded_at",
         "_is_advancing",
-        "_last_discard_at",
+        "_last_write_progress_at",
         "_limits",
-        "_output",
-        "_peer_check_at",
-        "_phase",
+        "_next_disconnect_check_at",
+        "_output_buffers",
         "_phase_received_bytes",
         "_phase_started_at",
         "_read_paused",
@@ -164,11 +164,11 @@ class Http1Connection(HttpConnection):
         "_response_reservations",
         "_server",
         "_state",
-        "_tls_chunks",
+        "_timeout_phase",
         "_transport",
         "_unsent_bytes",
+        "_unsent_tls_chunks",
         "_write_paused",
-        "_write_progress_at",
         "client",
         "port",
         "response_budget",
@@ -190,29 +190,29 @@ class Http1Connection(HttpConnection):
         self._http2_factory = server.http2_factory  # None once the first bytes show HTTP/1
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._state = _OPEN
-        self._eof = False
+        self._has_received_eof = False
         self._write_paused = False
         self._read_paused = False
         self._is_advancing = False
         self._has_discarded_input = False
         """Whether the client sent, or may still send, input after its last request. Such input is discarded."""
-        self._last_discard_at = 0.0
+        self._input_discarded_at = 0.0
         """Event-loop time at which input after the last request was most recently discarded."""
         # Timeout tracking: the current phase, when it started, and the progress seen by the last timeout check.
-        self._phase = _IDLE
+        self._timeout_phase = _IDLE
         self._phase_started_at = 0.0
         self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
         self._unsent_bytes = 0  # smallest size of the write buffer since it filled
-        self._write_progress_at = 0.0
-        self._peer_check_at = 0.0
+        self._last_write_progress_at = 0.0
+        self._next_disconnect_check_at = 0.0
         self._reader = RequestReader(server.limits)
         self._has_sent_continue = False  # 100 Continue was sent for this request
         self._body_reservation: MemoryReservation | None = None  # for the large body that is being read
         self._awaits_memory = False
         self._exchanges: list[_Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
         self._deferred_exchange: _Http1Exchange | None = None  # parsed, but waiting for the preceding responses
-        self._output: list[bytes] = []
-        self._tls_chunks: list[memoryview] = []
+        self._output_buffers: list[bytes] = []
+        self._unsent_tls_chunks: list[memoryview] = []
         """Response chunks that have not been written to the TLS transport yet."""
         self._response_reservations: list[MemoryReservation] = []
         """Memory reservations for responses that the client may not have read yet."""
@@ -234,7 +234,7 @@ class Http1Connection(HttpConnection):
     def data_received(self, data: bytes) -> None:
         if self._state is not _OPEN:
             self._has_discarded_input = True
-            self._last_discard_at = self._server.now()
+            self._input_discarded_at = self._server.now()
             return
         self._phase_received_bytes += len(data)
         self._reader.feed(data)
@@ -247,32 +247,34 @@ class Http1Connection(HttpConnection):
             if is_http2 is not False:
                 return
             self._http2_factory = None
-        self.advance()
-        if self._phase in (_HEAD, _BODY):
+        self.advance_state_machine()
+        if self._timeout_phase in (_HEAD, _BODY):
             send_quick_ack(self._transport)
 
     @property
     def _has_negotiated_http2(self) -> bool:
-        tls = self._transport.get_extra_info("ssl_object")
-        return tls is not None and tls.selected_alpn_protocol() == "h2"
+        ssl_object = self._transport.get_extra_info("ssl_object")
+        return ssl_object is not None and ssl_object.selected_alpn_protocol() == "h2"
 
     def eof_received(self) -> bool:
-        self._eof = True
+        self._has_received_eof = True
         if self._transport.get_extra_info("sslcontext") is not None:
             return False  # TLS cannot half-close, and the event loop would warn if this returned True
-        has_pending_requests = bool(self._exchanges) or (self._reader.buffered_bytes > 0 and not self._can_read())
+        has_pending_requests = bool(self._exchanges) or (
+            self._reader.buffered_bytes > 0 and not self._can_parse_next_request()
+        )
         return self._state in (_OPEN, _LAST_REQUEST) and has_pending_requests
 
     def pause_writing(self) -> None:
         self._write_paused = True
         self._reset_write_timeout()
-        self._regulate_reading()
+        self._pause_or_resume_reading()
 
     def resume_writing(self) -> None:
         self._write_paused = False
         self._write_tls_chunks()
         self._release_sent_responses()
-        self.advance()
+        self.advance_state_machine()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._state = _CLOSED
@@ -280,49 +282,49 @@ class Http1Connection(HttpConnection):
         self._abandon_exchanges()
         self._reader.discard()
         self._body_reservation = None
-        self._tls_chunks.clear()
+        self._unsent_tls_chunks.clear()
         self._response_reservations.clear()
         self.response_budget.recipients.pop(self, None)
 
-    def advance(self) -> None:
+    def advance_state_machine(self) -> None:
         """Dispatch requests and collect responses until no more progress is possible, then write the output."""
         if self._is_advancing or self._is_closed:
             return
         self._is_advancing = True
-        has_responded = has_backlog = False
-        while not has_backlog:
+        has_responded = must_yield = False
+        while not must_yield:
             has_requests = self._read_requests()
             has_responses = self._collect_responses()
             has_responded = has_responded or has_responses
             if self._deferred_exchange is not None and not self._exchanges:
-                deferred, self._deferred_exchange = self._deferred_exchange, None
-                self._dispatch(deferred)
+                deferred_exchange, self._deferred_exchange = self._deferred_exchange, None
+                self._dispatch(deferred_exchange)
             elif not ((has_requests or has_responses) and self._reader.buffered_bytes):
                 break
-            has_backlog = len(self._output) > 2 * self._limits.max_pipelined
-        self._is_advancing = has_backlog
-        if has_backlog:  # yield to other connections first
+            must_yield = len(self._output_buffers) > 2 * self._limits.max_pipelined_requests
+        self._is_advancing = must_yield
+        if must_yield:  # yield to other connections first
             call_soon_if_open(asyncio.get_running_loop(), self._resume_advancing)
-        if self._output or self._response_reservations:
+        if self._output_buffers or self._response_reservations:
             self._write()
         if self._is_closed:  # the connection belongs to another protocol now
             return
-        if self._state is _LAST_REQUEST and not self._exchanges and not self._tls_chunks:
+        if self._state is _LAST_REQUEST and not self._exchanges and not self._unsent_tls_chunks:
             self._close_or_linger()
         elif (
-            self._eof
+            self._has_received_eof
             and not self._exchanges
-            and (self._can_read() or not self._reader.buffered_bytes)
-            and not has_backlog
+            and (self._can_parse_next_request() or not self._reader.buffered_bytes)
+            and not must_yield
         ):
             self._close()
         else:
-            self._update_phase(has_responded)
-            self._regulate_reading(has_backlog=has_backlog)
+            self._update_timeout_phase(has_responded)
+            self._pause_or_resume_reading(must_yield=must_yield)
 
     def _resume_advancing(self) -> None:
         self._is_advancing = False
-        self.advance()
+        self.advance_state_machine()
 
     @property
     def _is_closed(self) -> bool:
@@ -332,28 +334,28 @@ class Http1Connection(HttpConnection):
         """Return whether the exchange's response must wait for earlier responses or for the client to read."""
         return self._write_paused or self._exchanges[0] is not exchange
 
-    def _can_read(self) -> bool:
+    def _can_parse_next_request(self) -> bool:
         return (
             self._state is _OPEN
             and self._deferred_exchange is None
             and not self._write_paused
-            and len(self._exchanges) < self._limits.max_pipelined
+            and len(self._exchanges) < self._limits.max_pipelined_requests
         )
 
     def _read_requests(self) -> bool:
         """Parse and dispatch all requests that can start now, and return whether there were any."""
         has_requests = False
-        while self._reader.buffered_bytes and self._can_read():
+        while self._reader.buffered_bytes and self._can_parse_next_request():
             try:
-                incoming = self._reader.next_request()
+                parsed_request = self._reader.next_request()
             except MalformedRequestError as error:
                 self._reject(rejection_response(error.status, error.detail))
                 return True
-            if incoming is None:
+            if parsed_request is None:
                 break
             has_requests = True
             self._has_sent_continue = False
-            head, body = incoming
+            head, body = parsed_request
             self._on_request(head, body)
         return has_requests
 
@@ -365,7 +367,7 @@ class Http1Connection(HttpConnection):
             MemoryReservation(self._server.body_budget, size, self.client) if size >= LARGE_BODY_BYTES else None
         )
         self._body_reservation = None
-        if self._exchanges and not (exchange.is_safe and self._exchanges[-1].is_safe):
+        if self._exchanges and not (exchange.has_safe_method and self._exchanges[-1].has_safe_method):
             self._deferred_exchange = exchange
         else:
             self._dispatch(exchange)
@@ -399,12 +401,14 @@ class Http1Connection(HttpConnection):
         while self._exchanges and self._exchanges[0].response is not None:
             exchange = self._exchanges.pop(0)
             if exchange.keep_alive and not self._exchanges and self._deferred_exchange is None:
-                exchange.keep_alive = not self._server.closing and not (self._eof and not self._reader.buffered_bytes)
+                exchange.keep_alive = not self._server.closing and not (
+                    self._has_received_eof and not self._reader.buffered_bytes
+                )
             response = cast(HttpResponse, exchange.response)
             if exchange.response_reservation is not None:
                 self._response_reservations.append(exchange.response_reservation)
                 exchange.response_reservation = None
-            self._output += encode_response(
+            self._output_buffers += encode_response(
                 response, exchange.request.method, exchange.minor_version, not exchange.keep_alive
             )
             has_responses = True
@@ -416,26 +420,26 @@ class Http1Connection(HttpConnection):
         # responses.
         if not self._exchanges and not self._has_sent_continue and self._reader.awaits_continue:
             self._has_sent_continue = True
-            self._output.append(CONTINUE_RESPONSE)
+            self._output_buffers.append(CONTINUE_RESPONSE)
         return has_responses
 
     def _write(self) -> None:
-        if self._output and not self._transport.is_closing():
-            if self._tls_chunks or (
+        if self._output_buffers and not self._transport.is_closing():
+            if self._unsent_tls_chunks or (
                 self._response_reservations and self._transport.get_extra_info("sslcontext") is not None
             ):
-                for data in self._output:
+                for data in self._output_buffers:
                     part = memoryview(data)
-                    self._tls_chunks.extend(
+                    self._unsent_tls_chunks.extend(
                         part[start : start + TLS_WRITE_CHUNK_BYTES]
                         for start in range(0, len(part), TLS_WRITE_CHUNK_BYTES)
                     )
                 self._write_tls_chunks()
-            elif len(self._output) == 2 and not self._output[1]:
-                self._transport.write(self._output[0])
+            elif len(self._output_buffers) == 2 and not self._output_buffers[1]:
+                self._transport.write(self._output_buffers[0])
             else:
-                self._transport.writelines([part for part in self._output if part])
-        self._output.clear()
+                self._transport.writelines([part for part in self._output_buffers if part])
+        self._output_buffers.clear()
         if self._response_reservations:
             self._release_sent_responses()
 
@@ -448,11 +452,11 @@ class Http1Connection(HttpConnection):
         Args:
             flush_all: Ignore backpressure, because the connection is closing or switching protocols.
         """
-        while self._tls_chunks and (flush_all or not self._write_paused) and not self._transport.is_closing():
-            self._transport.write(self._tls_chunks.pop(0))
+        while self._unsent_tls_chunks and (flush_all or not self._write_paused) and not self._transport.is_closing():
+            self._transport.write(self._unsent_tls_chunks.pop(0))
 
     def _release_sent_responses(self) -> None:
-        if self._response_reservations and not self._tls_chunks and not self._transport.get_write_buffer_size():
+        if self._response_reservations and not self._unsent_tls_chunks and not self._transport.get_write_buffer_size():
             self._response_reservations.clear()
             if not self._exchanges:
                 self.response_budget.recipients.pop(self, None)
@@ -463,7 +467,7 @@ class Http1Connection(HttpConnection):
             len(self._exchanges) == 1 and self._exchanges[0] is exchange and self._deferred_exchange is None
         )
         return is_only_exchange and not (
-            self._is_closed or self._eof or self._server.closing or self._transport.is_closing()
+            self._is_closed or self._has_received_eof or self._server.closing or self._transport.is_closing()
         )
 
     def switch_protocol(self, head: bytes, upgraded: UpgradedConnection) -> None:
@@ -471,7 +475,7 @@ class Http1Connection(HttpConnection):
         self._state = _CLOSED
         transport = self._transport
         if head:
-            self._output.append(head)
+            self._output_buffers.append(head)
         self._write()  # flush earlier responses first
         self._write_tls_chunks(flush_all=True)
         remaining_data = self._reader.take_remaining_data()
@@ -486,13 +490,15 @@ class Http1Connection(HttpConnection):
         if remaining_data:
             upgraded.data_received(remaining_data)
 
-    def _regulate_reading(self, *, has_backlog: bool = False) -> None:
+    def _pause_or_resume_reading(self, *, must_yield: bool = False) -> None:
         """Pause or resume reading from the socket.
 
         Args:
-            has_backlog: Whether buffered requests are waiting for the next event-loop iteration.
+            must_yield: Whether buffered requests are waiting for the next event-loop iteration.
         """
-        is_buffer_full = has_backlog or (self._reader.buffered_bytes > READ_AHEAD_BYTES and not self._can_read())
+        is_buffer_full = must_yield or (
+            self._reader.buffered_bytes > READ_AHEAD_BYTES and not self._can_parse_next_request()
+        )
         if (is_buffer_full or self._write_paused or self._is_waiting_for_memory()) and self._state is not _LINGERING:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
@@ -528,16 +534,16 @@ class Http1Connection(HttpConnection):
 
     def _on_memory_available(self) -> None:
         self._awaits_memory = False
-        self.advance()
+        self.advance_state_machine()
 
     def _close_or_linger(self) -> None:
         """Close the connection after its last response. If more input may arrive, discard that input first."""
-        if not self._has_discarded_input or self._eof or self._transport.is_closing():
+        if not self._has_discarded_input or self._has_received_eof or self._transport.is_closing():
             self._close()
             return
         self._state = _LINGERING
-        self._phase_started_at = self._last_discard_at = self._server.now()
-        self._regulate_reading()
+        self._phase_started_at = self._input_discarded_at = self._server.now()
+        self._pause_or_resume_reading()
         half_close(self._transport)  # TLS has no half-close; there the client relies on `Connection: close`
 
     def _close(self) -> None:
@@ -554,17 +560,17 @@ class Http1Connection(HttpConnection):
         for exchange in exchanges:
             call_logging_errors(exchange.notify_disconnect)
 
-    def _update_phase(self, has_responded: bool) -> None:
+    def _update_timeout_phase(self, has_responded: bool) -> None:
         if self._exchanges:
             phase = _RESPONSE
-        elif self._reader.in_body:
+        elif self._reader.is_reading_body:
             phase = _BODY
         elif self._reader.buffered_bytes:
             phase = _HEAD
         else:
             phase = _IDLE
-        if has_responded or phase is not self._phase:
-            self._phase = phase
+        if has_responded or phase is not self._timeout_phase:
+            self._timeout_phase = phase
             self._phase_started_at = self._server.now()
             self._phase_received_bytes = 0
 
@@ -576,21 +582,21 @@ class Http1Connection(HttpConnection):
         if self._state is _CLOSED:
             self._check_write_timeout(now)
         elif self._state is _LINGERING:
-            max_linger = SHUTDOWN_LINGER_SECONDS if self._server.closing else LINGER_SECONDS
-            if elapsed >= max_linger or now - self._last_discard_at >= LINGER_IDLE_SECONDS:
+            max_linger_seconds = SHUTDOWN_LINGER_SECONDS if self._server.closing else MAX_LINGERING_CLOSE_SECONDS
+            if elapsed >= max_linger_seconds or now - self._input_discarded_at >= LINGERING_CLOSE_IDLE_SECONDS:
                 self._close()
         elif self._write_paused:
             self._check_write_timeout(now)
-        elif self._phase is _RESPONSE:
-            if self._eof and now >= self._peer_check_at:
+        elif self._timeout_phase is _RESPONSE:
+            if self._has_received_eof and now >= self._next_disconnect_check_at:
                 # Each check queries the kernel, so back off while the client remains only half-closed.
-                self._peer_check_at = now + elapsed / 2
+                self._next_disconnect_check_at = now + elapsed / 2
                 if is_peer_closed(self._transport.get_extra_info("socket")):
                     self._transport.abort()
-        elif self._phase is _BODY:
+        elif self._timeout_phase is _BODY:
             if not self._read_paused:
                 self._check_body_rate(now, elapsed)
-        elif self._phase is _HEAD:
+        elif self._timeout_phase is _HEAD:
             if elapsed >= limits.header_timeout:
                 detail = f"the request line and headers were still incomplete after {limits.header_timeout:g} s"
                 self._reject(rejection_response(408, detail))
@@ -614,30 +620,32 @@ class Http1Connection(HttpConnection):
 
     def _reset_write_timeout(self) -> None:
         self._unsent_bytes = self._transport.get_write_buffer_size()
-        self._write_progress_at = self._server.now()
+        self._last_write_progress_at = self._server.now()
 
     def _check_write_timeout(self, now: float) -> None:
         unsent_bytes = self._transport.get_write_buffer_size()
         if unsent_bytes < self._unsent_bytes:
             self._unsent_bytes = unsent_bytes
-            self._write_progress_at = now
-        elif now - self._write_progress_at >= self._limits.idle_timeout:
+            self._last_write_progress_at = now
+        elif now - self._last_write_progress_at >= self._limits.idle_timeout:
             self._transport.abort()
 
     @property
     def is_evictable(self) -> bool:
         # Evictable while waiting for a request head, and after the last response has been written.
         if self._state is _OPEN:
-            return self._phase in (_IDLE, _HEAD)
+            return self._timeout_phase in (_IDLE, _HEAD)
         return self._state is not _LAST_REQUEST
 
     def count_slow_request_bytes(self, now: float) -> int:
         is_recent = now - self._phase_started_at < 2 * self._limits.sweep_interval
         if is_recent or self._body_reservation is not None or self._state is not _OPEN:
             return 0
-        deferred = self._deferred_exchange
+        deferred_exchange = self._deferred_exchange
         deferred_bytes = (
-            0 if deferred is None or deferred.body_reservation is not None else len(deferred.request.body or b"")
+            0
+            if deferred_exchange is None or deferred_exchange.body_reservation is not None
+            else len(deferred_exchange.request.body or b"")
         )
         return self._reader.buffered_bytes + self._reader.received_body_bytes + deferred_bytes
 
@@ -648,11 +656,11 @@ class Http1Connection(HttpConnection):
             self._reject(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
 
     def reject_slow_requests(self) -> None:
-        self._reject(TOO_MANY_SLOW_REQUESTS.as_response())
+        self._reject(SLOW_REQUESTS_PROBLEM.as_response())
 
     def drain(self) -> None:
         """Close the connection if it is idle. Otherwise, it closes after its next response."""
-        if self._state is _OPEN and self._phase is _IDLE:
+        if self._state is _OPEN and self._timeout_phase is _IDLE:
             self._close()
 
     def abort(self) -> None:
@@ -662,12 +670,12 @@ class Http1Connection(HttpConnection):
     def unread_bytes(self) -> int:
         """Response bytes buffered for the client, including responses that are queued behind earlier ones."""
         queued_bytes = sum(len(exchange.response.body) for exchange in self._exchanges if exchange.response is not None)
-        return self._transport.get_write_buffer_size() + sum(map(len, self._tls_chunks)) + queued_bytes
+        return self._transport.get_write_buffer_size() + sum(map(len, self._unsent_tls_chunks)) + queued_bytes
 
     def evict(self) -> None:
         for exchange in self._exchanges:
             exchange.response_reservation = None
-        self._tls_chunks.clear()
+        self._unsent_tls_chunks.clear()
         self._response_reservations.clear()
         self._state = _CLOSED
         self.abort()

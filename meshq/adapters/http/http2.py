@@ -25,8 +25,8 @@ from h2.exceptions import ProtocolError
 
 from meshq.adapters.http.connection import (
     SHUTDOWN_LINGER_SECONDS,
+    SLOW_REQUESTS_PROBLEM,
     TLS_WRITE_CHUNK_BYTES,
-    TOO_MANY_SLOW_REQUESTS,
     ClientContext,
     ConnectionOwner,
     HttpConnection,
@@ -70,16 +70,16 @@ MAX_FRAME_BYTES = 16 * 1024
 """The DATA frame payload size that every client must accept (the default SETTINGS_MAX_FRAME_SIZE)."""
 MAX_WRITE_BUFFER_BYTES = 4 * TLS_WRITE_CHUNK_BYTES
 """Reading pauses while the transport buffers this many bytes."""
-RAPID_RESET_SECONDS = 1.0
+RAPID_RESET_WINDOW_SECONDS = 1.0
 """A client's RST_STREAM counts toward flood protection only if the stream is younger than this.
 
 Later resets can be genuine timeouts.
 """
-REFILL_PER_SWEEP, REFILL_PER_RESPONSE = 33, 2
+FLOOD_CREDIT_PER_SWEEP, FLOOD_CREDIT_PER_RESPONSE = 33, 2
 """Credit added to the allowance for useless frames (`FLOOD_BUDGET`), per timeout check and per response."""
 
-_NO_REQUEST = method_only_request(b"")
-_EMPTY = memoryview(b"")
+_PLACEHOLDER_REQUEST = method_only_request(b"")
+_EMPTY_BUFFER = memoryview(b"")
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -90,19 +90,19 @@ class _Stream(BaseHttpExchange):
     id: int
     opened_at: float
     # Values at the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.
-    checked_at: float
-    checked_received: int
-    checked_progress: int = 0
-    request: HttpRequest = _NO_REQUEST
-    rejection: HttpResponse | None = None
+    last_check_at: float
+    connection_bytes_at_check: int
+    stream_bytes_at_check: int = 0
+    request: HttpRequest = _PLACEHOLDER_REQUEST
+    rejection_response: HttpResponse | None = None
     is_receiving: bool = True  # the request is incomplete and not rejected
-    has_ended: bool = False  # the client has sent END_STREAM
-    length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
-    max_body: int = 0
+    has_end_stream: bool = False  # the client has sent END_STREAM
+    declared_length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
+    max_body_bytes: int = 0
     body: bytearray = field(default_factory=bytearray)
     body_reservation: MemoryReservation | None = None
     awaits_memory: bool = False
-    unsent: memoryview = _EMPTY  # the rest of the response body
+    unsent_body: memoryview = _EMPTY_BUFFER  # the rest of the response body
     response_reservation: MemoryReservation | None = None
     _disconnect_callback: Callable[[], object] | None = None
 
@@ -123,18 +123,18 @@ class Http2Connection(HttpConnection):
         self._server = server
         self._limits = server.limits
         self._handler = context.handler
-        self._on_lost: Callable[[UpgradedConnection], None] = noop
+        self._on_connection_lost: Callable[[UpgradedConnection], None] = noop
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._port = 0
-        self._session = Http2Session(server.limits.max_header)
+        self._session = Http2Session(server.limits.max_header_bytes)
         self._streams: dict[int, _Stream] = {}
-        self._ready: list[_Stream] = []  # to be dispatched or rejected
-        self._sending: deque[_Stream] = deque()  # streams with `unsent` bytes
-        self._received = 0  # total bytes received
+        self._ready_streams: list[_Stream] = []  # to be dispatched or rejected
+        self._sending_streams: deque[_Stream] = deque()  # streams with `unsent_body` bytes
+        self._received_bytes = 0  # total bytes received
         self._idle_since = server.now()  # when the last stream ended, or the connection was closed
         self._is_draining = False
         self._is_closed = False
-        self._is_scheduled = False  # `_process` runs in the next event-loop iteration
+        self._is_processing_scheduled = False  # `_process_frames` runs in the next event-loop iteration
         self._write_paused = False
         self._read_paused = False
 
@@ -148,36 +148,36 @@ class Http2Connection(HttpConnection):
     def data_received(self, data: bytes) -> None:
         if self._is_closed:
             return
-        self._received += len(data)
+        self._received_bytes += len(data)
         self._session.feed(data, self._server.now())
-        if not self._is_scheduled:
-            self._process()
-        self._regulate_reading()
+        if not self._is_processing_scheduled:
+            self._process_frames()
+        self._pause_or_resume_reading()
 
     def pause_writing(self) -> None:
         self._write_paused = True
 
     def resume_writing(self) -> None:
         self._write_paused = False
-        self._schedule()
+        self._schedule_processing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._release()
-        self._on_lost(self)
+        self._release_resources()
+        self._on_connection_lost(self)
 
     def on_close(self, callback: Callable[[UpgradedConnection], None]) -> None:
-        self._on_lost = callback
+        self._on_connection_lost = callback
 
-    def _schedule(self) -> None:
-        """Run `_process` in the next event-loop iteration, yielding to other connections."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._server.call_soon(self._process)
+    def _schedule_processing(self) -> None:
+        """Run `_process_frames` in the next event-loop iteration, yielding to other connections."""
+        if not self._is_processing_scheduled:
+            self._is_processing_scheduled = True
+            self._server.call_soon(self._process_frames)
 
-    def _process(self) -> None:
+    def _process_frames(self) -> None:
         """Read some frames, dispatch the complete requests, and send what flow control allows."""
-        self._is_scheduled = False
-        if not (self._is_closed or self._is_stalled):
+        self._is_processing_scheduled = False
+        if not (self._is_closed or self._is_client_stalled):
             now = self._server.now()
             try:
                 for event in self._session.read_events(now):
@@ -187,26 +187,26 @@ class Http2Connection(HttpConnection):
             except Exception as error:  # otherwise a scheduled call would leave the connection hanging
                 log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
                 self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
-            self._dispatch()
-        self._send()
-        if self._session.has_backlog and not (self._is_closed or self._is_stalled):
-            self._schedule()
-        self._regulate_reading()
+            self._dispatch_ready_streams()
+        self._send_pending_data()
+        if self._session.has_unprocessed_input and not (self._is_closed or self._is_client_stalled):
+            self._schedule_processing()
+        self._pause_or_resume_reading()
 
     @property
-    def _is_stalled(self) -> bool:
+    def _is_client_stalled(self) -> bool:
         """Whether the client has stopped reading altogether, so that the transport's write buffer is full."""
         return self._write_paused and self._transport.get_write_buffer_size() >= MAX_WRITE_BUFFER_BYTES
 
-    def _regulate_reading(self) -> None:
-        paused = not self._is_closed and (self._session.has_backlog or self._is_stalled)
-        if paused is self._read_paused or self._transport.is_closing():
+    def _pause_or_resume_reading(self) -> None:
+        should_pause = not self._is_closed and (self._session.has_unprocessed_input or self._is_client_stalled)
+        if should_pause is self._read_paused or self._transport.is_closing():
             return
-        self._read_paused = paused
-        if paused:
+        self._read_paused = should_pause
+        if should_pause:
             self._transport.pause_reading()
         else:
-            self._session.incomplete_since = self._server.now()
+            self._session.partial_frame_started_at = self._server.now()
             self._transport.resume_reading()
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -220,11 +220,11 @@ class Http2Connection(HttpConnection):
             return
         try:
             if isinstance(event, StreamReset):
-                if now - stream.opened_at < RAPID_RESET_SECONDS:
-                    self._session.charge()
-                self._abandon(stream)
+                if now - stream.opened_at < RAPID_RESET_WINDOW_SECONDS:
+                    self._session.charge_flood_budget()
+                self._abandon_stream(stream)
             elif isinstance(event, StreamEnded):
-                stream.has_ended = True
+                stream.has_end_stream = True
                 if stream.is_receiving:
                     self._on_request_end(stream)
             elif isinstance(event, DataReceived) and stream.is_receiving:
@@ -236,10 +236,10 @@ class Http2Connection(HttpConnection):
 
     def _on_request(self, event: RequestReceived, now: float) -> None:
         if self._is_draining or len(self._streams) >= MAX_STREAMS:
-            self._session.charge()
+            self._session.charge_flood_budget()
             self._session.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)  # the client may safely retry
             return
-        stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received)
+        stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received_bytes)
         try:
             head = parse_http2_headers(event.headers, event.stream_ended is None, self._limits)
         except MalformedRequestError as error:
@@ -247,73 +247,75 @@ class Http2Connection(HttpConnection):
             self._reject(stream, rejection_response(error.status, error.detail))
             return
         stream.request = HttpRequest(head.method, head.target, head.headers, None)
-        stream.length = head.length
+        stream.declared_length = head.body_length
         # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
-        stream.max_body = self._limits.max_body + 1 if head.length == CHUNKED else head.length or 0
+        stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
         if head.expects_continue:
             self._session.send_headers(stream.id, [(b":status", b"100")])
         elif head.method == b"CONNECT":  # a CONNECT client sends no data until it has a response
             stream.is_receiving = False
-            self._ready.append(stream)
+            self._ready_streams.append(stream)
 
     def _on_data(self, stream: _Stream, event: DataReceived) -> None:
         stream.body += event.data
         if len(stream.body) > self._limits.max_body:
             raise body_too_large_error(self._limits.max_body)
-        if len(stream.body) > stream.max_body:
+        if len(stream.body) > stream.max_body_bytes:
             raise MalformedRequestError(400, "the request body is longer than its Content-Length")
         if event.stream_ended is None:
-            if padding := event.flow_controlled_length - len(event.data):
-                self._session.increment_flow_control_window(padding, stream.id)
-            if stream.max_body > STREAM_WINDOW_BYTES and len(stream.body) > STREAM_WINDOW_BYTES // 2:
-                self._reserve_body(stream)
+            if padding_bytes := event.flow_controlled_length - len(event.data):
+                self._session.increment_flow_control_window(padding_bytes, stream.id)
+            if stream.max_body_bytes > STREAM_WINDOW_BYTES and len(stream.body) > STREAM_WINDOW_BYTES // 2:
+                self._reserve_body_memory(stream)
 
-    def _reserve_body(self, stream: _Stream) -> None:
+    def _reserve_body_memory(self, stream: _Stream) -> None:
         """Reserve memory for the whole request body, waiting if necessary, and then open the flow-control window."""
         if stream.body_reservation is not None or stream.awaits_memory:
             return
         body_budget = self._server.body_budget
-        if body_budget.has_capacity(stream.max_body, self.client):
-            stream.body_reservation = MemoryReservation(body_budget, stream.max_body, self.client)
-            self._session.increment_flow_control_window(stream.max_body - STREAM_WINDOW_BYTES, stream.id)
+        if body_budget.has_capacity(stream.max_body_bytes, self.client):
+            stream.body_reservation = MemoryReservation(body_budget, stream.max_body_bytes, self.client)
+            self._session.increment_flow_control_window(stream.max_body_bytes - STREAM_WINDOW_BYTES, stream.id)
         else:
             stream.awaits_memory = True
-            on_memory = partial(call_soon_if_open, asyncio.get_running_loop(), partial(self._on_memory, stream.id))
-            body_budget.call_when_available(stream.max_body, on_memory, self.client)
+            on_memory_available = partial(
+                call_soon_if_open, asyncio.get_running_loop(), partial(self._on_memory_available, stream.id)
+            )
+            body_budget.call_when_available(stream.max_body_bytes, on_memory_available, self.client)
 
-    def _on_memory(self, stream_id: int) -> None:
+    def _on_memory_available(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
         if stream is not None and stream.is_receiving:
             stream.awaits_memory = False
-            self._reserve_body(stream)
+            self._reserve_body_memory(stream)
             self._flush()
 
     def _on_request_end(self, stream: _Stream) -> None:
-        if stream.length not in (None, CHUNKED, len(stream.body)):
+        if stream.declared_length not in (None, CHUNKED, len(stream.body)):
             raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
         method, target, headers, _ = stream.request
-        body = None if stream.length is None else bytes(stream.body)
+        body = None if stream.declared_length is None else bytes(stream.body)
         stream.request = HttpRequest(method, target, join_cookie_headers(headers), body)
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
             stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)
         stream.body, stream.is_receiving = bytearray(), False
-        self._ready.append(stream)
+        self._ready_streams.append(stream)
 
     def _reject(self, stream: _Stream, response: HttpResponse) -> None:
-        stream.rejection = response
+        stream.rejection_response = response
         stream.body, stream.body_reservation, stream.is_receiving = bytearray(), None, False
-        self._ready.append(stream)
+        self._ready_streams.append(stream)
 
-    def _dispatch(self) -> None:
-        ready, self._ready = self._ready, []
-        for stream in ready:
+    def _dispatch_ready_streams(self) -> None:
+        ready_streams, self._ready_streams = self._ready_streams, []
+        for stream in ready_streams:
             if stream.id not in self._streams:
                 continue  # reset by the client
             try:
-                if stream.rejection is None:
+                if stream.rejection_response is None:
                     self._handler(stream)
                 else:
-                    stream.respond(stream.rejection)
+                    stream.respond(stream.rejection_response)
             except ProblemError as error:
                 stream.respond(error.problem.as_response())
             except Exception:
@@ -326,95 +328,101 @@ class Http2Connection(HttpConnection):
         if self._is_closed:
             return
         # A small body that can be sent immediately needs no memory reservation.
-        is_blocked = self._sending or self._write_paused
-        immediate_bytes = 0 if is_blocked else min(SMALL_BODY_BYTES, self._send_window(stream))
-        if len(response.body) > immediate_bytes:
+        is_blocked = self._sending_streams or self._write_paused
+        sendable_bytes = 0 if is_blocked else min(SMALL_BODY_BYTES, self._get_max_frame_payload(stream))
+        if len(response.body) > sendable_bytes:
             response, stream.response_reservation = self._server.response_budget.admit(stream.request, response, self)
         headers, body = _prepare_response(response, stream.request.method)
-        stream.request, stream.body_reservation = _NO_REQUEST, None  # the response may wait for a long time
+        stream.request, stream.body_reservation = _PLACEHOLDER_REQUEST, None  # the response may wait for a long time
         self._session.send_headers(stream.id, headers, end_stream=not body)
-        stream.unsent = memoryview(body)
+        stream.unsent_body = memoryview(body)
         if not body:
-            self._finish(stream)
-        elif len(body) <= immediate_bytes:
+            self._finish_stream(stream)
+        elif len(body) <= sendable_bytes:
             self._send_frame(stream, len(body))
         else:
-            self._sending.append(stream)
-        self._send()
+            self._sending_streams.append(stream)
+        self._send_pending_data()
 
-    def _send_window(self, stream: _Stream) -> int:
+    def _get_max_frame_payload(self, stream: _Stream) -> int:
         """Return the largest payload that the stream's next DATA frame may have."""
         return max(0, min(MAX_FRAME_BYTES, self._session.local_flow_control_window(stream.id)))
 
-    def _send(self) -> None:
+    def _send_pending_data(self) -> None:
         """Write the queued frames, and as much response data as flow control and the write buffer allow."""
-        blocked = frames = 0
-        while blocked < len(self._sending) and not (self._write_paused or self._is_scheduled):
-            stream = self._sending.popleft()
-            if size := self._send_window(stream):
+        blocked_stream_count = sent_frame_count = 0
+        while blocked_stream_count < len(self._sending_streams) and not (
+            self._write_paused or self._is_processing_scheduled
+        ):
+            stream = self._sending_streams.popleft()
+            if size := self._get_max_frame_payload(stream):
                 self._send_frame(stream, size)
-                blocked, frames = 0, frames + 1
-                if frames % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
+                blocked_stream_count, sent_frame_count = 0, sent_frame_count + 1
+                if sent_frame_count % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
                     self._flush()
-                if frames == MAX_FRAMES_PER_ITERATION:
-                    self._schedule()
+                if sent_frame_count == MAX_FRAMES_PER_ITERATION:
+                    self._schedule_processing()
             else:
-                blocked += 1
-            if stream.unsent:
-                self._sending.append(stream)
+                blocked_stream_count += 1
+            if stream.unsent_body:
+                self._sending_streams.append(stream)
         self._flush()
         if self._is_draining and not self._streams and not self._is_closed:
             self._close("drained")
 
     def _send_frame(self, stream: _Stream, size: int) -> None:
-        data, stream.unsent = stream.unsent[:size], stream.unsent[size:]
-        self._session.send_body(stream.id, data, end_stream=not stream.unsent)
-        if not stream.unsent:
-            self._finish(stream)
+        data, stream.unsent_body = stream.unsent_body[:size], stream.unsent_body[size:]
+        self._session.send_body(stream.id, data, end_stream=not stream.unsent_body)
+        if not stream.unsent_body:
+            self._finish_stream(stream)
 
     def _flush(self) -> None:
         output = self._session.take_output()
         if output and not (self._is_closed or self._transport.is_closing()):
             self._transport.write(output)
 
-    def _finish(self, stream: _Stream) -> None:
+    def _finish_stream(self, stream: _Stream) -> None:
         """Close a stream after the last frame of its response has been queued for writing."""
-        if stream.rejection is not None and stream.rejection.status == 400:  # malformed (RFC 9113 section 8.1.1)
+        if (
+            stream.rejection_response is not None and stream.rejection_response.status == 400
+        ):  # malformed (RFC 9113 section 8.1.1)
             self._session.send_stream_error(stream.id)
-            self._session.charge()
+            self._session.charge_flood_budget()
         else:
-            if not stream.has_ended:  # the rest of the request is not needed
+            if not stream.has_end_stream:  # the rest of the request is not needed
                 self._session.reset_stream(stream.id, ErrorCodes.NO_ERROR)
-            self._session.refill(REFILL_PER_RESPONSE)
-        self._remove(stream)
+            self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
+        self._remove_stream(stream)
 
-    def _abandon(self, stream: _Stream) -> None:
+    def _abandon_stream(self, stream: _Stream) -> None:
         """Remove a stream that was reset, and notify its handler."""
-        if stream.unsent:
-            self._sending.remove(stream)
-        self._remove(stream)
+        if stream.unsent_body:
+            self._sending_streams.remove(stream)
+        self._remove_stream(stream)
         call_logging_errors(stream.notify_disconnect)
 
-    def _remove(self, stream: _Stream) -> None:
+    def _remove_stream(self, stream: _Stream) -> None:
         del self._streams[stream.id]
-        stream.unsent, stream.response_reservation = _EMPTY, None
-        if not self._sending:
+        stream.unsent_body, stream.response_reservation = _EMPTY_BUFFER, None
+        if not self._sending_streams:
             self._server.response_budget.recipients.pop(self, None)
         self._idle_since = self._server.now()
 
     @property
     def unread_bytes(self) -> int:
-        return self._transport.get_write_buffer_size() + sum(len(stream.unsent) for stream in self._sending)
+        return self._transport.get_write_buffer_size() + sum(
+            len(stream.unsent_body) for stream in self._sending_streams
+        )
 
     def evict(self) -> None:
         """Reset the streams with unsent responses. The client's other requests continue."""
-        while self._sending:
-            self._cancel_response(self._sending[0])
-        self._send()
+        while self._sending_streams:
+            self._cancel_response(self._sending_streams[0])
+        self._send_pending_data()
 
     def _cancel_response(self, stream: _Stream) -> None:
         self._session.reset_stream(stream.id, ErrorCodes.ENHANCE_YOUR_CALM)
-        self._abandon(stream)
+        self._abandon_stream(stream)
 
     # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 
@@ -423,7 +431,7 @@ class Http2Connection(HttpConnection):
         if not (self._is_draining or self._is_closed):
             self._is_draining = True
             self._session.send_goaway(ErrorCodes.NO_ERROR)
-            self._send()
+            self._send_pending_data()
 
     def _close(self, reason: str, code: int | None = None) -> None:
         """Stop serving, and wait for the client to close the connection.
@@ -434,20 +442,20 @@ class Http2Connection(HttpConnection):
         if code is not None:
             self._session.send_goaway(code)
         self._flush()
-        self._release()
-        self._regulate_reading()
+        self._release_resources()
+        self._pause_or_resume_reading()
         half_close(self._transport)
 
-    def _release(self) -> None:
+    def _release_resources(self) -> None:
         """Free the connection's memory, and notify the handlers of its open streams."""
         self._is_closed, self._idle_since = True, self._server.now()
         streams, self._streams = self._streams, {}
-        self._ready.clear()
-        self._sending.clear()
+        self._ready_streams.clear()
+        self._sending_streams.clear()
         self._session.discard_input()
         self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
-            stream.unsent, stream.response_reservation = _EMPTY, None
+            stream.unsent_body, stream.response_reservation = _EMPTY_BUFFER, None
             call_logging_errors(stream.notify_disconnect)
 
     def abort(self) -> None:
@@ -456,14 +464,16 @@ class Http2Connection(HttpConnection):
     def check_timeouts(self, now: float) -> None:
         """Enforce the header, body, write and idle timeouts, and refill the connection's `FLOOD_BUDGET`."""
         limits, session = self._limits, self._session
-        session.refill(REFILL_PER_SWEEP)
+        session.refill_flood_budget(FLOOD_CREDIT_PER_SWEEP)
         if self._is_closed:
             if now - self._idle_since >= limits.idle_timeout:
                 self._transport.abort()  # the client is not reading the remaining output
             elif now - self._idle_since >= SHUTDOWN_LINGER_SECONDS:
                 self._transport.close()
         elif (
-            not self._read_paused and session.awaits_header and now - session.incomplete_since >= limits.header_timeout
+            not self._read_paused
+            and session.has_partial_non_data_frame
+            and now - session.partial_frame_started_at >= limits.header_timeout
         ):
             reason = f"a frame or header block was still incomplete after {limits.header_timeout:g} s"
             self._close(reason, ErrorCodes.ENHANCE_YOUR_CALM)
@@ -473,35 +483,42 @@ class Http2Connection(HttpConnection):
             for stream in list(self._streams.values()):
                 if stream.is_receiving:
                     self._check_request_rate(stream, now)
-                elif stream.unsent:
+                elif stream.unsent_body:
                     self._check_response_progress(stream, now)
-            self._dispatch()
-            self._send()
+            self._dispatch_ready_streams()
+            self._send_pending_data()
 
     def _check_request_rate(self, stream: _Stream, now: float) -> None:
-        progress, elapsed = len(stream.body) + self._session.partial_data_bytes(stream.id), now - stream.checked_at
-        is_server_busy = stream.awaits_memory or (self._session.has_backlog and self._is_scheduled)
+        progress_bytes, elapsed = (
+            len(stream.body) + self._session.count_partial_data_bytes(stream.id),
+            now - stream.last_check_at,
+        )
+        is_server_busy = stream.awaits_memory or (self._session.has_unprocessed_input and self._is_processing_scheduled)
         if not is_server_busy:
             if elapsed < self._limits.body_grace_period:
                 return
-            min_rate = get_min_body_rate(self._server, 0 if stream.body_reservation is None else stream.max_body)
-            is_slow = progress - stream.checked_progress < elapsed * min_rate
-            if is_slow and min_rate <= self._limits.min_body_rate:
+            min_rate = get_min_body_rate(self._server, 0 if stream.body_reservation is None else stream.max_body_bytes)
+            is_slow = progress_bytes - stream.stream_bytes_at_check < elapsed * min_rate
+            if is_slow and min_rate <= self._limits.min_body_bytes_per_second:
                 # Bodies on one connection share its bandwidth, so also check their combined rate.
                 body_count = sum(other.is_receiving for other in self._streams.values())
-                is_slow = self._received - stream.checked_received < elapsed * min_rate * body_count
+                is_slow = self._received_bytes - stream.connection_bytes_at_check < elapsed * min_rate * body_count
             if is_slow:
                 detail = f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
                 self._reject(stream, rejection_response(408, detail))
                 return
-        stream.checked_at, stream.checked_received, stream.checked_progress = now, self._received, progress
+        stream.last_check_at, stream.connection_bytes_at_check, stream.stream_bytes_at_check = (
+            now,
+            self._received_bytes,
+            progress_bytes,
+        )
 
     def _check_response_progress(self, stream: _Stream, now: float) -> None:
-        progress = -len(stream.unsent)
-        if progress != stream.checked_progress:
-            stream.checked_at, stream.checked_progress = now, progress
-        elif now - stream.checked_at >= self._limits.idle_timeout:
-            if self._send_window(stream):  # the client does not read the socket at all
+        progress_bytes = -len(stream.unsent_body)
+        if progress_bytes != stream.stream_bytes_at_check:
+            stream.last_check_at, stream.stream_bytes_at_check = now, progress_bytes
+        elif now - stream.last_check_at >= self._limits.idle_timeout:
+            if self._get_max_frame_payload(stream):  # the client does not read the socket at all
                 self._transport.abort()
             else:
                 self._cancel_response(stream)
@@ -511,19 +528,21 @@ class Http2Connection(HttpConnection):
         return not self._streams
 
     def count_slow_request_bytes(self, now: float) -> int:
-        cutoff = now - 2 * self._limits.sweep_interval
-        slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= cutoff)
+        slow_if_started_before = now - 2 * self._limits.sweep_interval
+        slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= slow_if_started_before)
         size = sum(len(stream.body) for stream in slow_streams if stream.body_reservation is None)
-        return size + (self._session.buffered_bytes if self._session.incomplete_since <= cutoff else 0)
+        return size + (
+            self._session.buffered_bytes if self._session.partial_frame_started_at <= slow_if_started_before else 0
+        )
 
     def reject_slow_requests(self) -> None:
         for stream in self._streams.values():
             if stream.is_receiving and stream.body_reservation is None:
-                self._reject(stream, TOO_MANY_SLOW_REQUESTS.as_response())
-        if self._ready:
-            self._dispatch()
+                self._reject(stream, SLOW_REQUESTS_PROBLEM.as_response())
+        if self._ready_streams:
+            self._dispatch_ready_streams()
         else:  # no body is slow, so the buffered bytes are an incomplete header block
-            self._close(TOO_MANY_SLOW_REQUESTS.detail, ErrorCodes.ENHANCE_YOUR_CALM)
+            self._close(SLOW_REQUESTS_PROBLEM.detail, ErrorCodes.ENHANCE_YOUR_CALM)
 
 
 def _prepare_response(response: HttpResponse, method: bytes) -> tuple[Headers, bytes]:

@@ -48,10 +48,10 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTIN
 _END_STREAM, _END_HEADERS = 0x1, 0x4
 _KNOWN_SETTINGS = frozenset(SettingCodes)
 # A header block needs at most two table size updates (RFC 7541 section 4.2). hpack would process any number.
-_MANY_TABLE_SIZE_UPDATES = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
+_TABLE_SIZE_UPDATE_FLOOD_PATTERN = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
 # h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
 # stream.
-_CONFIG = H2Configuration(
+_H2_CONFIG = H2Configuration(
     client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False, validate_outbound_headers=False
 )
 
@@ -69,7 +69,7 @@ class _RequestDecoder(Decoder):
     headers: list[HeaderTuple]
 
     def decode(self, data: bytes, raw: bool = False) -> list[HeaderTuple]:
-        if _MANY_TABLE_SIZE_UPDATES.match(data):
+        if _TABLE_SIZE_UPDATE_FLOOD_PATTERN.match(data):
             raise DenialOfServiceError("too many HPACK table size updates")
         try:
             self.headers = list(super().decode(data, raw))
@@ -103,40 +103,42 @@ class Http2Session(H2Connection):
     Use `feed`, `read_events` and `take_output` instead of `receive_data` and `data_to_send`.
 
     Args:
-        max_header: The advertised size limit for a request's headers, in bytes. Twice that size closes the connection.
+        max_header_bytes: The advertised size limit for a request's headers, in bytes. Twice that size closes the connection.
     """
 
     MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
 
     decoder: _RequestDecoder
 
-    def __init__(self, max_header: int) -> None:
-        super().__init__(_CONFIG)
-        self.encoder, self.decoder = _ResponseEncoder(), _RequestDecoder(2 * max_header)
-        limits = {SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS, SettingCodes.MAX_HEADER_LIST_SIZE: max_header}
+    def __init__(self, max_header_bytes: int) -> None:
+        super().__init__(_H2_CONFIG)
+        self.encoder, self.decoder = _ResponseEncoder(), _RequestDecoder(2 * max_header_bytes)
+        limits = {SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS, SettingCodes.MAX_HEADER_LIST_SIZE: max_header_bytes}
         self.local_settings = Settings(client=False, initial_values=limits)
         self.initiate_connection()
         # The caller rejects excess streams. h2 would close the connection, even if the client has not received the
         # limit yet.
         del self.local_settings[SettingCodes.MAX_CONCURRENT_STREAMS]
-        self._reopen_window()
-        self.has_backlog = False
+        self._replenish_connection_window()
+        self.has_unprocessed_input = False
         """Whether the input buffer may still contain complete frames that have not been processed."""
-        self.incomplete_since = 0.0
+        self.partial_frame_started_at = 0.0
         """When the first byte of the incomplete frame or header block arrived."""
         self._input = bytearray()
         self._output = b""
         self._awaits_preface = True
-        self._header_bytes = 0  # size of the incomplete header block, which h2 buffers
-        self._budget = FLOOD_BUDGET
-        self._free_updates = 0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
+        self._partial_header_block_bytes = 0  # size of the incomplete header block, which h2 buffers
+        self._remaining_flood_budget = FLOOD_BUDGET
+        self._flood_exempt_frame_count = (
+            0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
+        )
         self._last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID  # as announced in GOAWAY
 
     def feed(self, data: bytes, now: float) -> None:
         if not self.buffered_bytes:
-            self.incomplete_since = now
+            self.partial_frame_started_at = now
         self._input += data
-        self.has_backlog = True
+        self.has_unprocessed_input = True
 
     def read_events(self, now: float) -> Iterator[Event]:
         """Process up to `MAX_FRAMES_PER_ITERATION` buffered frames, and yield their events.
@@ -144,23 +146,25 @@ class Http2Session(H2Connection):
         Raises:
             ProtocolError: The client violated the protocol or a limit, and the connection must be closed.
         """
-        work = 0
-        while work < MAX_FRAMES_PER_ITERATION:
-            if self._budget < 0:
+        processing_cost = 0
+        while processing_cost < MAX_FRAMES_PER_ITERATION:
+            if self._remaining_flood_budget < 0:
                 raise DenialOfServiceError("the client sent too many frames that do not advance a request")
-            header = self._peek() if self._read_preface() else None
-            if header is not None and header[0] > self.max_inbound_frame_size:
+            frame_header = self._peek_frame_header() if self._read_preface() else None
+            if frame_header is not None and frame_header[0] > self.max_inbound_frame_size:
                 raise FrameTooLargeError(f"a frame is larger than {self.max_inbound_frame_size} bytes")
-            if header is None or len(self._input) < (size := _FRAME_HEADER.size + header[0]):
-                self.has_backlog = False
+            if frame_header is None or len(self._input) < (size := _FRAME_HEADER.size + frame_header[0]):
+                self.has_unprocessed_input = False
                 return
-            _, kind, flags, stream_id = header
+            _, frame_type, flags, stream_id = frame_header
             frame = self._input[:size]
             del self._input[:size]
-            yield from self._read_frame(frame, kind, flags, stream_id)
-            if not self._header_bytes:
-                self.incomplete_since = now
-            work += 1 + size // 128 if kind in (_HEADERS, _CONTINUATION) else 1  # HPACK decoding is slow
+            yield from self._read_frame(frame, frame_type, flags, stream_id)
+            if not self._partial_header_block_bytes:
+                self.partial_frame_started_at = now
+            processing_cost += (
+                1 + size // 128 if frame_type in (_HEADERS, _CONTINUATION) else 1
+            )  # HPACK decoding is slow
 
     def _read_preface(self) -> bool:
         """Return whether the connection preface is complete (RFC 9113 section 3.4)."""
@@ -176,37 +180,42 @@ class Http2Session(H2Connection):
             self._awaits_preface = False
         return True
 
-    def _peek(self) -> tuple[int, int, int, int] | None:
+    def _peek_frame_header(self) -> tuple[int, int, int, int] | None:
         """Return the payload length, type, flags and stream ID of the next frame, if its header has arrived."""
         if self._awaits_preface or len(self._input) < _FRAME_HEADER.size:
             return None
         length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(self._input)
         return length_and_type >> 8, length_and_type & 0xFF, flags, stream_id & self.HIGHEST_ALLOWED_STREAM_ID
 
-    def _read_frame(self, frame: bytearray, kind: int, flags: int, stream_id: int) -> Iterator[Event]:
-        size = self._header_bytes + len(frame)
-        if (kind == _CONTINUATION) != bool(self._header_bytes):
+    def _read_frame(self, frame: bytearray, frame_type: int, flags: int, stream_id: int) -> Iterator[Event]:
+        size = self._partial_header_block_bytes + len(frame)
+        if (frame_type == _CONTINUATION) != bool(self._partial_header_block_bytes):
             raise ProtocolError("a CONTINUATION frame is missing or unexpected")
-        if kind == _RST_STREAM and stream_id > self.highest_inbound_stream_id:
+        if frame_type == _RST_STREAM and stream_id > self.highest_inbound_stream_id:
             raise ProtocolError("RST_STREAM for an idle stream")
-        if kind in (_HEADERS, _CONTINUATION):
+        if frame_type in (_HEADERS, _CONTINUATION):
             if size > max(self.decoder.max_header_list_size, self.max_inbound_frame_size):
                 raise DenialOfServiceError("a header block is too large")
-            self._header_bytes = 0 if flags & _END_HEADERS else size
-        if kind == _HEADERS and not flags & _END_STREAM and stream_id in self.streams and self.streams[stream_id].open:
+            self._partial_header_block_bytes = 0 if flags & _END_HEADERS else size
+        if (
+            frame_type == _HEADERS
+            and not flags & _END_STREAM
+            and stream_id in self.streams
+            and self.streams[stream_id].open
+        ):
             # Trailers without END_STREAM are a stream error (RFC 9113 section 8.1), but h2 would close the connection.
             self.send_stream_error(stream_id)
             yield StreamReset(stream_id=stream_id, error_code=ErrorCodes.PROTOCOL_ERROR, remote_reset=False)
         # After a client's GOAWAY, h2 would send no more responses. It raises KeyError for some extension frames, such
         # as the PRIORITY_UPDATE of browsers.
-        is_ignored = kind > _CONTINUATION or (kind == _GOAWAY and not stream_id)
+        is_ignored = frame_type > _CONTINUATION or (frame_type == _GOAWAY and not stream_id)
         events = [] if is_ignored else self._pass_to_h2(frame)
-        if kind in (_WINDOW_UPDATE, _PING) and self._free_updates:
-            self._free_updates -= 1
-        elif not self._header_bytes and not (events and _is_request_event(events[0])):
-            self.charge(1 if kind == _DATA else 1 + size // 64)
-        if kind == _DATA:
-            self._reopen_window()
+        if frame_type in (_WINDOW_UPDATE, _PING) and self._flood_exempt_frame_count:
+            self._flood_exempt_frame_count -= 1
+        elif not self._partial_header_block_bytes and not (events and _is_request_event(events[0])):
+            self.charge_flood_budget(1 if frame_type == _DATA else 1 + size // 64)
+        if frame_type == _DATA:
+            self._replenish_connection_window()
         yield from events
 
     def _pass_to_h2(self, frame: bytearray) -> list[Event]:
@@ -219,43 +228,49 @@ class Http2Session(H2Connection):
         for event in events:
             if isinstance(event, RequestReceived | TrailersReceived):
                 event.headers = list(self.decoder.headers)
-                self.charge(len(event.headers) // 128)  # a header may cost the client only one byte
+                self.charge_flood_budget(len(event.headers) // 128)  # a header may cost the client only one byte
             elif isinstance(event, RemoteSettingsChanged):
                 for code in event.changed_settings.keys() - _KNOWN_SETTINGS:  # h2 would store up to 65,000 of them
                     del self.remote_settings[code]
         self.decoder.headers = []
         return events
 
-    def _reopen_window(self) -> None:
-        used = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
-        if used >= CONNECTION_WINDOW_BYTES // 4:
-            self.increment_flow_control_window(used)
+    def _replenish_connection_window(self) -> None:
+        consumed_window_bytes = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
+        if consumed_window_bytes >= CONNECTION_WINDOW_BYTES // 4:
+            self.increment_flow_control_window(consumed_window_bytes)
 
     @property
     def buffered_bytes(self) -> int:
         """Received bytes that have not produced an event yet."""
-        return len(self._input) + self._header_bytes
+        return len(self._input) + self._partial_header_block_bytes
 
     @property
-    def awaits_header(self) -> bool:
+    def has_partial_non_data_frame(self) -> bool:
         """Whether a header block or a non-DATA frame is only partly received, which blocks all further frames."""
-        header = self._peek()
-        return bool(self._header_bytes) or (bool(self._input) if header is None else header[1] != _DATA)
+        frame_header = self._peek_frame_header()
+        return bool(self._partial_header_block_bytes) or (
+            bool(self._input) if frame_header is None else frame_header[1] != _DATA
+        )
 
-    def partial_data_bytes(self, stream_id: int) -> int:
+    def count_partial_data_bytes(self, stream_id: int) -> int:
         """Return how many bytes of the stream's incomplete DATA frame have arrived, or 0 if there is none."""
-        header = self._peek()
-        return len(self._input) if header is not None and (header[1], header[3]) == (_DATA, stream_id) else 0
+        frame_header = self._peek_frame_header()
+        return (
+            len(self._input)
+            if frame_header is not None and (frame_header[1], frame_header[3]) == (_DATA, stream_id)
+            else 0
+        )
 
     def discard_input(self) -> None:
-        self._input, self._header_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
+        self._input, self._partial_header_block_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
 
-    def charge(self, frames: int = 1) -> None:
+    def charge_flood_budget(self, frame_count: int = 1) -> None:
         """Deduct useless frames from the connection's `FLOOD_BUDGET`. When it is exhausted, `read_events` raises."""
-        self._budget -= frames
+        self._remaining_flood_budget -= frame_count
 
-    def refill(self, frames: int) -> None:
-        self._budget = min(FLOOD_BUDGET, self._budget + frames)
+    def refill_flood_budget(self, frame_count: int) -> None:
+        self._remaining_flood_budget = min(FLOOD_BUDGET, self._remaining_flood_budget + frame_count)
 
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
         """Send one DATA frame.
@@ -266,7 +281,7 @@ class Http2Session(H2Connection):
         self.send_data(stream_id, data, end_stream)
         # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
         # few KiB.
-        self._free_updates += 2 * (len(data) // 1024)
+        self._flood_exempt_frame_count += 2 * (len(data) // 1024)
 
     def send_stream_error(self, stream_id: int) -> None:
         """Reset the stream with PROTOCOL_ERROR, even if a complete response has already closed it.

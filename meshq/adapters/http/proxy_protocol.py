@@ -25,19 +25,19 @@ async def read_header(sock: socket.socket) -> bytes:
     header = b""
     while (size := get_header_size(header)) is None or len(header) < size:
         await _wait_readable(sock)
-        peeked = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
-        if peeked == header:
+        peeked_bytes = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
+        if peeked_bytes == header:
             raise ConnectionResetError("the connection was closed before its PROXY header was complete")
-        header += sock.recv(min(get_header_size(peeked) or len(peeked), len(peeked)) - len(header))
+        header += sock.recv(min(get_header_size(peeked_bytes) or len(peeked_bytes), len(peeked_bytes)) - len(header))
     return header
 
 
 async def _wait_readable(sock: socket.socket) -> None:
     loop = asyncio.get_running_loop()
-    ready = loop.create_future()
-    loop.add_reader(sock, resolve_future, ready, None)
+    readable_future = loop.create_future()
+    loop.add_reader(sock, resolve_future, readable_future, None)
     try:
-        await ready
+        await readable_future
     finally:
         loop.remove_reader(sock)
 

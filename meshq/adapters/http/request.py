@@ -26,27 +26,27 @@ from meshq.core.http import (
 )
 
 CHUNKED = -1
-"""Sentinel value of `RequestHead.length` for a request with a chunked body."""
+"""Sentinel value of `RequestHead.body_length` for a request with a chunked body."""
 
 HEAD_END = b"\r\n\r\n"
 
-_REQUEST_LINE = re.compile(rb"(" + TOKEN_PATTERN + rb") (" + TARGET_CHAR_PATTERN + rb"+) HTTP/1\.([01])\r\n")
+_REQUEST_LINE_PATTERN = re.compile(rb"(" + TOKEN_PATTERN + rb") (" + TARGET_CHAR_PATTERN + rb"+) HTTP/1\.([01])\r\n")
 _PLACEHOLDER_REQUEST_LINE = b"GET / HTTP/1.1\r\n"
-_VERSION = re.compile(rb"HTTP/[0-9]\.[0-9]")
-_PORT = re.compile(rb":[0-9]+\Z")
-_ABSOLUTE_TARGET = re.compile(rb"(https?)://([^/?]+)(?:[/?].*)?", re.IGNORECASE)
+_VERSION_PATTERN = re.compile(rb"HTTP/[0-9]\.[0-9]")
+_PORT_SUFFIX_PATTERN = re.compile(rb":[0-9]+\Z")
+_ABSOLUTE_TARGET_PATTERN = re.compile(rb"(https?)://([^/?]+)(?:[/?].*)?", re.IGNORECASE)
 _PSEUDO_HEADERS = frozenset({b":method", b":scheme", b":authority", b":path"})
 # Connection-specific headers (RFC 9113 section 8.2.2).
 _CONNECTION_SPECIFIC_HEADERS = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"te", b"transfer-encoding", b"upgrade"}
 )
 _FRAMING_HEADERS = frozenset({b"host", b"content-length", b"expect"})
-_SPACES = frozenset(b" \t")
-_TARGET = re.compile(TARGET_CHAR_PATTERN + rb"+")
-_TOKEN_PATTERN = re.compile(TOKEN_PATTERN)
-_CONTENT_LENGTH = re.compile(rb"[0-9]{1,18}")
+_WHITESPACE_BYTES = frozenset(b" \t")
+_TARGET_PATTERN = re.compile(TARGET_CHAR_PATTERN + rb"+")
+_TOKEN = re.compile(TOKEN_PATTERN)
+_CONTENT_LENGTH_PATTERN = re.compile(rb"[0-9]{1,18}")
 # Bytes that are invalid regardless of what follows. A CR at the very end is allowed, because its LF may still arrive.
-INVALID_BYTE = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+INVALID_BYTE_PATTERN = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +60,13 @@ class Limits:
 
     Responses that clients have not read yet have a separate budget of the same size.
     """
-    max_header: int = 64 * 1024
+    max_header_bytes: int = 64 * 1024
     """Size limit for the request line (status 414) and, separately, for all headers and all trailers (431)."""
-    max_headers: int = 128
+    max_header_count: int = 128
     """Maximum number of headers in a request. A request with more gets a 431."""
     header_timeout: float = 10.0
     """Time allowed from the first byte of a request to the end of its head. A slower request gets a 408."""
-    min_body_rate: int = 1024
+    min_body_bytes_per_second: int = 1024
     """Minimum upload rate in bytes per second, averaged over each `body_grace_period`. A slower body gets a 408.
 
     For untrusted clients, a higher rate applies to large bodies while other uploads are waiting for memory.
@@ -86,7 +86,7 @@ class Limits:
 
     A request is slow if it has been incomplete for two sweep intervals and has no reservation in `max_buffered_bytes`.
     """
-    max_pipelined: int = 32
+    max_pipelined_requests: int = 32
     """Maximum number of requests in flight on one HTTP/1 connection. Further requests wait in the read buffer."""
     sweep_interval: float = 1.0
     """Interval between timeout checks."""
@@ -107,7 +107,7 @@ class RequestHead(NamedTuple):
     method: bytes
     target: bytes
     headers: Headers
-    length: int | None
+    body_length: int | None
     """The body size in bytes, `CHUNKED`, or None if the request declares no body."""
     minor_version: int
     """0 for HTTP/1.0, 1 for HTTP/1.1."""
@@ -124,21 +124,21 @@ class HeaderCollector(list[tuple[bytes, bytes]]):
         self.append((name, value))
 
 
-def parse_head(raw: bytes, limits: Limits) -> RequestHead:
+def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
     """Parse a complete request head, including the empty line that ends it.
 
     Raises:
         MalformedRequestError: The head is invalid or exceeds `limits`.
     """
-    line = _REQUEST_LINE.match(raw)
-    if line is None or line.end() > limits.max_header + 2:
-        _reject_request_line(raw, limits)
-    method, target, minor_digit = line.groups()
+    line_match = _REQUEST_LINE_PATTERN.match(raw_head)
+    if line_match is None or line_match.end() > limits.max_header_bytes + 2:
+        _reject_request_line(raw_head, limits)
+    method, target, minor_digit = line_match.groups()
     minor_version = minor_digit[0] - 48
     # Every header starts after a CRLF, because httptools rejects all other line breaks below.
-    lowercase_head = raw.lower()
-    _check_size(raw, lowercase_head.count(b"\r\n") - 2, line.end(), limits)
-    host = _check_host(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
+    lowercase_head = raw_head.lower()
+    _check_head_size(raw_head, lowercase_head.count(b"\r\n") - 2, line_match.end(), limits)
+    host = _validate_host_header(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
     authority = _check_target(method, target, host)
     length = _get_body_length(lowercase_head, minor_version, limits)
     collector = HeaderCollector()
@@ -147,20 +147,20 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
         parser.set_dangerous_leniencies(lenient_transfer_encoding=True)
     try:
         # httptools supports only a fixed set of methods, so give it a placeholder request line.
-        parser.feed_data(_PLACEHOLDER_REQUEST_LINE + raw[line.end() :])
+        parser.feed_data(_PLACEHOLDER_REQUEST_LINE + raw_head[line_match.end() :])
     except httptools.HttpParserUpgrade:
         pass
     except httptools.HttpParserError as error:
         raise MalformedRequestError(400, f"a header is malformed: {error}") from None
     headers: Headers = collector
-    if b" \r\n" in raw or b"\t\r\n" in raw:  # httptools does not strip trailing whitespace from values
+    if b" \r\n" in raw_head or b"\t\r\n" in raw_head:  # httptools does not strip trailing whitespace from values
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
     if authority is not None:
         headers = [(b"Host", authority), *(header for header in headers if header[0].lower() != b"host")]
     keep_alive = minor_version == 1
     if b"\r\nconnection:" in lowercase_head:
-        options = _split_comma_list(_find_header_values(lowercase_head, b"\r\nconnection:"))
-        keep_alive = b"close" not in options and (minor_version == 1 or b"keep-alive" in options)
+        connection_options = _split_comma_list(_find_header_values(lowercase_head, b"\r\nconnection:"))
+        keep_alive = b"close" not in connection_options and (minor_version == 1 or b"keep-alive" in connection_options)
     return RequestHead(
         method,
         target,
@@ -185,39 +185,43 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
     Raises:
         MalformedRequestError: The headers are invalid or exceed `limits`.
     """
-    pseudo_headers, regular_headers, framing, size = _partition_headers(headers)
+    pseudo_headers, regular_headers, framing_headers, header_bytes = _partition_headers(headers)
     method, target = pseudo_headers.get(b":method", b""), pseudo_headers.get(b":path", b"")
     scheme, authority = pseudo_headers.get(b":scheme", b"").lower(), pseudo_headers.get(b":authority")
     if method == b"CONNECT":
-        target, is_complete = authority or b"", pseudo_headers.keys() == {b":method", b":authority"}
+        target, has_required_pseudo_headers = authority or b"", pseudo_headers.keys() == {b":method", b":authority"}
     else:
-        is_complete = scheme in (b"http", b"https") and target[:1] in (b"/", b"*")
-    if not is_complete:
+        has_required_pseudo_headers = scheme in (b"http", b"https") and target[:1] in (b"/", b"*")
+    if not has_required_pseudo_headers:
         raise MalformedRequestError(400, "a request needs :method, :scheme and :path, or, for CONNECT, only :authority")
-    if len(method) + len(target) > limits.max_header:
-        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header} bytes")
-    count = len(regular_headers)
-    if count > limits.max_headers:  # browsers send each cookie as a separate header; count them as one
-        count -= max(0, sum(name == b"cookie" for name, _ in regular_headers) - 1)
-    if count > limits.max_headers or size - len(target) > limits.max_header:
+    if len(method) + len(target) > limits.max_header_bytes:
+        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header_bytes} bytes")
+    header_count = len(regular_headers)
+    if header_count > limits.max_header_count:  # browsers send each cookie as a separate header; count them as one
+        header_count -= max(0, sum(name == b"cookie" for name, _ in regular_headers) - 1)
+    if header_count > limits.max_header_count or header_bytes - len(target) > limits.max_header_bytes:
         raise MalformedRequestError(
-            431, f"the request has over {limits.max_headers} headers or over {limits.max_header} bytes of headers"
+            431,
+            f"the request has over {limits.max_header_count} headers or over {limits.max_header_bytes} bytes of headers",
         )
-    if not _TOKEN_PATTERN.fullmatch(method) or not _TARGET.fullmatch(target):
+    if not _TOKEN.fullmatch(method) or not _TARGET_PATTERN.fullmatch(target):
         raise MalformedRequestError(
             400, f"the method {_format_value(method)} or the target {_format_value(target)} is malformed"
         )
-    hosts = framing.get(b"host", [])
+    host_values = framing_headers.get(b"host", [])
     if authority is not None:
-        regular_headers, hosts = _set_host_header(authority, scheme, regular_headers, hosts), [authority.lower()]
-    _check_target(method, target, _check_host(hosts, 1))
-    length = _check_lengths(framing.get(b"content-length", []), limits)
+        regular_headers, host_values = (
+            _set_host_header(authority, scheme, regular_headers, host_values),
+            [authority.lower()],
+        )
+    _check_target(method, target, _validate_host_header(host_values, 1))
+    length = _parse_content_length(framing_headers.get(b"content-length", []), limits)
     if length and not has_body:
         raise MalformedRequestError(400, "the request has a nonzero Content-Length but no body")
     if length is None and has_body and method != b"CONNECT":
         length = CHUNKED
         regular_headers.append((b"transfer-encoding", b"chunked"))
-    expects_continue = b"expect" in framing and _check_expectations(framing[b"expect"])
+    expects_continue = b"expect" in framing_headers and _parse_expect_header(framing_headers[b"expect"])
     return RequestHead(
         method, target, regular_headers, length, 1, method != b"CONNECT", expects_continue and bool(length)
     )
@@ -235,7 +239,7 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
     """
     pseudo_headers: dict[bytes, bytes] = {}
     regular_headers: Headers = []
-    framing: dict[bytes, list[bytes]] = {}
+    framing_headers: dict[bytes, list[bytes]] = {}
     names, values = [], []
     for header in headers:
         name, value = header
@@ -251,10 +255,10 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
             raise MalformedRequestError(
                 400, f"the connection-specific header {_format_value(name)} is not allowed in HTTP/2"
             )
-        if value and (value[0] in _SPACES or value[-1] in _SPACES):
+        if value and (value[0] in _WHITESPACE_BYTES or value[-1] in _WHITESPACE_BYTES):
             raise MalformedRequestError(400, f"the header {_format_value(name)} has whitespace around its value")
         if name in _FRAMING_HEADERS:
-            framing.setdefault(name, []).append(value.lower())
+            framing_headers.setdefault(name, []).append(value.lower())
         regular_headers.append(header)
         names.append(name)
     all_names, all_values = b":".join(names), b"".join(values)
@@ -262,7 +266,7 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
         raise MalformedRequestError(400, "a header name is malformed, too long, or not lowercase")
     if has_control_chars(all_values):
         raise MalformedRequestError(400, "a header value contains a control character")
-    return pseudo_headers, regular_headers, framing, len(all_names) + len(all_values)
+    return pseudo_headers, regular_headers, framing_headers, len(all_names) + len(all_values)
 
 
 def join_cookie_headers(headers: Headers) -> Headers:
@@ -277,10 +281,10 @@ def join_cookie_headers(headers: Headers) -> Headers:
     return [*[header for header in headers if header[0] != b"cookie"], (b"cookie", b"; ".join(cookies))]
 
 
-def _set_host_header(authority: bytes, scheme: bytes, headers: Headers, hosts: list[bytes]) -> Headers:
+def _set_host_header(authority: bytes, scheme: bytes, headers: Headers, host_values: list[bytes]) -> Headers:
     """Return `headers` with Host set to `authority`. Reject the request if an existing Host header differs."""
-    if hosts:
-        if [_without_default_port(host, scheme) for host in hosts] != [
+    if host_values:
+        if [_without_default_port(host, scheme) for host in host_values] != [
             _without_default_port(authority.lower(), scheme)
         ]:
             raise MalformedRequestError(400, f"the Host header does not match :authority {_format_value(authority)}")
@@ -300,18 +304,18 @@ def check_partial_head(data: bytes, checked_bytes: int, limits: Limits) -> None:
         MalformedRequestError: Describes the earliest error in `data`, so that the status does not depend on how many
             bytes have arrived.
     """
-    if _TOKEN_PATTERN.match(data) is None:
+    if _TOKEN.match(data) is None:
         raise MalformedRequestError(400, f"a request must begin with its method, not with the byte 0x{data[0]:02x}")
-    max_line = limits.max_header + 2  # with its CRLF
-    is_line_too_long = len(data) >= max_line and data.find(b"\r\n", 0, max_line) < 0
-    end = max_line if is_line_too_long else max_line + limits.max_header
-    invalid_byte = INVALID_BYTE.search(data, max(0, checked_bytes - 1), end)
+    max_line_bytes = limits.max_header_bytes + 2  # with its CRLF
+    is_line_too_long = len(data) >= max_line_bytes and data.find(b"\r\n", 0, max_line_bytes) < 0
+    end = max_line_bytes if is_line_too_long else max_line_bytes + limits.max_header_bytes
+    invalid_byte = INVALID_BYTE_PATTERN.search(data, max(0, checked_bytes - 1), end)
     if invalid_byte is not None:
         raise MalformedRequestError(400, f"the request head contains a stray control byte 0x{invalid_byte[0][0]:02x}")
     if is_line_too_long:
-        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header} bytes")
+        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header_bytes} bytes")
     if len(data) >= end:
-        raise MalformedRequestError(431, f"the headers exceed {limits.max_header} bytes in total")
+        raise MalformedRequestError(431, f"the headers exceed {limits.max_header_bytes} bytes in total")
 
 
 def _find_header_values(lowercase_head: bytes, marker: bytes) -> list[bytes]:
@@ -330,29 +334,31 @@ def _split_comma_list(values: list[bytes]) -> list[bytes]:
     return [item.strip(b" \t") for value in values for item in value.split(b",")]
 
 
-def _check_size(raw: bytes, count: int, line_end: int, limits: Limits) -> None:
-    if count > limits.max_headers:
-        raise MalformedRequestError(431, f"the request has {count} headers, over the limit of {limits.max_headers}")
-    if len(raw) - line_end > limits.max_header:
-        raise MalformedRequestError(431, f"the headers exceed {limits.max_header} bytes in total")
-    if len(raw) > MAX_HEADER_NAME_BYTES and any(
-        header.find(b":") > MAX_HEADER_NAME_BYTES for header in raw[line_end:].split(b"\r\n")
+def _check_head_size(raw_head: bytes, header_count: int, line_end: int, limits: Limits) -> None:
+    if header_count > limits.max_header_count:
+        raise MalformedRequestError(
+            431, f"the request has {header_count} headers, over the limit of {limits.max_header_count}"
+        )
+    if len(raw_head) - line_end > limits.max_header_bytes:
+        raise MalformedRequestError(431, f"the headers exceed {limits.max_header_bytes} bytes in total")
+    if len(raw_head) > MAX_HEADER_NAME_BYTES and any(
+        header.find(b":") > MAX_HEADER_NAME_BYTES for header in raw_head[line_end:].split(b"\r\n")
     ):
         raise MalformedRequestError(431, f"a header name is longer than {MAX_HEADER_NAME_BYTES} bytes")
 
 
-def _check_host(hosts: list[bytes], minor_version: int) -> bytes | None:
-    if len(hosts) != 1:
-        if hosts:
+def _validate_host_header(host_values: list[bytes], minor_version: int) -> bytes | None:
+    if len(host_values) != 1:
+        if host_values:
             raise MalformedRequestError(400, "the request has more than one Host header")
         if minor_version:
             raise MalformedRequestError(400, "the request has no Host header")
         return None
-    if not is_valid_host(hosts[0]):
+    if not is_valid_host(host_values[0]):
         raise MalformedRequestError(
-            400, f"the Host header {_format_value(hosts[0])} is not a host name with an optional port"
+            400, f"the Host header {_format_value(host_values[0])} is not a host name with an optional port"
         )
-    return hosts[0]
+    return host_values[0]
 
 
 def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | None:
@@ -363,7 +369,7 @@ def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | N
         Otherwise None.
     """
     if method == b"CONNECT":
-        if not is_valid_host(target) or _PORT.search(target) is None:
+        if not is_valid_host(target) or _PORT_SUFFIX_PATTERN.search(target) is None:
             raise MalformedRequestError(400, f"the target of CONNECT must be host:port, not {_format_value(target)}")
         return None
     if target.startswith(b"/"):
@@ -372,10 +378,10 @@ def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | N
         if method != b"OPTIONS":
             raise MalformedRequestError(400, "the request target * is allowed only with the OPTIONS method")
         return None
-    absolute = _ABSOLUTE_TARGET.fullmatch(target)
-    if absolute is None:
+    url_match = _ABSOLUTE_TARGET_PATTERN.fullmatch(target)
+    if url_match is None:
         raise MalformedRequestError(400, f"the target {_format_value(target)} is neither a path nor an http URL")
-    scheme, authority = absolute[1].lower(), absolute[2].lower()
+    scheme, authority = url_match[1].lower(), url_match[2].lower()
     if not is_valid_host(authority):
         raise MalformedRequestError(
             400, f"the target's host {_format_value(authority)} is not a host name with an optional port"
@@ -390,24 +396,24 @@ def _without_default_port(host: bytes, scheme: bytes) -> bytes:
 
 
 def _get_body_length(lowercase_head: bytes, minor_version: int, limits: Limits) -> int | None:
-    lengths = _find_header_values(lowercase_head, b"\r\ncontent-length:")
+    length_values = _find_header_values(lowercase_head, b"\r\ncontent-length:")
     if b"\r\ntransfer-encoding:" in lowercase_head:
         # Empty list elements are ignored (RFC 9110 section 5.6.1.2). An entirely empty header is rejected, because a
         # proxy might read only that one.
         values = [value.strip(b", \t") for value in _find_header_values(lowercase_head, b"\r\ntransfer-encoding:")]
-        _check_codings(_split_comma_list(values), minor_version, bool(lengths))
+        _check_transfer_codings(_split_comma_list(values), minor_version, bool(length_values))
         return CHUNKED
-    return _check_lengths(lengths, limits)
+    return _parse_content_length(length_values, limits)
 
 
-def _check_lengths(lengths: list[bytes], limits: Limits) -> int | None:
-    if not lengths:
+def _parse_content_length(length_values: list[bytes], limits: Limits) -> int | None:
+    if not length_values:
         return None
-    if len(lengths) > 1:
+    if len(length_values) > 1:
         raise MalformedRequestError(400, "the request has more than one Content-Length header")
-    if not _CONTENT_LENGTH.fullmatch(lengths[0]):
-        raise MalformedRequestError(400, f"Content-Length {_format_value(lengths[0])} is not a number of bytes")
-    length = int(lengths[0])
+    if not _CONTENT_LENGTH_PATTERN.fullmatch(length_values[0]):
+        raise MalformedRequestError(400, f"Content-Length {_format_value(length_values[0])} is not a number of bytes")
+    length = int(length_values[0])
     if length > limits.max_body:
         raise body_too_large_error(limits.max_body)
     return length
@@ -417,28 +423,32 @@ def body_too_large_error(max_body: int) -> MalformedRequestError:
     return MalformedRequestError(413, f"the request body is over the limit of {max_body} bytes")
 
 
-def _check_codings(codings: list[bytes], minor_version: int, has_length: bool) -> None:
+def _check_transfer_codings(transfer_codings: list[bytes], minor_version: int, has_length: bool) -> None:
     if minor_version == 0:
         raise MalformedRequestError(400, "an HTTP/1.0 request may not have Transfer-Encoding")
     if has_length:
         raise MalformedRequestError(400, "a request may not have both Content-Length and Transfer-Encoding")
-    if codings == [b"chunked"]:
+    if transfer_codings == [b"chunked"]:
         return
-    if codings[-1] != b"chunked" or b"chunked" in codings[:-1]:  # the length is unknown (RFC 9112 section 6.3)
+    if (
+        transfer_codings[-1] != b"chunked" or b"chunked" in transfer_codings[:-1]
+    ):  # the length is unknown (RFC 9112 section 6.3)
         raise MalformedRequestError(400, "Transfer-Encoding must name chunked once, as the last coding")
-    for coding in codings:
-        if _TOKEN_PATTERN.fullmatch(coding) is None:
+    for coding in transfer_codings:
+        if _TOKEN.fullmatch(coding) is None:
             raise MalformedRequestError(400, f"the transfer coding {_format_value(coding)} is malformed")
-    raise MalformedRequestError(501, f"the transfer coding {_format_value(codings[0])} is not supported: use chunked")
+    raise MalformedRequestError(
+        501, f"the transfer coding {_format_value(transfer_codings[0])} is not supported: use chunked"
+    )
 
 
 def _expects_continue(lowercase_head: bytes, minor_version: int) -> bool:
     if minor_version == 0 or b"\r\nexpect:" not in lowercase_head:
         return False
-    return _check_expectations(_find_header_values(lowercase_head, b"\r\nexpect:"))
+    return _parse_expect_header(_find_header_values(lowercase_head, b"\r\nexpect:"))
 
 
-def _check_expectations(expectations: list[bytes]) -> bool:
+def _parse_expect_header(expectations: list[bytes]) -> bool:
     if any(expectation != b"100-continue" for expectation in expectations):
         raise MalformedRequestError(
             417, f"the Expect value {_format_value(expectations[0])} is not supported: use 100-continue"
@@ -446,10 +456,10 @@ def _check_expectations(expectations: list[bytes]) -> bool:
     return bool(expectations)
 
 
-def _reject_request_line(raw: bytes, limits: Limits) -> NoReturn:
-    line = raw[: raw.index(b"\r\n")]
-    if len(line) > limits.max_header:
-        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header} bytes")
+def _reject_request_line(raw_head: bytes, limits: Limits) -> NoReturn:
+    line = raw_head[: raw_head.index(b"\r\n")]
+    if len(line) > limits.max_header_bytes:
+        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header_bytes} bytes")
     parts = line.split(b" ")
     if len(parts) != 3 or not parts[1]:
         raise MalformedRequestError(
@@ -457,9 +467,9 @@ def _reject_request_line(raw: bytes, limits: Limits) -> NoReturn:
             f"the request line {_format_value(line)} is not a method, target and version separated by single spaces",
         )
     method, target, version = parts
-    if _TOKEN_PATTERN.fullmatch(method) is None:
+    if _TOKEN.fullmatch(method) is None:
         raise MalformedRequestError(400, f"the method {_format_value(method)} is malformed")
-    if _VERSION.fullmatch(version) is None:
+    if _VERSION_PATTERN.fullmatch(version) is None:
         raise MalformedRequestError(400, f"the HTTP version {_format_value(version)} is malformed: use HTTP/1.1")
     if version not in (b"HTTP/1.0", b"HTTP/1.1"):
         raise MalformedRequestError(505, f"{version.decode()} is not supported: use HTTP/1.1 or 1.0")

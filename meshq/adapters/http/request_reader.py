@@ -8,7 +8,7 @@ import re
 from meshq.adapters.http.request import (
     CHUNKED,
     HEAD_END,
-    INVALID_BYTE,
+    INVALID_BYTE_PATTERN,
     Limits,
     MalformedRequestError,
     RequestHead,
@@ -22,54 +22,58 @@ MAX_CHUNK_LINE_BYTES = 1024
 """Maximum length of a chunk-size line, including extensions. Extensions are rare, but some proxies add short ones."""
 MAX_EXTENSION_BYTES = 16 * 1024
 """Maximum total size of the chunk extensions in one body. Without it, a small body could carry unlimited data."""
-MAX_SIZE_DIGITS = 16
+MAX_CHUNK_SIZE_DIGITS = 16
 """Maximum number of hex digits in a chunk size. Additional leading zeros count toward `MAX_EXTENSION_BYTES`."""
 
-_TEXT = rb"[\t\x20-\x7e\x80-\xff]*"
+_FIELD_TEXT_PATTERN = rb"[\t\x20-\x7e\x80-\xff]*"
 _QUOTED_STRING = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*"'
-_EXTENSION = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (TOKEN_PATTERN, TOKEN_PATTERN, _QUOTED_STRING)
-_SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)(?:\r\n|((?:%b)+)\r\n)" % _EXTENSION)
-_PARTIAL_SIZE_LINE = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _TEXT + rb"\r?|[ \t]+|\r)?)?\Z")
+_CHUNK_EXTENSION_PATTERN = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (
+    TOKEN_PATTERN,
+    TOKEN_PATTERN,
+    _QUOTED_STRING,
+)
+_SIZE_LINE_PATTERN = re.compile(rb"([0-9a-fA-F]+)(?:\r\n|((?:%b)+)\r\n)" % _CHUNK_EXTENSION_PATTERN)
+_PARTIAL_SIZE_LINE_PATTERN = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _FIELD_TEXT_PATTERN + rb"\r?|[ \t]+|\r)?)?\Z")
 """Matches any prefix of a chunk-size line. Extensions are validated once the line is complete."""
-_TRAILERS = re.compile(rb"(?:" + TOKEN_PATTERN + rb":" + _TEXT + rb"\r\n)+")
-_FRAMING_TRAILER = re.compile(
+_TRAILERS_PATTERN = re.compile(rb"(?:" + TOKEN_PATTERN + rb":" + _FIELD_TEXT_PATTERN + rb"\r\n)+")
+_FORBIDDEN_TRAILER_PATTERN = re.compile(
     rb"^(?:content-length|transfer-encoding|host|connection|expect):", re.IGNORECASE | re.MULTILINE
 )
 
 
 def check_trailers(lines: bytes) -> None:
     """Raise `MalformedRequestError` if a trailer line is malformed or names a framing or routing header."""
-    if _TRAILERS.fullmatch(lines) is None or _FRAMING_TRAILER.search(lines):
+    if _TRAILERS_PATTERN.fullmatch(lines) is None or _FORBIDDEN_TRAILER_PATTERN.search(lines):
         raise MalformedRequestError(400, "a trailer is malformed, or is a header that is not allowed in trailers")
 
 
-class ChunkedBody:
+class ChunkedBodyDecoder:
     """Incrementally decodes the chunked body of a request or response.
 
     Call `feed` until `done` is set. Trailers are validated and discarded.
 
     Args:
         max_body: Maximum size of the decoded body, in bytes.
-        max_trailers: Maximum total size of the trailers, in bytes.
+        max_trailer_bytes: Maximum total size of the trailers, in bytes.
     """
 
     __slots__ = (
         "_checked_trailer_bytes",
-        "_chunk_remaining",
         "_extension_bytes",
         "_in_trailers",
         "_max_body",
-        "_max_trailers",
+        "_max_trailer_bytes",
+        "_remaining_chunk_bytes",
         "body",
         "done",
     )
 
-    def __init__(self, max_body: int, max_trailers: int) -> None:
+    def __init__(self, max_body: int, max_trailer_bytes: int) -> None:
         self.body = bytearray()
         self.done = False
         self._max_body = max_body
-        self._max_trailers = max_trailers
-        self._chunk_remaining: int | None = None  # unread bytes of the current chunk; None between chunks
+        self._max_trailer_bytes = max_trailer_bytes
+        self._remaining_chunk_bytes: int | None = None  # unread bytes of the current chunk; None between chunks
         self._in_trailers = False
         self._extension_bytes = 0
         self._checked_trailer_bytes = 0  # bytes of trailers that were already checked
@@ -77,7 +81,7 @@ class ChunkedBody:
     @property
     def has_started(self) -> bool:
         """Whether the first chunk-size line has been read."""
-        return self._chunk_remaining is not None or self._in_trailers or bool(self.body)
+        return self._remaining_chunk_bytes is not None or self._in_trailers or bool(self.body)
 
     def feed(self, data: bytes, position: int) -> int:
         """Decode as much of `data[position:]` as possible.
@@ -89,16 +93,16 @@ class ChunkedBody:
         Raises:
             MalformedRequestError: The encoding is invalid, or a limit is exceeded.
         """
-        size, self._chunk_remaining = self._chunk_remaining, None
+        size, self._remaining_chunk_bytes = self._remaining_chunk_bytes, None
         while not self._in_trailers:
             if size is None:
-                line = _SIZE_LINE.match(data, position, position + MAX_CHUNK_LINE_BYTES)
+                line = _SIZE_LINE_PATTERN.match(data, position, position + MAX_CHUNK_LINE_BYTES)
                 if line is None:
                     _check_partial_size_line(data, position)
                     return position
                 digits, extensions = line.groups()
                 size, position = int(digits, 16), line.end()
-                if extensions or len(digits) > MAX_SIZE_DIGITS:
+                if extensions or len(digits) > MAX_CHUNK_SIZE_DIGITS:
                     self._check_long_size_line(digits, extensions or b"")
                 if not size:
                     self._in_trailers = True
@@ -110,8 +114,8 @@ class ChunkedBody:
             if (terminator := data[end : end + 2]) != b"\r\n":
                 if terminator not in (b"", b"\r"):
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
-                self._chunk_remaining = max(0, end - len(data))
-                return end - self._chunk_remaining
+                self._remaining_chunk_bytes = max(0, end - len(data))
+                return end - self._remaining_chunk_bytes
             size, position = None, end + 2
         if data[position : position + 2] == b"\r\n":
             self.done = True
@@ -119,22 +123,22 @@ class ChunkedBody:
         return self._feed_trailers(data, position)
 
     def _check_long_size_line(self, digits: bytes, extensions: bytes) -> None:
-        padding = digits[:-MAX_SIZE_DIGITS]
-        if padding.strip(b"0"):
+        leading_digits = digits[:-MAX_CHUNK_SIZE_DIGITS]
+        if leading_digits.strip(b"0"):
             raise MalformedRequestError(400, "a chunk size does not fit into 64 bits")
-        self._extension_bytes += len(padding) + len(extensions)
+        self._extension_bytes += len(leading_digits) + len(extensions)
         if self._extension_bytes > MAX_EXTENSION_BYTES:
             raise MalformedRequestError(400, f"the chunk extensions exceed {MAX_EXTENSION_BYTES} bytes in total")
 
     def _feed_trailers(self, data: bytes, position: int) -> int:
         # Bytes beyond the limit are ignored, so that the status does not depend on whether they have arrived.
-        limit = position + self._max_trailers + 2
-        end = data.find(b"\r\n\r\n", position + max(0, self._checked_trailer_bytes - 3), limit)
+        max_position = position + self._max_trailer_bytes + 2
+        end = data.find(b"\r\n\r\n", position + max(0, self._checked_trailer_bytes - 3), max_position)
         if end < 0:
-            if INVALID_BYTE.search(data, position + max(0, self._checked_trailer_bytes - 1), limit):
+            if INVALID_BYTE_PATTERN.search(data, position + max(0, self._checked_trailer_bytes - 1), max_position):
                 raise MalformedRequestError(400, "a trailer is malformed")
-            if len(data) >= limit:
-                raise MalformedRequestError(431, f"the trailers are over {self._max_trailers} bytes")
+            if len(data) >= max_position:
+                raise MalformedRequestError(431, f"the trailers are over {self._max_trailer_bytes} bytes")
             self._checked_trailer_bytes = len(data) - position
             return position
         check_trailers(data[position : end + 2])
@@ -144,7 +148,7 @@ class ChunkedBody:
 
 def _check_partial_size_line(data: bytes, position: int) -> None:
     """Raise `MalformedRequestError` unless `data[position:]` can still become a valid chunk-size line."""
-    if len(data) - position >= MAX_CHUNK_LINE_BYTES or _PARTIAL_SIZE_LINE.match(data, position) is None:
+    if len(data) - position >= MAX_CHUNK_LINE_BYTES or _PARTIAL_SIZE_LINE_PATTERN.match(data, position) is None:
         raise MalformedRequestError(
             400,
             "a chunk must begin with a hexadecimal size, optional extensions (;name=value) and CRLF, "
@@ -158,7 +162,7 @@ class RequestReader:
     __slots__ = (
         "_body",
         "_checked_bytes",
-        "_chunked",
+        "_chunked_decoder",
         "_data",
         "_has_skipped_blank_line",
         "_head",
@@ -174,7 +178,7 @@ class RequestReader:
         self._has_skipped_blank_line = False
         self._head: RequestHead | None = None
         self._body = bytearray()
-        self._chunked: ChunkedBody | None = None
+        self._chunked_decoder: ChunkedBodyDecoder | None = None
 
     def feed(self, data: bytes) -> None:
         if self._position < len(self._data):
@@ -188,7 +192,7 @@ class RequestReader:
         return len(self._data) - self._position
 
     @property
-    def in_body(self) -> bool:
+    def is_reading_body(self) -> bool:
         """Whether a head has been parsed and its body is still incomplete."""
         return self._head is not None
 
@@ -197,19 +201,23 @@ class RequestReader:
         """The maximum possible size of the body being read, or 0 if there is none."""
         if self._head is None:
             return 0
-        return self._limits.max_body if self._chunked is not None else self._head.length or 0
+        return self._limits.max_body if self._chunked_decoder is not None else self._head.body_length or 0
 
     @property
     def received_body_bytes(self) -> int:
         """The number of body bytes received so far for the current request."""
-        return len(self._body if self._chunked is None else self._chunked.body)
+        return len(self._body if self._chunked_decoder is None else self._chunked_decoder.body)
 
     @property
     def awaits_continue(self) -> bool:
         """Whether the client is waiting for 100 Continue before it sends the body."""
         if self._head is None or not self._head.expects_continue:
             return False
-        return not (self.buffered_bytes or self._body or (self._chunked is not None and self._chunked.has_started))
+        return not (
+            self.buffered_bytes
+            or self._body
+            or (self._chunked_decoder is not None and self._chunked_decoder.has_started)
+        )
 
     def next_request(self) -> tuple[RequestHead, bytes | None] | None:
         """Return the head and body of the next request, or None if more bytes are needed.
@@ -227,16 +235,16 @@ class RequestReader:
             head = self._read_head()
             if head is None:
                 return None
-            if not head.length:
-                return self._finish_request(head, None if head.length is None else b"")
+            if not head.body_length:
+                return self._finish_request(head, None if head.body_length is None else b"")
             self._head = head
-            if head.length == CHUNKED:
-                self._chunked = ChunkedBody(self._limits.max_body, self._limits.max_header)
-        if self._chunked is None:
+            if head.body_length == CHUNKED:
+                self._chunked_decoder = ChunkedBodyDecoder(self._limits.max_body, self._limits.max_header_bytes)
+        if self._chunked_decoder is None:
             body = self._read_fixed_length_body(self._head)
         else:
-            self._position = self._chunked.feed(self._data, self._position)
-            body = bytes(self._chunked.body) if self._chunked.done else None
+            self._position = self._chunked_decoder.feed(self._data, self._position)
+            body = bytes(self._chunked_decoder.body) if self._chunked_decoder.done else None
         if body is None:
             return None
         return self._finish_request(self._head, body)
@@ -256,17 +264,17 @@ class RequestReader:
 
     def discard(self) -> int:
         """Discard any partial request and all unparsed bytes, and return the number of unparsed bytes."""
-        count = self.buffered_bytes
+        discarded_bytes = self.buffered_bytes
         self._data = b""
         self._position = 0
         self._body = bytearray()
-        self._head = self._chunked = None
-        return count
+        self._head = self._chunked_decoder = None
+        return discarded_bytes
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
             self._data, self._position = b"", 0  # otherwise the buffer would retain a second copy of the request
-        self._head = self._chunked = None
+        self._head = self._chunked_decoder = None
         self._has_skipped_blank_line = False
         return head, body
 
@@ -281,24 +289,24 @@ class RequestReader:
             return None
         self._position = end + len(HEAD_END)
         self._checked_bytes = 0
-        raw = self._data[start : self._position]
+        raw_head = self._data[start : self._position]
         try:
-            return parse_head(raw, self._limits)
+            return parse_head(raw_head, self._limits)
         except MalformedRequestError:
             # Prefer the error that would have been raised if the head had arrived in pieces.
-            check_partial_head(raw[:-1], 0, self._limits)
+            check_partial_head(raw_head[:-1], 0, self._limits)
             raise
 
     def _read_fixed_length_body(self, head: RequestHead) -> bytes | None:
         start = self._position
-        end = start + (head.length or 0) - len(self._body)
+        end = start + (head.body_length or 0) - len(self._body)
         if not self._body and end <= len(self._data):
             self._position = end
             return self._data[start:end]
         chunk = self._data[start:end]
         self._body += chunk
         self._position += len(chunk)
-        if len(self._body) < (head.length or 0):
+        if len(self._body) < (head.body_length or 0):
             return None
         body = bytes(self._body)
         self._body = bytearray()

@@ -11,7 +11,7 @@ import re
 import httptools
 
 from meshq.adapters.http.request import HeaderCollector, MalformedRequestError
-from meshq.adapters.http.request_reader import ChunkedBody
+from meshq.adapters.http.request_reader import ChunkedBodyDecoder
 from meshq.adapters.http.response import FRAMING_HEADERS
 from meshq.core.http import (
     MAX_HEADER_NAME_BYTES,
@@ -23,10 +23,10 @@ from meshq.core.http import (
 
 MAX_HEADERS = 256
 _CONTENT_HEADERS = frozenset({b"content-type", b"content-encoding", b"content-digest"})
-_DUPLICATE_CONTENT_LENGTH = re.compile(
+_DUPLICATE_CONTENT_LENGTH_PATTERN = re.compile(
     rb"(?is)(\ncontent-length:[ \t]*(\d+)[ \t]*\r?\n(?:.*?\n)??)content-length:[ \t]*\2[ \t]*\r?\n"
 )
-_HEAD_END = re.compile(rb"\n\r?\n")
+_HEAD_END_PATTERN = re.compile(rb"\n\r?\n")
 
 
 class ResponseReader:
@@ -46,10 +46,10 @@ class ResponseReader:
         self.headers_complete = False
         self.is_reusable = False
         """Whether the connection can carry another request."""
-        self.idle_seconds: float | None = None
+        self.keep_alive_timeout: float | None = None
         """The idle timeout from the app's Keep-Alive header, or None if it sent none."""
         self._max_body = max_body
-        self._max_header = max_header
+        self._max_header_bytes = max_header
         self._is_head_request = False
         self._remaining_header_bytes = max_header
         self._clear()
@@ -57,9 +57,9 @@ class ResponseReader:
     def start_response(self, method: bytes) -> None:
         """Prepare for the response to a request with this method."""
         self.has_started = self.headers_complete = self.is_reusable = False
-        self.idle_seconds = None
+        self.keep_alive_timeout = None
         self._is_head_request = method == b"HEAD"
-        self._remaining_header_bytes = self._max_header
+        self._remaining_header_bytes = self._max_header_bytes
 
     def take_outcome(self) -> HttpResponse | RequestFailure | None:
         """Return the outcome and reset the reader, so that an idle connection does not retain a response."""
@@ -70,50 +70,50 @@ class ResponseReader:
     def _clear(self) -> None:
         self.status = 0
         """The response's status code, or 0 until its headers are complete."""
-        self._unparsed = b""
+        self._unparsed_data = b""
         self._headers: Headers = []
         self._keep_alive = False
-        self._length: int | None = None
+        self._content_length: int | None = None
         """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
-        self._chunked: ChunkedBody | None = None
+        self._chunked_decoder: ChunkedBodyDecoder | None = None
         self._body = bytearray()
 
     def feed(self, data: bytes) -> None:
         self.has_started = True
-        searched = 0
-        if self._unparsed:
-            searched = max(0, len(self._unparsed) - 2)
-            data, self._unparsed = self._unparsed + data, b""
+        search_start = 0
+        if self._unparsed_data:
+            search_start = max(0, len(self._unparsed_data) - 2)
+            data, self._unparsed_data = self._unparsed_data + data, b""
         while not self.headers_complete:
             data = data.lstrip(b"\r\n")  # some apps send a line break after the previous body
             if not b"HTTP/".startswith(data[:5]):
                 self._fail("the app's response is not HTTP: it does not begin with a status line")
                 return
-            match = _HEAD_END.search(data, searched, self._remaining_header_bytes)
+            match = _HEAD_END_PATTERN.search(data, search_start, self._remaining_header_bytes)
             if match is None:
                 if len(data) >= self._remaining_header_bytes:
                     self._fail_head_too_large()
-                self._unparsed = data
+                self._unparsed_data = data
                 return
             end = match.end()
             self._remaining_header_bytes -= end
             self._read_head(data[:end])
             if self.outcome is not None:
                 return
-            data, searched = data[end:], 0
-        if self._chunked is not None:
-            self._read_chunks(self._chunked, data)
-        elif self._length is None:
+            data, search_start = data[end:], 0
+        if self._chunked_decoder is not None:
+            self._read_chunks(self._chunked_decoder, data)
+        elif self._content_length is None:
             self._body += data
             if len(self._body) > self._max_body:
                 self._fail_too_large()
-        elif len(data) == self._length and not self._body:
+        elif len(data) == self._content_length and not self._body:
             self._complete(data, self._keep_alive)
         else:
             self._body += data
-            if (surplus := len(self._body) - self._length) >= 0:
-                del self._body[self._length :]
-                self._complete(bytes(self._body), self._keep_alive and not surplus)
+            if (surplus_bytes := len(self._body) - self._content_length) >= 0:
+                del self._body[self._content_length :]
+                self._complete(bytes(self._body), self._keep_alive and not surplus_bytes)
 
     def on_eof(self) -> None:
         """Handle EOF from the app. It completes a response without a declared length, and fails any other response."""
@@ -122,7 +122,7 @@ class ResponseReader:
             return
         if not self.headers_complete:
             self._fail("the app closed the connection without a response")
-        elif self._length is None and self._chunked is None:
+        elif self._content_length is None and self._chunked_decoder is None:
             self._complete(bytes(self._body), False)
         else:
             self._fail("the app closed the connection in the middle of its response")
@@ -147,11 +147,11 @@ class ResponseReader:
             pass
         except httptools.HttpParserError as error:
             # An identical Content-Length can be repeated (RFC 9110 section 8.6).
-            deduplicated = _DUPLICATE_CONTENT_LENGTH.sub(rb"\1", head)
-            if deduplicated == head:
+            deduplicated_head = _DUPLICATE_CONTENT_LENGTH_PATTERN.sub(rb"\1", head)
+            if deduplicated_head == head:
                 self._fail(f"the app's response is not HTTP: {error}")
             else:
-                self._read_head(deduplicated)
+                self._read_head(deduplicated_head)
             return
         status = parser.get_status_code()
         if len(headers) > MAX_HEADERS or (
@@ -168,7 +168,7 @@ class ResponseReader:
         """Keep the end-to-end headers, and choose the framing of the body (RFC 9112 section 6.3)."""
         length: int | None = None
         codings: list[bytes] = []
-        options: list[bytes] = []
+        connection_options: list[bytes] = []
         for name, value in headers:
             lowercase_name, value = name.lower(), value.rstrip(b" \t")
             if lowercase_name not in FRAMING_HEADERS:
@@ -180,20 +180,20 @@ class ResponseReader:
             elif lowercase_name == b"transfer-encoding":
                 codings.append(value.lower().strip(b", \t"))
             elif lowercase_name == b"connection":
-                options += [option.strip(b" \t") for option in value.lower().split(b",")]
+                connection_options += [option.strip(b" \t") for option in value.lower().split(b",")]
             else:
-                self.idle_seconds = _parse_keep_alive_timeout(value)
-        if options and (hop_by_hop := set(options) - {b"close", b"keep-alive"}):
-            self._headers = [header for header in self._headers if header[0].lower() not in hop_by_hop]
-        self._keep_alive = b"close" not in options and (is_http11 or b"keep-alive" in options)
+                self.keep_alive_timeout = _parse_keep_alive_timeout(value)
+        if connection_options and (hop_by_hop_names := set(connection_options) - {b"close", b"keep-alive"}):
+            self._headers = [header for header in self._headers if header[0].lower() not in hop_by_hop_names]
+        self._keep_alive = b"close" not in connection_options and (is_http11 or b"keep-alive" in connection_options)
         if self._is_head_request or self.status in (204, 304):
-            self._length = 0
+            self._content_length = 0
             # Some apps send a body anyway, or fail while trying and close the connection (FastAPI's JSONResponse with
             # 204). That happens slightly later, when the next request could already be in flight, so reuse the
             # connection only after an explicit `Content-Length: 0`.
             self._keep_alive &= length == 0 and not codings
         elif codings == [b"chunked"]:
-            self._chunked = ChunkedBody(self._max_body, self._remaining_header_bytes)
+            self._chunked_decoder = ChunkedBodyDecoder(self._max_body, self._remaining_header_bytes)
             # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
             # connection.
             self._keep_alive &= length is None and is_http11
@@ -203,21 +203,21 @@ class ResponseReader:
         elif length is not None and length > self._max_body:
             self._fail_too_large()
         else:
-            self._length = length
+            self._content_length = length
 
-    def _read_chunks(self, chunked: ChunkedBody, data: bytes) -> None:
+    def _read_chunks(self, chunked_decoder: ChunkedBodyDecoder, data: bytes) -> None:
         try:
-            remaining = data[chunked.feed(data, 0) :]
+            remaining_data = data[chunked_decoder.feed(data, 0) :]
         except MalformedRequestError as error:
             if error.status == 413:
                 self._fail_too_large()
             else:
                 self._fail(f"the app's chunked response is invalid: {error.detail}")
             return
-        if chunked.done:
-            self._complete(bytes(chunked.body), self._keep_alive and not remaining)
+        if chunked_decoder.done:
+            self._complete(bytes(chunked_decoder.body), self._keep_alive and not remaining_data)
         else:
-            self._unparsed = remaining
+            self._unparsed_data = remaining_data
 
     def _complete(self, body: bytes, is_reusable: bool) -> None:
         self.outcome = HttpResponse(self.status, self._headers, body)
@@ -231,8 +231,8 @@ class ResponseReader:
         self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
 
     def _fail_head_too_large(self) -> None:
-        limits = f"{self._max_header} bytes, {MAX_HEADERS} headers, {MAX_HEADER_NAME_BYTES} bytes per name"
-        self._fail(f"the app's response headers exceed a limit ({limits})")
+        limits_text = f"{self._max_header_bytes} bytes, {MAX_HEADERS} headers, {MAX_HEADER_NAME_BYTES} bytes per name"
+        self._fail(f"the app's response headers exceed a limit ({limits_text})")
 
 
 def _parse_keep_alive_timeout(header_value: bytes) -> float | None:

@@ -34,7 +34,7 @@ MAX_PENDING_HANDSHAKES = 512
 GUARANTEED_CONNECTIONS_PER_CLIENT = 100
 """The server never evicts a busy connection of a client that has at most this many connections."""
 
-IdentifyClient = Callable[[asyncio.Transport, str | None], ClientContext]
+ClientIdentifier = Callable[[asyncio.Transport, str | None], ClientContext]
 """Identifies a new connection's client from its transport and its PROXY header address (None if absent)."""
 
 
@@ -87,9 +87,9 @@ class Server:
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
         self._connections: dict[ManagedConnection | UpgradedConnection, None] = {}
         tracker = tracker or ConnectionTracker()
-        self._shared_connections, self._handshakes = tracker.connections, tracker.handshakes
+        self._shared_connections, self._pending_handshakes = tracker.connections, tracker.handshakes
         self._sweep_timer: asyncio.TimerHandle | None = None
-        self._all_closed = asyncio.Event()
+        self._all_closed_event = asyncio.Event()
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: ssl.SSLContext | None = None) -> int:
         """Start serving `handler` on an address, over HTTPS if `tls` is given, and return the bound port."""
@@ -100,7 +100,7 @@ class Server:
         self,
         host: str,
         port: int,
-        identify_client: IdentifyClient,
+        identify_client: ClientIdentifier,
         tls: Callable[[], ssl.SSLContext] | None = None,
         *,
         proxy_protocol: bool = False,
@@ -129,7 +129,9 @@ class Server:
         The protocol must call `on_connection_made` and `on_connection_lost`.
         """
         if tls is not None or proxy_protocol:
-            acceptor = Acceptor(host, port, protocol_factory, self._handshakes, tls=tls, proxy_protocol=proxy_protocol)
+            acceptor = Acceptor(
+                host, port, protocol_factory, self._pending_handshakes, tls=tls, proxy_protocol=proxy_protocol
+            )
             self._acceptors.append(acceptor)
             return acceptor.port
         loop = asyncio.get_running_loop()
@@ -172,8 +174,8 @@ class Server:
             self._sweep_timer = None
 
     async def _wait_all_closed(self, timeout: float) -> bool:
-        self._all_closed.clear()
-        return not self._connections or await wait_for_event(self._all_closed, timeout)
+        self._all_closed_event.clear()
+        return not self._connections or await wait_for_event(self._all_closed_event, timeout)
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -198,7 +200,7 @@ class Server:
         if is_full:
             connection.reject_over_limit(self._max_connections)
 
-    def _evict_connections(self, client: str) -> bool:
+    def _evict_connections(self, client_id: str) -> bool:
         """Close old connections to admit a new one for `client`, and return whether that succeeded.
 
         The candidates are, in order:
@@ -210,36 +212,36 @@ class Server:
 
         No client can therefore lock others out by opening many connections or keeping them busy.
         """
-        excess = len(self._shared_connections) - self._max_connections + 1
-        client_connections, largest_group = (
-            self._shared_connections.get_items(client),
+        excess_count = len(self._shared_connections) - self._max_connections + 1
+        client_connections, top_client_connections = (
+            self._shared_connections.get_items(client_id),
             self._shared_connections.get_largest_group(),
         )
-        evicted = list(islice(_filter_evictable(largest_group), excess))
-        if len(evicted) < excess and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
-            evicted = list(islice(_filter_evictable(self._shared_connections), excess))
-        if len(evicted) < excess and len(largest_group) > max(
+        connections_to_evict = list(islice(_filter_evictable(top_client_connections), excess_count))
+        if len(connections_to_evict) < excess_count and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
+            connections_to_evict = list(islice(_filter_evictable(self._shared_connections), excess_count))
+        if len(connections_to_evict) < excess_count and len(top_client_connections) > max(
             GUARANTEED_CONNECTIONS_PER_CLIENT, 2 * len(client_connections)
         ):
-            evicted = list(islice(largest_group, excess))
-        if len(evicted) < excess:
+            connections_to_evict = list(islice(top_client_connections, excess_count))
+        if len(connections_to_evict) < excess_count:
             return False
-        for connection in evicted:
+        for connection in connections_to_evict:
             self._shared_connections.remove(connection)
             connection.abort()
         return True
 
-    def on_connection_upgraded(self, connection: Http1Connection, upgraded: UpgradedConnection) -> None:
+    def on_connection_upgraded(self, connection: Http1Connection, upgraded_connection: UpgradedConnection) -> None:
         self._connections.pop(connection, None)
-        self._connections[upgraded] = None
-        self._shared_connections.add(upgraded, self._shared_connections.remove(connection))
-        upgraded.on_close(self.on_connection_lost)
+        self._connections[upgraded_connection] = None
+        self._shared_connections.add(upgraded_connection, self._shared_connections.remove(connection))
+        upgraded_connection.on_close(self.on_connection_lost)
 
     def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None:
         self._connections.pop(connection, None)
         self._shared_connections.remove(connection)
         if not self._connections:
-            self._all_closed.set()
+            self._all_closed_event.set()
 
     def _sweep(self) -> None:
         now = self.now()
@@ -253,15 +255,15 @@ class Server:
 
     def _reject_slow_requests(self, now: float, max_bytes: int) -> None:
         """Reject slow requests, largest first, until they buffer at most `max_bytes` in total."""
-        slow_bytes: dict[HttpConnection, int] = {}
+        slow_bytes_by_connection: dict[HttpConnection, int] = {}
         for candidate in self._shared_connections:
             if isinstance(candidate, HttpConnection) and (size := candidate.count_slow_request_bytes(now)):
-                slow_bytes[candidate] = size
-        excess = sum(slow_bytes.values()) - max_bytes
-        for connection in sorted(slow_bytes, key=slow_bytes.__getitem__, reverse=True):
-            if excess <= 0:
+                slow_bytes_by_connection[candidate] = size
+        excess_bytes = sum(slow_bytes_by_connection.values()) - max_bytes
+        for connection in sorted(slow_bytes_by_connection, key=slow_bytes_by_connection.__getitem__, reverse=True):
+            if excess_bytes <= 0:
                 return
-            excess -= slow_bytes[connection]
+            excess_bytes -= slow_bytes_by_connection[connection]
             connection.reject_slow_requests()
 
 
@@ -275,5 +277,5 @@ def _filter_evictable(
 
 def _get_open_file_limit() -> int:
     """Return the process's file descriptor limit, which also limits its connections."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft_limit == resource.RLIM_INFINITY else soft_limit

@@ -18,13 +18,13 @@ _SOCK_DIAG_BY_FAMILY = 20
 _NLM_F_REQUEST = 1
 _NLMSG_ERROR = 2
 
-_HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port
-_REQUEST = struct.Struct("=BBBBI")  # family, protocol, extensions, padding, states
-_PORTS = struct.Struct("!HH")  # source, destination; their addresses follow, then interface and cookie
+_NETLINK_HEADER_STRUCT = struct.Struct("=IHHII")  # length, type, flags, sequence, port
+_DIAG_REQUEST_STRUCT = struct.Struct("=BBBBI")  # family, protocol, extensions, padding, states
+_PORT_PAIR_STRUCT = struct.Struct("!HH")  # source, destination; their addresses follow, then interface and cookie
 _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
 _INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
 
-_QUICKACK = getattr(socket, "TCP_QUICKACK", None)
+_TCP_QUICKACK = getattr(socket, "TCP_QUICKACK", None)
 """The TCP_QUICKACK socket option, or None outside Linux. Other systems delay ACKs for less time."""
 
 
@@ -44,13 +44,13 @@ def is_peer_closed(sock: Any) -> bool:
         return False
 
 
-def is_accepted(client: socket.socket) -> bool | None:
+def is_accepted(client_socket: socket.socket) -> bool | None:
     """Return whether the server has called `accept` for this connection, or None if that is unknown.
 
     A client can send before then; the kernel buffers the data.
     """
     try:
-        return _get_peer_inode(client) > 0
+        return _get_peer_inode(client_socket) > 0
     except (OSError, AttributeError, struct.error):
         return None
 
@@ -63,24 +63,29 @@ def _get_peer_inode(sock: Any) -> int:
         OSError: The kernel query failed.
     """
     peer_address, local_address = sock.getpeername(), sock.getsockname()
-    request = _REQUEST.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORTS.pack(
+    request = _DIAG_REQUEST_STRUCT.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORT_PAIR_STRUCT.pack(
         peer_address[1], local_address[1]
     )
     request += b"".join(
         socket.inet_pton(sock.family, host).ljust(16, b"\0") for host in (peer_address[0], local_address[0])
     )
     request += _ANY_INTERFACE_AND_COOKIE
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
-        netlink.setblocking(False)  # the kernel queues its reply during `send`
-        netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0) + request)
-        response = netlink.recv(4096)
-    if _HEADER.unpack_from(response)[1] == _NLMSG_ERROR:
-        code = -struct.unpack_from("=i", response, _HEADER.size)[0]
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink_socket:
+        netlink_socket.setblocking(False)  # the kernel queues its reply during `send`
+        netlink_socket.send(
+            _NETLINK_HEADER_STRUCT.pack(
+                _NETLINK_HEADER_STRUCT.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0
+            )
+            + request
+        )
+        response = netlink_socket.recv(4096)
+    if _NETLINK_HEADER_STRUCT.unpack_from(response)[1] == _NLMSG_ERROR:
+        code = -struct.unpack_from("=i", response, _NETLINK_HEADER_STRUCT.size)[0]
         raise OSError(code, os.strerror(code))
     return int(struct.unpack_from("=I", response, _INODE_OFFSET)[0])
 
 
-def read_remaining(transport: asyncio.Transport) -> Iterator[bytes]:
+def read_data_after_reset(transport: asyncio.Transport) -> Iterator[bytes]:
     """Yield the data that arrived before the peer reset the connection. Yield nothing over TLS.
 
     Call this from `connection_lost`, while the socket is still open.
@@ -107,5 +112,5 @@ def send_quick_ack(transport: asyncio.Transport) -> None:
     add 40 ms.
     """
     sock = transport.get_extra_info("socket")
-    if _QUICKACK is not None and sock is not None and not transport.is_closing():
-        sock.setsockopt(socket.IPPROTO_TCP, _QUICKACK, 1)
+    if _TCP_QUICKACK is not None and sock is not None and not transport.is_closing():
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_QUICKACK, 1)

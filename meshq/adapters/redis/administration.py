@@ -17,7 +17,7 @@ from meshq.core.names import format_host_port
 OPERATION_TIMEOUT_SECONDS = 10.0
 """Timeout for a whole operation, across all servers."""
 
-DRAFT_USER_PREFIX = "meshq-draft:"
+TEMPORARY_USER_PREFIX = "meshq-draft:"
 
 
 class UserDifference(NamedTuple):
@@ -43,7 +43,7 @@ class RedisUserAdmin:
 
     def __init__(self, url: str, tls: TlsContextFactory | None = None) -> None:
         self._url = parse_redis_url(url)
-        self._tls = tls
+        self._get_tls_context = tls
 
     @property
     def is_cluster(self) -> bool:
@@ -71,7 +71,7 @@ class RedisUserAdmin:
                 server_info: dict[str, Any] = await client.info()
             anonymous_url = replace(self._url, user="", password="", db=0)
             async with Redis.from_pool(
-                create_pool(master, anonymous_url, OPERATION_TIMEOUT_SECONDS, self._tls)
+                create_pool(master, anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
             ) as anonymous_client:
                 try:
                     await anonymous_client.ping()
@@ -92,14 +92,14 @@ class RedisUserAdmin:
         return await self._apply_acl_commands([("DELUSER", *users)])
 
     async def _apply_acl_commands(self, commands: list[tuple[str, ...]]) -> bool:
-        saved = []
+        save_results = []
         async with self._operation_timeout():
             for address in await self._discover_servers():
                 async with self._create_client(address) as client:
                     for args in commands:
                         await _execute(client, "ACL", *args)
-                    saved.append(await _save_acl_file(client))
-        return all(saved)
+                    save_results.append(await _save_acl_file(client))
+        return all(save_results)
 
     @asynccontextmanager
     async def _operation_timeout(self) -> AsyncIterator[None]:
@@ -110,7 +110,7 @@ class RedisUserAdmin:
             raise OSError(describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)) from error
 
     def _create_client(self, address: Address) -> Redis:
-        return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._tls))
+        return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))
 
     async def _discover_servers(self) -> list[Address]:
         """Return the addresses of all servers. Outside a cluster, the master comes first."""
@@ -118,7 +118,7 @@ class RedisUserAdmin:
             return await self._discover_cluster_nodes()
         master = self._url.hosts[0]
         if self._url.kind is RedisKind.SENTINEL:
-            master = await SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._tls).discover_master(
+            master = await SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context).discover_master(
                 self._url.master
             )
         async with self._create_client(master) as client:
@@ -128,13 +128,15 @@ class RedisUserAdmin:
 
     async def _discover_cluster_nodes(self) -> list[Address]:
         """Return the addresses of all cluster nodes, as listed by the first host in the URL."""
-        connection = ServerConnection(create_pool(self._url.hosts[0], self._url, OPERATION_TIMEOUT_SECONDS, self._tls))
+        connection = ServerConnection(
+            create_pool(self._url.hosts[0], self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+        )
         try:
-            ranges = await connection.get_slot_ranges()
+            slot_ranges = await connection.get_slot_ranges()
         finally:
             await connection.close()
         return list(
-            dict.fromkeys((server[0].decode(), int(server[1])) for _, _, *servers in ranges for server in servers)
+            dict.fromkeys((server[0].decode(), int(server[1])) for _, _, *servers in slot_ranges for server in servers)
         )
 
 
@@ -146,18 +148,18 @@ async def _diff_server_users(
     Redis normalises ACL rules, and each version does so differently. This function therefore creates temporary,
     disabled users with the desired rules and compares the ACL LIST output for both.
     """
-    drafts = {f"{DRAFT_USER_PREFIX}{user}": rules for user, rules in desired_users.items()}
+    temporary_users = {f"{TEMPORARY_USER_PREFIX}{user}": rules for user, rules in desired_users.items()}
     try:
-        for draft, rules in drafts.items():
-            await _execute(client, "ACL", "SETUSER", draft, *rules, "off")
+        for temporary_user, rules in temporary_users.items():
+            await _execute(client, "ACL", "SETUSER", temporary_user, *rules, "off")
         acl_lines = await _execute(client, "ACL", "LIST")
     finally:
-        await _execute(client, "ACL", "DELUSER", *drafts)
+        await _execute(client, "ACL", "DELUSER", *temporary_users)
     actual_users = {name: rules for _, name, rules in (line.decode().split(" ", 2) for line in acl_lines)}
     changes = [
         UserDifference("change" if user in actual_users else "add", server, user)
         for user in desired_users
-        if actual_users.get(user) != actual_users[f"{DRAFT_USER_PREFIX}{user}"].replace("off", "on", 1)
+        if actual_users.get(user) != actual_users[f"{TEMPORARY_USER_PREFIX}{user}"].replace("off", "on", 1)
     ]
     obsolete_users = (user for user in actual_users if user.startswith(prefix) and user not in desired_users)
     return [*changes, *(UserDifference("remove", server, user) for user in obsolete_users)]

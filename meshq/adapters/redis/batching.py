@@ -31,12 +31,12 @@ log = logging.getLogger(__name__)
 
 MAX_PENDING_BYTES = 32 * 1024 * 1024
 """Maximum total size of queued calls. A 1 Gbit/s network transfers this much in under half a second."""
-MAX_ITEMS = 1000
+MAX_ITEMS_PER_CALL = 1000
 """Maximum number of items in a merged call; a single larger call is not split.
 
 A function blocks all other Redis clients while it runs. 1,000 items take about 5 ms.
 """
-MIN_PROBE_INTERVAL_SECONDS, MAX_PROBE_INTERVAL_SECONDS = 0.1, 1.0
+MIN_PING_INTERVAL_SECONDS, MAX_PING_INTERVAL_SECONDS = 0.1, 1.0
 """Bounds of the exponential backoff between health checks while Redis is unavailable."""
 CLOSED_MESSAGE = "the store is closed"
 ESTIMATED_KEY_BYTES = 100
@@ -46,11 +46,11 @@ ESTIMATED_KEY_BYTES = 100
 @dataclass(slots=True, eq=False)
 class _PendingCall:
     script: str
-    slot: str
+    hash_tag: str
     item_count: int
     keys: Sequence[str]
     args: Sequence[Any]
-    reply: asyncio.Future[list[Any]] | None
+    reply_future: asyncio.Future[list[Any]] | None
 
 
 class RedisBatcher:
@@ -66,7 +66,7 @@ class RedisBatcher:
         self._url = url
         self._round_trip_timeout = timeout / 2
         self._connection = connect(url, self._round_trip_timeout, tls, single_connection=True)
-        self._pending: list[_PendingCall] = []
+        self._pending_calls: list[_PendingCall] = []
         self._pending_bytes = 0
         self._is_flushing = False
         self._closed = False
@@ -76,30 +76,34 @@ class RedisBatcher:
 
     async def open(self) -> None:
         """Check that Redis is available, so that the first call does not have to wait for a timeout."""
-        error = await self._ping()
-        if error:
-            self._mark_unavailable(error)
+        error_message = await self._ping()
+        if error_message:
+            self._mark_unavailable(error_message)
         else:
-            await self._warn_of_eviction()
+            await self._warn_if_eviction_enabled()
 
-    async def _warn_of_eviction(self) -> None:
+    async def _warn_if_eviction_enabled(self) -> None:
         """Log a warning if Redis is configured to evict keys, as some managed servers are by default."""
         with suppress(*REDIS_ERRORS):
             async with asyncio.timeout(self._round_trip_timeout):
-                (memory,) = await self._connection.execute([RedisCommand("", ("INFO", "memory"))])
-            if isinstance(memory, dict) and memory["maxmemory"] and memory["maxmemory_policy"] != "noeviction":
+                (memory_info,) = await self._connection.execute([RedisCommand("", ("INFO", "memory"))])
+            if (
+                isinstance(memory_info, dict)
+                and memory_info["maxmemory"]
+                and memory_info["maxmemory_policy"] != "noeviction"
+            ):
                 log.warning(
                     "Redis at %s evicts keys when it is full (maxmemory-policy=%s). After the first eviction, calls "
                     "with an idempotency key are rejected, because duplicates can no longer be detected: set "
                     "maxmemory-policy to noeviction",
                     self._url.location,
-                    memory["maxmemory_policy"],
+                    memory_info["maxmemory_policy"],
                 )
 
     async def close(self) -> None:
         self._closed = True
         await self._tasks.close()
-        self._fail(self._pending, CLOSED_MESSAGE)
+        self._fail_calls(self._pending_calls, CLOSED_MESSAGE)
         await self._connection.close()
 
     def call(
@@ -133,11 +137,11 @@ class RedisBatcher:
         if self._unavailable_reason or self._closed:
             raise StoreUnavailableError(self._unavailable_reason or CLOSED_MESSAGE)
         size = ESTIMATED_KEY_BYTES * len(call.keys) + sum(len(arg) for arg in call.args if type(arg) is bytes)
-        if self._pending and self._pending_bytes + size > MAX_PENDING_BYTES:
+        if self._pending_calls and self._pending_bytes + size > MAX_PENDING_BYTES:
             raise StoreUnavailableError(
                 f"the write queue for Redis at {self._url.location} is full ({self._pending_bytes} bytes are waiting)"
             )
-        self._pending.append(call)
+        self._pending_calls.append(call)
         self._pending_bytes += size
         if not self._is_flushing:
             self._is_flushing = True
@@ -145,53 +149,53 @@ class RedisBatcher:
 
     async def _flush(self) -> None:
         try:
-            while self._pending:
-                await self._round_trip(self._take_pending())
+            while self._pending_calls:
+                await self._send_batch(self._take_pending_calls())
         finally:
             self._is_flushing = False
 
-    def _take_pending(self) -> list[_PendingCall]:
-        calls, self._pending, self._pending_bytes = self._pending, [], 0
+    def _take_pending_calls(self) -> list[_PendingCall]:
+        calls, self._pending_calls, self._pending_bytes = self._pending_calls, [], 0
         return calls
 
-    async def _round_trip(self, calls: list[_PendingCall]) -> None:
+    async def _send_batch(self, calls: list[_PendingCall]) -> None:
         groups = _group_calls(calls)
         try:
             async with asyncio.timeout(self._round_trip_timeout):
                 replies = await call_functions(self._connection, [_build_function_call(group) for group in groups])
         except REDIS_ERRORS as error:
             self._mark_unavailable(self._describe_error(error))
-            self._fail(calls + self._take_pending(), self._unavailable_reason)
+            self._fail_calls(calls + self._take_pending_calls(), self._unavailable_reason)
             return
         except asyncio.CancelledError:
-            self._fail(calls, CLOSED_MESSAGE)
+            self._fail_calls(calls, CLOSED_MESSAGE)
             raise
         for group, reply in zip(groups, replies, strict=True):
             if isinstance(reply, Exception):
-                self._fail(group, self._describe_error(reply))
+                self._fail_calls(group, self._describe_error(reply))
             else:
                 _distribute_replies(group, msgpack.unpackb(reply, raw=True))
 
-    def _fail(self, calls: list[_PendingCall], reason: str) -> None:
+    def _fail_calls(self, calls: list[_PendingCall], reason: str) -> None:
         for call in calls:
-            if call.reply is not None and not call.reply.done():
-                call.reply.set_exception(StoreUnavailableError(reason))
+            if call.reply_future is not None and not call.reply_future.done():
+                call.reply_future.set_exception(StoreUnavailableError(reason))
 
     def _describe_error(self, error: BaseException) -> str:
         return describe_error(error, self._url, self._round_trip_timeout)
 
-    def _mark_unavailable(self, error: str) -> None:
-        was_unavailable, self._unavailable_reason = bool(self._unavailable_reason), error
+    def _mark_unavailable(self, reason: str) -> None:
+        was_unavailable, self._unavailable_reason = bool(self._unavailable_reason), reason
         if was_unavailable:
             return
-        log.warning("the store is unavailable: %s; retrying", error)
-        self._tasks.start(self._probe(), "wait for the store")
+        log.warning("the store is unavailable: %s; retrying", reason)
+        self._tasks.start(self._ping_until_available(), "wait for the store")
 
-    async def _probe(self) -> None:
-        delay = MIN_PROBE_INTERVAL_SECONDS
+    async def _ping_until_available(self) -> None:
+        delay = MIN_PING_INTERVAL_SECONDS
         while self._unavailable_reason:
             await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_PROBE_INTERVAL_SECONDS)
+            delay = min(2 * delay, MAX_PING_INTERVAL_SECONDS)
             self._unavailable_reason = await self._ping()
         log.info("the store is available again (Redis at %s)", self._url.location)
 
@@ -223,20 +227,22 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
     last_group_by_key: dict[str, int] = {}
     """Maps each Redis key to the index of the latest group that uses it."""
     for call in calls:
-        group, item_count = last_group_by_script.get((call.script, call.slot), (-1, MAX_ITEMS))
-        if item_count + call.item_count > MAX_ITEMS or any(last_group_by_key.get(key, -1) > group for key in call.keys):
-            group, item_count = len(groups), 0
+        group_index, item_count = last_group_by_script.get((call.script, call.hash_tag), (-1, MAX_ITEMS_PER_CALL))
+        if item_count + call.item_count > MAX_ITEMS_PER_CALL or any(
+            last_group_by_key.get(key, -1) > group_index for key in call.keys
+        ):
+            group_index, item_count = len(groups), 0
             groups.append([])
-        groups[group].append(call)
-        last_group_by_script[call.script, call.slot] = group, item_count + call.item_count
+        groups[group_index].append(call)
+        last_group_by_script[call.script, call.hash_tag] = group_index, item_count + call.item_count
         for key in call.keys:
-            last_group_by_key[key] = group
+            last_group_by_key[key] = group_index
     return groups
 
 
 def _distribute_replies(group: list[_PendingCall], replies: list[Any]) -> None:
     offset = 0
     for call in group:
-        if call.reply is not None and not call.reply.done():
-            call.reply.set_result(replies[offset : offset + call.item_count])
+        if call.reply_future is not None and not call.reply_future.done():
+            call.reply_future.set_result(replies[offset : offset + call.item_count])
         offset += call.item_count

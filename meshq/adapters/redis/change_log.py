@@ -20,11 +20,11 @@ from meshq.adapters.redis.connection import RedisCommand
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.scripts import ScriptRunner
 
-SWEEP_LEASE_MS = 1000
+SWEEP_TIMEOUT_MS = 1000
 """Time that a process has to finish its sweep for expired leases before another process can take over."""
 MAX_INSTANCES_PER_ENTRY = 20
 """Maximum number of instances listed in one change-log entry. Above it, readers reread the whole service."""
-_CHANGE_ID = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
+_CHANGE_ID_PATTERN = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
 
 
 class MeshState(NamedTuple):
@@ -35,22 +35,22 @@ class MeshState(NamedTuple):
     epoch: str
     self_preservation: bool
     now_ms: int
-    sweep_due_ms: int | None
+    next_sweep_in_ms: int | None
     """Milliseconds until the next sweep for expired leases.
 
     It is 0 if this process must sweep now, and None if no sweep is scheduled or this process cannot run the one that is
     due.
     """
-    is_full: bool
+    lists_all_services: bool
     """Whether `subjects` lists all services rather than only the changed ones."""
     subjects: tuple[str, ...]
     """The services to read, or the changed records: `<service>`, `<service>/<instance ID>` or `<service>/`.
 
     `<service>/` means that only service-level data, such as the route policy, has changed.
     """
-    can_sweep: bool
+    can_evict_instances: bool
     """Whether this Redis user may write all services' leases, and can therefore evict expired instances."""
-    is_truncated: bool
+    is_service_list_truncated: bool
     """Whether `subjects` omits services because the mesh has more than one reply can list."""
 
     @property
@@ -97,9 +97,9 @@ class ChangeLog:
     """Reads and appends to the mesh-wide change log, using the scripts in lua/mesh/."""
 
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys) -> None:
-        self._scripts = scripts
+        self._script_runner = scripts
         self._keys = keys
-        self._unlogged: dict[str, int] = {}
+        self._unlogged_changes: dict[str, int] = {}
         """Maps each changed record that is not in the log yet to its next lease or pause expiry time (-1 for none)."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
@@ -109,33 +109,42 @@ class ChangeLog:
             service: The service that has just sent a heartbeat, or "". It is added to the service list if missing.
             since: Position after which changes are listed. If None, no subjects are returned.
         """
-        if self._unlogged:
+        if self._unlogged_changes:
             await self.append_change("again")
         cursor_args = ("-", "", 1) if since is None else (since.change_id, since.epoch, int(since.full_read))
-        args = (SWEEP_LEASE_MS, service, cursor_args[0], self._keys.leases, *cursor_args[1:])
-        now, change_id, epoch, self_preservation, sweep_due_ms, listing_mode, subjects, can_sweep = await self._run(
-            "read_changes", *args
-        )
+        args = (SWEEP_TIMEOUT_MS, service, cursor_args[0], self._keys.acl_test_lease_key, *cursor_args[1:])
+        (
+            now,
+            change_id,
+            epoch,
+            self_preservation,
+            next_sweep_in_ms,
+            listing_mode,
+            subjects,
+            can_sweep,
+        ) = await self._run_script("read_changes", *args)
         return MeshState(
             change_id.decode(),
             epoch.decode(errors="replace"),
             bool(self_preservation),
             now,
-            None if sweep_due_ms < 0 else sweep_due_ms,
+            None if next_sweep_in_ms < 0 else next_sweep_in_ms,
             bool(listing_mode),
-            tuple(self._scripts.filter_valid_subjects(subjects, self._keys.services)),
+            tuple(self._script_runner.filter_valid_subjects(subjects, self._keys.service_list_key)),
             bool(can_sweep),
             listing_mode == 2,
         )
 
-    async def poll_revision(self, previous: MeshState) -> MeshState:
-        """Return `previous` with the current change ID and epoch. This is the cheapest way to detect a change."""
-        if self._unlogged:
+    async def poll_revision(self, previous_state: MeshState) -> MeshState:
+        """Return `previous_state` with the current change ID and epoch. This is the cheapest way to detect a change."""
+        if self._unlogged_changes:
             await self.append_change("again")
-        state_key = self._keys.mesh[0]
-        change_id, epoch = await self._scripts.execute(RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch")))
-        is_valid = change_id is not None and _CHANGE_ID.fullmatch(change_id) is not None
-        return previous._replace(
+        state_key = self._keys.mesh_keys[0]
+        change_id, epoch = await self._script_runner.execute(
+            RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch"))
+        )
+        is_valid = change_id is not None and _CHANGE_ID_PATTERN.fullmatch(change_id) is not None
+        return previous_state._replace(
             change_id=change_id.decode() if is_valid else "0-0", epoch=(epoch or b"").decode(errors="replace")
         )
 
@@ -152,12 +161,12 @@ class ChangeLog:
             The new revision.
         """
         if subject:
-            self._unlogged[subject] = get_earliest_ms((due_ms, self._unlogged.get(subject, -1)))
-        unlogged = dict(self._unlogged)
-        change_id = await self._run(
-            "append_change", op, " ".join(unlogged), get_earliest_ms(unlogged.values()), removed_service
+            self._unlogged_changes[subject] = get_earliest_ms((due_ms, self._unlogged_changes.get(subject, -1)))
+        unlogged_changes = dict(self._unlogged_changes)
+        change_id = await self._run_script(
+            "append_change", op, " ".join(unlogged_changes), get_earliest_ms(unlogged_changes.values()), removed_service
         )
-        self._mark_logged(unlogged)
+        self._mark_logged(unlogged_changes)
         return parse_revision(change_id.decode())
 
     async def finish_sweep(
@@ -172,25 +181,31 @@ class ChangeLog:
             empty_services: Services without any data, which are removed from the list of services.
         """
         for subject in changed_subjects:
-            self._unlogged.setdefault(subject, -1)
-        unlogged = dict(self._unlogged)
-        await self._run("finish_sweep", " ".join(unlogged), due_ms, int(self_preservation), *empty_services)
-        self._mark_logged(unlogged)
+            self._unlogged_changes.setdefault(subject, -1)
+        unlogged_changes = dict(self._unlogged_changes)
+        await self._run_script(
+            "finish_sweep", " ".join(unlogged_changes), due_ms, int(self_preservation), *empty_services
+        )
+        self._mark_logged(unlogged_changes)
 
     async def new_epoch(self, epoch: str) -> None:
         """Start a new registry epoch, which signals data loss to readers, if `epoch` is still the current one."""
-        await self._run("new_epoch", epoch)
+        await self._run_script("new_epoch", epoch)
 
     async def reserve_evictions(self, count: int, max_per_second: int) -> int:
         """Reserve up to `count` evictions under the mesh-wide rate limit, and return the number granted."""
-        allowed: int = await self._scripts.run("mesh/reserve_evictions", self._keys.mesh, (count, max_per_second))
-        return allowed
+        granted_count: int = await self._script_runner.run(
+            "mesh/reserve_evictions", self._keys.mesh_keys, (count, max_per_second)
+        )
+        return granted_count
 
-    def _mark_logged(self, unlogged: dict[str, int]) -> None:
-        for subject, due_ms in unlogged.items():
-            if self._unlogged.get(subject) == due_ms:
-                del self._unlogged[subject]
+    def _mark_logged(self, unlogged_changes: dict[str, int]) -> None:
+        for subject, due_ms in unlogged_changes.items():
+            if self._unlogged_changes.get(subject) == due_ms:
+                del self._unlogged_changes[subject]
 
-    async def _run(self, name: str, *args: object) -> Any:
+    async def _run_script(self, name: str, *args: object) -> Any:
         epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no epoch yet, or to start a new one
-        return await self._scripts.run(f"mesh/{name}", self._keys.mesh, (epoch, random.getrandbits(31), *args))
+        return await self._script_runner.run(
+            f"mesh/{name}", self._keys.mesh_keys, (epoch, random.getrandbits(31), *args)
+        )

@@ -45,7 +45,7 @@ TlsContextFactory = Callable[[], ssl.SSLContext]
 MAX_CONNECTIONS = 100
 """Maximum number of connections to each server."""
 MAX_REPLY_BYTES = 16 * 1024 * 1024
-MAX_REPLY_PARTS = 100_000
+MAX_REPLY_ELEMENTS = 100_000
 """Maximum number of lines and strings in one Redis reply. Valid replies have several times fewer."""
 
 
@@ -112,10 +112,10 @@ class ServerConnection:
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         async with self._semaphore:
-            pipe = self._redis.pipeline(transaction=False)
+            pipeline = self._redis.pipeline(transaction=False)
             for command in commands:
-                pipe.execute_command(*command.args)
-            replies: list[Any] = await pipe.execute(raise_on_error=False)
+                pipeline.execute_command(*command.args)
+            replies: list[Any] = await pipeline.execute(raise_on_error=False)
         for reply in replies:
             if isinstance(reply, ReadOnlyError):  # failover: the host name may now resolve to the new master
                 self._is_demoted = True
@@ -137,10 +137,10 @@ class ServerConnection:
 
     async def get_slot_ranges(self) -> Any:
         """Return the reply to CLUSTER SLOTS. Raise `NotAClusterError` if the server is not in cluster mode."""
-        (ranges,) = await self.execute([RedisCommand("", ("CLUSTER", "SLOTS"))])
-        if isinstance(ranges, Exception):
-            raise NotAClusterError(str(ranges)) if is_generic_error(ranges) else ranges
-        return ranges
+        (slot_ranges,) = await self.execute([RedisCommand("", ("CLUSTER", "SLOTS"))])
+        if isinstance(slot_ranges, Exception):
+            raise NotAClusterError(str(slot_ranges)) if is_generic_error(slot_ranges) else slot_ranges
+        return slot_ranges
 
     async def close_idle(self) -> None:
         await self._redis.connection_pool.disconnect(inuse_connections=False)
@@ -178,8 +178,8 @@ class BoundedParser(_AsyncRESP2Parser):
     """redis-py's RESP2 parser, with a limit on the reply size."""
 
     async def _read(self, length: int) -> bytes:
-        if self._pos + length > MAX_REPLY_BYTES or len(self._chunks) > MAX_REPLY_PARTS:
-            raise ReplyTooLargeError(f"a Redis reply exceeds {MAX_REPLY_BYTES} bytes or {MAX_REPLY_PARTS} parts")
+        if self._pos + length > MAX_REPLY_BYTES or len(self._chunks) > MAX_REPLY_ELEMENTS:
+            raise ReplyTooLargeError(f"a Redis reply exceeds {MAX_REPLY_BYTES} bytes or {MAX_REPLY_ELEMENTS} parts")
         data: bytes = await super()._read(length)
         return data
 
@@ -197,10 +197,10 @@ class RotatingCredentialProvider(CredentialProvider):
 
     def __init__(self, user: str, password: Callable[[], str]) -> None:
         self._user = user
-        self._password = password
+        self._get_password = password
 
     def get_credentials(self) -> tuple[str] | tuple[str, str]:
-        return (self._user, self._password()) if self._user else (self._password(),)
+        return (self._user, self._get_password()) if self._user else (self._get_password(),)
 
     async def get_credentials_async(self) -> tuple[str] | tuple[str, str]:
         return self.get_credentials()
@@ -228,7 +228,7 @@ def _build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | 
 T = TypeVar("T")
 
 
-async def gather_responsive(requests: Iterable[Awaitable[T]], grace_seconds: float) -> list[T]:
+async def gather_fastest_results(requests: Iterable[Awaitable[T]], grace_seconds: float) -> list[T]:
     """Run the requests concurrently, and return the results of those that succeed promptly.
 
     After the first success, waiting stops as soon as no further request completes within `grace_seconds`. If all
@@ -240,9 +240,9 @@ async def gather_responsive(requests: Iterable[Awaitable[T]], grace_seconds: flo
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:
-                for completed in asyncio.as_completed(tasks):
+                for next_result in asyncio.as_completed(tasks):
                     try:
-                        replies.append(await completed)
+                        replies.append(await next_result)
                     except REDIS_ERRORS as error:
                         last_error = error
                     if replies:
@@ -271,12 +271,12 @@ class _RoutedCommand:
 
     command: RedisCommand
     server: Address
-    asking: bool = False
+    needs_asking_command: bool = False
     """Whether to send ASKING before the command, because Redis redirected it with ASK rather than MOVED."""
     reply: Any = None
 
 
-_ASKING = RedisCommand("", ("ASKING",))
+_ASKING_COMMAND = RedisCommand("", ("ASKING",))
 
 
 class ClusterConnection:
@@ -285,63 +285,70 @@ class ClusterConnection:
     def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None, single_connection: bool) -> None:
         self._url = url
         self._timeout = timeout
-        self._tls = tls
+        self._get_tls_context = tls
         self._single_connection = single_connection
         self._servers: dict[Address, ServerConnection] = {}
-        self._slots: list[Address | None] = []
+        self._slot_owners: list[Address | None] = []
         """The owner of each hash slot. Empty if the slot map must be fetched."""
-        self._slots_lock = asyncio.Lock()
+        self._slot_map_lock = asyncio.Lock()
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         try:
             return await self._execute_with_redirects(commands)
         except BaseException:  # including cancellation: an unresponsive node may have been replaced
-            self._slots = []
+            self._slot_owners = []
             raise
 
     async def _execute_with_redirects(self, commands: Sequence[RedisCommand]) -> list[Any]:
-        slots = await self._get_slot_map()
-        pending = routed = [_RoutedCommand(command, _find_server(slots, command)) for command in commands]
+        slot_owners = await self._get_slot_map()
+        pending_commands = routed_commands = [
+            _RoutedCommand(command, _find_server(slot_owners, command)) for command in commands
+        ]
         for _ in range(MAX_REDIRECTS):
             batches: dict[Address, list[_RoutedCommand]] = {}
-            for item in pending:
+            for item in pending_commands:
                 batches.setdefault(item.server, []).append(item)
             await _gather_then_raise(self._execute_on_server(address, batch) for address, batch in batches.items())
-            pending = [item for item in pending if isinstance(item.reply, AskError | TryAgainError)]
-            if not pending:
+            pending_commands = [item for item in pending_commands if isinstance(item.reply, AskError | TryAgainError)]
+            if not pending_commands:
                 break
-            if any(isinstance(item.reply, TryAgainError) for item in pending):
+            if any(isinstance(item.reply, TryAgainError) for item in pending_commands):
                 await asyncio.sleep(SLOT_MIGRATION_DELAY_SECONDS)
-            for item in pending:
+            for item in pending_commands:
                 self._redirect(item)
-        return [item.reply for item in routed]
+        return [item.reply for item in routed_commands]
 
     async def _execute_on_server(self, address: Address, batch: list[_RoutedCommand]) -> None:
         commands = [
-            command for item in batch for command in ((_ASKING, item.command) if item.asking else (item.command,))
+            command
+            for item in batch
+            for command in ((_ASKING_COMMAND, item.command) if item.needs_asking_command else (item.command,))
         ]
         replies = iter(await self._get_server(address).execute(commands))
         for item in batch:
-            if item.asking:
+            if item.needs_asking_command:
                 next(replies)
             item.reply = next(replies)
             if isinstance(item.reply, CONNECTION_ERRORS):
                 raise item.reply
 
-    def _redirect(self, routed: _RoutedCommand) -> None:
+    def _redirect(self, routed_command: _RoutedCommand) -> None:
         """Apply an ASK or MOVED redirect. After TRYAGAIN, the command is retried on the same node."""
-        error = routed.reply
+        error = routed_command.reply
         if isinstance(error, AskError):  # MovedError is an AskError
-            routed.server, routed.asking = (error.host, error.port), not isinstance(error, MovedError)
-        if isinstance(error, MovedError) and self._slots:
-            self._slots[error.slot_id] = routed.server
+            routed_command.server, routed_command.needs_asking_command = (
+                (error.host, error.port),
+                not isinstance(error, MovedError),
+            )
+        if isinstance(error, MovedError) and self._slot_owners:
+            self._slot_owners[error.slot_id] = routed_command.server
 
     async def execute_on_masters(self, args: Sequence[Any]) -> None:
         masters = await self._get_masters()
         await asyncio.gather(*(master.execute_on_masters(args) for master in masters), return_exceptions=True)
 
     async def check_health(self) -> None:
-        self._slots = []
+        self._slot_owners = []
         await _gather_then_raise(master.check_health() for master in await self._get_masters())
 
     async def close_idle(self) -> None:
@@ -353,35 +360,35 @@ class ClusterConnection:
             await server.close()
 
     async def _get_slot_map(self) -> list[Address | None]:
-        async with self._slots_lock:
-            if not self._slots:
+        async with self._slot_map_lock:
+            if not self._slot_owners:
                 addresses = dict.fromkeys((*self._url.hosts, *self._servers))
-                self._slots = (await gather_responsive(map(self._fetch_slot_map, addresses), 0))[0]
-                for address in self._servers.keys() - {*self._url.hosts, *self._slots}:
+                self._slot_owners = (await gather_fastest_results(map(self._fetch_slot_map, addresses), 0))[0]
+                for address in self._servers.keys() - {*self._url.hosts, *self._slot_owners}:
                     await self._servers.pop(address).close()
-            return self._slots
+            return self._slot_owners
 
     async def _fetch_slot_map(self, address: Address) -> list[Address | None]:
-        ranges = await self._get_server(address).get_slot_ranges()
-        slots: list[Address | None] = [None] * CLUSTER_SLOTS
-        for first, last, (host, port, *_), *_ in ranges:
+        slot_ranges = await self._get_server(address).get_slot_ranges()
+        slot_owners: list[Address | None] = [None] * CLUSTER_SLOTS
+        for first_slot, last_slot, (host, port, *_), *_ in slot_ranges:
             hostname = host.decode() if host else ""
             owner = (hostname if hostname not in ("", "?") else address[0], int(port))
-            slots[first : last + 1] = [owner] * (last + 1 - first)
-        return slots
+            slot_owners[first_slot : last_slot + 1] = [owner] * (last_slot + 1 - first_slot)
+        return slot_owners
 
     async def _get_masters(self) -> list[ServerConnection]:
         return [self._get_server(address) for address in set(await self._get_slot_map()) if address is not None]
 
     def _get_server(self, address: Address) -> ServerConnection:
         if address not in self._servers:
-            pool = create_pool(address, self._url, CONNECT_TIMEOUT_FRACTION * self._timeout, self._tls)
+            pool = create_pool(address, self._url, CONNECT_TIMEOUT_FRACTION * self._timeout, self._get_tls_context)
             self._servers[address] = ServerConnection(pool, self._single_connection)
         return self._servers[address]
 
 
-def _find_server(slots: list[Address | None], command: RedisCommand) -> Address:
-    address = slots[key_slot(command.key.encode())]
+def _find_server(slot_owners: list[Address | None], command: RedisCommand) -> Address:
+    address = slot_owners[key_slot(command.key.encode())]
     if address is None:
         raise ClusterDownError("the hash slot of a key is not served by any cluster node")
     return address
@@ -394,7 +401,7 @@ async def _gather_then_raise(awaitables: Iterable[Awaitable[None]]) -> None:
             raise error
 
 
-SENTINEL_GRACE_SECONDS = 0.1
+SENTINEL_EXTRA_WAIT_SECONDS = 0.1
 """How long to wait for more Sentinels after the first reply. The reply with the highest config epoch is used."""
 
 
@@ -420,7 +427,7 @@ class SentinelClient:
     def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> None:
         self._url = url
         self._timeout = timeout
-        self._tls = tls
+        self._get_tls_context = tls
 
     async def discover_master(self, name: str) -> Address:
         """Return the address of the master called `name`.
@@ -431,13 +438,15 @@ class SentinelClient:
             MasterNotFoundError: No Sentinel reports a running master of that name.
         """
         requests = [self._query_sentinel(host, name) for host in self._url.hosts]
-        states = [reply for reply in await gather_responsive(requests, SENTINEL_GRACE_SECONDS) if reply is not None]
+        states = [
+            reply for reply in await gather_fastest_results(requests, SENTINEL_EXTRA_WAIT_SECONDS) if reply is not None
+        ]
         if not states:
             raise MasterNotFoundError(
                 f"the Sentinels report no running master {name!r}: check the master name in the URL's path"
             )
-        latest = max(states, key=lambda state: int(state[b"config-epoch"]))
-        return latest[b"ip"].decode(), int(latest[b"port"])
+        latest_state = max(states, key=lambda state: int(state[b"config-epoch"]))
+        return latest_state[b"ip"].decode(), int(latest_state[b"port"])
 
     async def _query_sentinel(self, host: Address, name: str) -> dict[bytes, bytes] | None:
         """Return one Sentinel's information about the master, or None if the master is unknown or down."""
@@ -454,7 +463,7 @@ class SentinelClient:
     ) -> dict[bytes, bytes] | None:
         sentinel_url = replace(self._url, user=user, password=password, db=0)
         # Avoid `async with Redis`: a cancellation at the end of that block leaks its connection.
-        connection = create_pool(host, sentinel_url, self._timeout, self._tls).make_connection()  # type: ignore[no-untyped-call]
+        connection = create_pool(host, sentinel_url, self._timeout, self._get_tls_context).make_connection()  # type: ignore[no-untyped-call]
         try:
             await connection.send_command("SENTINEL", "MASTER", name)
             reply: list[Any] = await connection.read_response()

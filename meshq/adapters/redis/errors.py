@@ -48,8 +48,8 @@ def _describe_cause(error: BaseException) -> str:
     match _get_root_cause(error):
         case exceptions.AuthenticationError():
             return f"rejected the user or password: check them in {URL_ENV_VAR}"
-        case exceptions.NoPermissionError() as rejection:
-            return f"denied a command: {rejection}; the user lacks permissions (access rights) that meshq needs: {ACL_HINT}"
+        case exceptions.NoPermissionError() as response_error:
+            return f"denied a command: {response_error}; the user lacks permissions (access rights) that meshq needs: {ACL_HINT}"
         case exceptions.ReadOnlyError():
             return f"is a replica: point {URL_ENV_VAR} at the master, or at the Sentinels with redis+sentinel://"
         case exceptions.OutOfMemoryError():
@@ -78,13 +78,13 @@ def _describe_cause(error: BaseException) -> str:
             return "does not accept connections: is it running?"
         case NotAClusterError():
             return f"is not a cluster: use redis:// or redis+sentinel:// in {URL_ENV_VAR}"
-        case FunctionMissingError() as missing:
+        case FunctionMissingError() as missing_function_error:
             return (
                 "lacks the functions of this version of meshq: start `meshq control` of this version, whose user may "
-                f"load them, or run `meshq check` ({missing})"
+                f"load them, or run `meshq check` ({missing_function_error})"
             )
-        case exceptions.ResponseError() as rejection:
-            return f"returned an error: {rejection}"
+        case exceptions.ResponseError() as response_error:
+            return f"returned an error: {response_error}"
         case other:
             return f"cannot be used: {str(other) or type(other).__name__}"
 
@@ -103,8 +103,8 @@ def is_data_error(reply: object) -> bool:
 def _get_root_cause(error: BaseException) -> BaseException:
     """Unwrap redis-py's `ConnectionError` to find the underlying error."""
     for _ in range(5):
-        inner = error.__cause__ or error.__context__
-        if type(error) is not exceptions.ConnectionError or not isinstance(inner, OSError | exceptions.RedisError):
+        cause = error.__cause__ or error.__context__
+        if type(error) is not exceptions.ConnectionError or not isinstance(cause, OSError | exceptions.RedisError):
             break
-        error = inner
+        error = cause
     return error

@@ -14,29 +14,29 @@ class RegistryKeys:
     """The Redis key names of a mesh's registry. Each method returns the KEYS list for a Lua script."""
 
     def __init__(self, mesh: str) -> None:
-        self._mesh = mesh
-        self.mesh = [f"mq:{{{mesh}}}:{name}" for name in ("state", "log", "services")]
-        self.log = self.mesh[1]
-        self.services = self.mesh[2]
-        self.leases = f"mq:{{{mesh}:}}:lease"
+        self._mesh_name = mesh
+        self.mesh_keys = [f"mq:{{{mesh}}}:{name}" for name in ("state", "log", "services")]
+        self.change_log_key = self.mesh_keys[1]
+        self.service_list_key = self.mesh_keys[2]
+        self.acl_test_lease_key = f"mq:{{{mesh}:}}:lease"
         """A dummy lease key. read_changes.lua checks write access to it to find out if the user can write all leases.
         """
-        self.broadcasts = {
+        self.broadcast_keys = {
             BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
             BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
             BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
         }
         """The stream key of each broadcast channel. A service's Redis user can write only to the activations stream."""
 
-    def service(self, service: str) -> list[str]:
+    def service_keys(self, service: str) -> list[str]:
         names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")
-        return [f"mq:{{{self._mesh}:{service}}}:{name}" for name in names]
+        return [f"mq:{{{self._mesh_name}:{service}}}:{name}" for name in names]
 
-    def with_policy(self, service: str) -> list[str]:
-        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}/policy"]
+    def service_and_policy_keys(self, service: str) -> list[str]:
+        return [*self.service_keys(service), f"mq:{{{self._mesh_name}:{service}}}/policy"]
 
-    def callers(self, service: str) -> list[str]:
-        return [f"mq:{{{self._mesh}:{service}}}:callers"]
+    def caller_keys(self, service: str) -> list[str]:
+        return [f"mq:{{{self._mesh_name}:{service}}}:callers"]
 
-    def subscriptions(self, service: str) -> list[str]:
-        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}:subscriptions"]
+    def subscription_keys(self, service: str) -> list[str]:
+        return [*self.service_keys(service), f"mq:{{{self._mesh_name}:{service}}}:subscriptions"]

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from meshq.adapters.redis.change_log import ChangeLog, LogCursor, MeshState, format_subjects, get_earliest_ms
 from meshq.adapters.redis.keys import RegistryKeys
-from meshq.adapters.redis.scripts import FunctionCall, ScriptRunner, mark_reported_call
+from meshq.adapters.redis.scripts import FunctionCall, ScriptRunner, build_mark_logged_call
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,
@@ -35,17 +35,17 @@ class EvictionCandidate(NamedTuple):
     """An instance whose lease has been expired for long enough to allow eviction."""
 
     service: str
-    instance: str
-    deadline_ms: int
+    instance_id: str
+    lease_expiry_ms: int
     ttl_ms: int
 
-    def get_eviction_time_ms(self, self_preservation: bool, guard_until_ms: int) -> int:
+    def get_eviction_time_ms(self, self_preservation: bool, grace_until_ms: int) -> int:
         return eviction_time_ms(
-            self.deadline_ms - self.ttl_ms,
-            self.deadline_ms,
+            self.lease_expiry_ms - self.ttl_ms,
+            self.lease_expiry_ms,
             self.ttl_ms,
             self_preservation=self_preservation,
-            grace_until_ms=guard_until_ms,
+            grace_until_ms=grace_until_ms,
         )
 
 
@@ -53,17 +53,17 @@ class LeaseSweeper:
     """Scans all services for expired leases and pauses, and evicts instances, when it is this process's turn."""
 
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys, change_log: ChangeLog, ttl_ms: int) -> None:
-        self._scripts = scripts
+        self._script_runner = scripts
         self._keys = keys
         self.change_log = change_log
-        self.eviction_guard_ms = EVICTION_GRACE_MS * ttl_ms // LEASE_TTL_MS
+        self.eviction_grace_ms = EVICTION_GRACE_MS * ttl_ms // LEASE_TTL_MS
         """How long evictions are suspended after a Redis restart or failover, or after an expired lease is renewed."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
         """Read the change log like `ChangeLog.read_changes`, first running any lease sweep that is due."""
         state = await self.change_log.read_changes(service, since)
         for _ in range(MAX_CONSECUTIVE_SWEEPS):
-            if state.sweep_due_ms != 0:
+            if state.next_sweep_in_ms != 0:
                 break
             await self.sweep(state.now_ms)
             state = await self.change_log.read_changes(since=since)
@@ -71,19 +71,21 @@ class LeaseSweeper:
 
     async def sweep(self, now_ms: int) -> None:
         services = (await self.change_log.read_changes(since=LogCursor())).subjects
-        args = (self.eviction_guard_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
-        raw_replies = await self._scripts.run_skipping_invalid(
-            [FunctionCall("service/sweep", self._keys.with_policy(name), args) for name in services]
+        args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
+        raw_replies = await self._script_runner.run_skipping_corrupt_data(
+            [FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services]
         )
         replies_by_service = {
             name: reply for name, reply in zip(services, raw_replies, strict=True) if reply is not None
         }
         replies = replies_by_service.values()
-        changed = {name: set(map(_decode_instance_id, reply[0])) for name, reply in replies_by_service.items()}
+        changed_ids_by_service = {
+            name: set(map(_decode_instance_id, reply[0])) for name, reply in replies_by_service.items()
+        }
         lease_count, expired_count = (sum(reply[n] for reply in replies) for n in (1, 2))
-        in_preservation = should_self_preserve(lease_count, expired_count)
+        is_self_preserving = should_self_preserve(lease_count, expired_count)
         recovered_at_ms = max((reply[6] for reply in replies if reply[6] <= reply[7]), default=0)
-        guard_until_ms = recovered_at_ms + self.eviction_guard_ms if recovered_at_ms else 0
+        grace_until_ms = recovered_at_ms + self.eviction_grace_ms if recovered_at_ms else 0
         candidates = [
             EvictionCandidate(name, _decode_instance_id(instance_id), deadline, ttl)
             for name, reply in replies_by_service.items()
@@ -92,28 +94,34 @@ class LeaseSweeper:
         due_candidates = [
             candidate
             for candidate in candidates
-            if now_ms >= candidate.get_eviction_time_ms(in_preservation, guard_until_ms)
+            if now_ms >= candidate.get_eviction_time_ms(is_self_preserving, grace_until_ms)
         ]
-        evicted, evicted_at_ms = await self._evict(due_candidates, lease_count)
-        for candidate in evicted:
-            changed[candidate.service].add(candidate.instance)
-        is_guarded = any(reply[4] for reply in replies) or (bool(candidates) and now_ms < guard_until_ms)
-        self_preservation = is_guarded or should_self_preserve(lease_count - len(evicted), expired_count - len(evicted))
+        evicted_instances, eviction_ms_by_service = await self._evict(due_candidates, lease_count)
+        for candidate in evicted_instances:
+            changed_ids_by_service[candidate.service].add(candidate.instance_id)
+        is_in_grace_period = any(reply[4] for reply in replies) or (bool(candidates) and now_ms < grace_until_ms)
+        self_preservation = is_in_grace_period or should_self_preserve(
+            lease_count - len(evicted_instances), expired_count - len(evicted_instances)
+        )
         subjects = [
-            subject for name, instance_ids in changed.items() for subject in format_subjects(name, sorted(instance_ids))
+            subject
+            for name, instance_ids in changed_ids_by_service.items()
+            for subject in format_subjects(name, sorted(instance_ids))
         ]
         empty_services = [name for name, reply in replies_by_service.items() if not reply[8]]
         due_times_ms = [reply[3] for reply in replies]
-        if len(evicted) < len(candidates) or empty_services:
+        if len(evicted_instances) < len(candidates) or empty_services:
             # Sweep again soon, to handle the remaining candidates and any further empty services.
             due_times_ms.append(now_ms + SECOND_MS)
         await self.change_log.finish_sweep(subjects, get_earliest_ms(due_times_ms), self_preservation, empty_services)
-        reported_until_ms = {name: reply[7] for name, reply in replies_by_service.items()} | evicted_at_ms
+        logged_until_ms_by_service = {
+            name: reply[7] for name, reply in replies_by_service.items()
+        } | eviction_ms_by_service
         with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
-            await self._scripts.run_skipping_invalid(
+            await self._script_runner.run_skipping_corrupt_data(
                 [
-                    mark_reported_call(self._keys, name, reported_until_ms[name], sorted(instance_ids))
-                    for name, instance_ids in changed.items()
+                    build_mark_logged_call(self._keys, name, logged_until_ms_by_service[name], sorted(instance_ids))
+                    for name, instance_ids in changed_ids_by_service.items()
                     if instance_ids
                 ]
             )
@@ -130,21 +138,23 @@ class LeaseSweeper:
         """
         if not due_candidates:
             return [], {}
-        allowed = await self.change_log.reserve_evictions(len(due_candidates), eviction_limit(lease_count))
-        chosen = random.sample(due_candidates, allowed)
+        granted_count = await self.change_log.reserve_evictions(len(due_candidates), eviction_limit(lease_count))
+        chosen_candidates = random.sample(due_candidates, granted_count)
         ids_by_service: dict[str, list[str]] = {}
-        for candidate in chosen:
-            ids_by_service.setdefault(candidate.service, []).append(candidate.instance)
-        replies = await self._scripts.run_skipping_invalid(
+        for candidate in chosen_candidates:
+            ids_by_service.setdefault(candidate.service, []).append(candidate.instance_id)
+        replies = await self._script_runner.run_skipping_corrupt_data(
             [
-                FunctionCall("service/evict", self._keys.service(name), (self.eviction_guard_ms, *instance_ids))
+                FunctionCall("service/evict", self._keys.service_keys(name), (self.eviction_grace_ms, *instance_ids))
                 for name, instance_ids in ids_by_service.items()
             ]
         )
-        evicted_at_ms = {
+        eviction_ms_by_service = {
             name: time_ms for name, time_ms in zip(ids_by_service, replies, strict=True) if time_ms is not None
         }
-        return [candidate for candidate in chosen if candidate.service in evicted_at_ms], evicted_at_ms
+        return [
+            candidate for candidate in chosen_candidates if candidate.service in eviction_ms_by_service
+        ], eviction_ms_by_service
 
 
 def _decode_instance_id(instance_id: bytes) -> str:

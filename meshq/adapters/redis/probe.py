@@ -18,13 +18,13 @@ from meshq.adapters.redis.connection import RedisCommand, RedisConnection, TlsCo
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error, is_generic_error
 from meshq.adapters.redis.scripts import build_library, function_name, library_name
 from meshq.adapters.redis.url import RedisUrl
-from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, good_finding
+from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20
 """Size of the test value that is sent to Redis. It equals the default of MESHQ_MAX_BODY."""
 KEY_PLACEHOLDER = "<key>"
-COMMANDS = (
+TEST_COMMANDS = (
     "PING",
     "TIME",
     "SET <key> 1 PX 60000; GET <key>; EXISTS <key>; PEXPIRE <key> 60000",
@@ -46,11 +46,11 @@ async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -
         OSError: Redis is unavailable, is a replica, or rejects the login.
     """
     connection = connect(url, TIMEOUT_SECONDS, tls, single_connection=True)
-    probe = _Probe(connection, url, mesh)
+    checker = _RedisChecker(connection, url, mesh)
     try:
-        findings = [await probe.check_commands()]
+        findings = [await checker.check_commands()]
         if findings[0].status is CheckStatus.OK:
-            findings += [*await probe.check_functions(), await probe.check_large_value()]
+            findings += [*await checker.check_functions(), await checker.check_large_value()]
         return findings
     except REDIS_ERRORS as error:
         raise OSError(describe_error(error, url, TIMEOUT_SECONDS)) from error
@@ -58,26 +58,26 @@ async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -
         await connection.close()
 
 
-class _Probe:
+class _RedisChecker:
     def __init__(self, connection: RedisConnection, url: RedisUrl, mesh: str) -> None:
         self._connection = connection
         self._url = url
-        self._name = f"check_{secrets.token_hex(4)}"
-        self._keys = (
-            f"mq:{{{mesh}}}:{self._name}",
-            f"mq:{{{mesh}:{self._name}}}:key",
-            f"meshq:{mesh}:offset:{{{self._name}}}",
+        self._random_name = f"check_{secrets.token_hex(4)}"
+        self._test_keys = (
+            f"mq:{{{mesh}}}:{self._random_name}",
+            f"mq:{{{mesh}:{self._random_name}}}:key",
+            f"meshq:{mesh}:offset:{{{self._random_name}}}",
         )
         """One test key for each of meshq's key prefixes: mesh-wide records, a service's records, and the store."""
 
     async def check_commands(self) -> Finding:
         # Check that the keys can be deleted before writing to them.
-        errors = await self._collect_errors([RedisCommand(key, ("DEL", key)) for key in self._keys])
-        lines = [line.split() for group in COMMANDS for line in f"{group}; DEL {KEY_PLACEHOLDER}".split(";")]
+        errors = await self._collect_errors([RedisCommand(key, ("DEL", key)) for key in self._test_keys])
+        lines = [line.split() for group in TEST_COMMANDS for line in f"{group}; DEL {KEY_PLACEHOLDER}".split(";")]
         errors = errors or await self._collect_errors(
             [
                 RedisCommand(key, [key if arg == KEY_PLACEHOLDER else arg for arg in line])
-                for key in self._keys
+                for key in self._test_keys
                 for line in lines
             ]
         )
@@ -86,51 +86,55 @@ class _Probe:
     async def check_functions(self) -> list[Finding]:
         errors = await self._call_functions(library_name())
         # Both commands fail with ERR if the user may run them: the library is empty, and the name is unknown.
-        load, delete = await self._execute(
-            [self._function_command("LOAD", ""), self._function_command("DELETE", self._name)]
+        load_reply, delete_reply = await self._execute(
+            [self._function_command("LOAD", ""), self._function_command("DELETE", self._random_name)]
         )
-        denied = []
-        if isinstance(load, NoPermissionError):
-            denied.append(self._build_finding("load meshq's functions", {"FUNCTION LOAD": load}))
+        denial_findings = []
+        if isinstance(load_reply, NoPermissionError):
+            denial_findings.append(self._build_finding("load meshq's functions", {"FUNCTION LOAD": load_reply}))
         # No ERR means that the functions are loaded (see lua/errors.lua), so FUNCTION LOAD is needed only to upgrade.
         if not any(map(is_generic_error, errors.values())):
-            warnings = [finding._replace(status=CheckStatus.WARNING) for finding in denied]
+            warnings = [finding._replace(status=CheckStatus.WARNING) for finding in denial_findings]
             return [self._build_finding("run meshq's functions", errors), *warnings]
-        if denied:
-            return denied
-        if isinstance(delete, NoPermissionError):
+        if denial_findings:
+            return denial_findings
+        if isinstance(delete_reply, NoPermissionError):
             hint = "the functions are not loaded, and this user cannot delete a test copy: run as a Redis administrator"
             return [Finding(CheckStatus.WARNING, "meshq's functions were not tested", hint)]
         try:
             errors = await self._collect_errors(
-                [self._function_command("LOAD", build_library().replace(library_name(), self._name))]
+                [self._function_command("LOAD", build_library().replace(library_name(), self._random_name))]
             )
             return [
-                self._build_finding("load and run meshq's functions", errors or await self._call_functions(self._name))
+                self._build_finding(
+                    "load and run meshq's functions", errors or await self._call_functions(self._random_name)
+                )
             ]
         finally:
-            await self._execute([self._function_command("DELETE", self._name)])
+            await self._execute([self._function_command("DELETE", self._random_name)])
 
     async def check_large_value(self) -> Finding:
         """Check that Redis accepts a value as large as a stored response. If not, Redis closes the connection."""
         operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
         with suppress(*REDIS_ERRORS):
-            if not await self._collect_errors([RedisCommand(self._keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
-                return good_finding(f"can {operation}")
+            if not await self._collect_errors([RedisCommand(self._test_keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
+                return ok_finding(f"can {operation}")
         hint = "raise proto-max-bulk-len and client-query-buffer-limit in redis.conf, or lower MESHQ_MAX_BODY"
         return Finding(CheckStatus.WARNING, f"cannot {operation}", hint)
 
     def _function_command(self, subcommand: str, argument: str) -> RedisCommand:
         """Build a FUNCTION command that is routed to the same server as `_call_functions`."""
-        return RedisCommand(self._keys[-1], ("FUNCTION", subcommand, argument))
+        return RedisCommand(self._test_keys[-1], ("FUNCTION", subcommand, argument))
 
     async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
-        key = self._keys[-1]
-        put, get = (function_name(f"store/{name}").replace(library_name(), prefix) for name in ("put", "get"))
+        key = self._test_keys[-1]
+        put_function, get_function = (
+            function_name(f"store/{name}").replace(library_name(), prefix) for name in ("put", "get")
+        )
         return await self._collect_errors(
             [
-                RedisCommand(key, ("FCALL", put, 1, key, msgpack.packb(["1", 60_000]))),
-                RedisCommand(key, ("FCALL_RO", get, 1, key, msgpack.packb([]))),
+                RedisCommand(key, ("FCALL", put_function, 1, key, msgpack.packb(["1", 60_000]))),
+                RedisCommand(key, ("FCALL_RO", get_function, 1, key, msgpack.packb([]))),
                 RedisCommand(key, ("DEL", key)),
             ]
         )
@@ -146,7 +150,7 @@ class _Probe:
 
     def _build_finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:
         if not errors:
-            return good_finding(f"can {operation}")
+            return ok_finding(f"can {operation}")
         first_error = next(iter(errors.values()))
         hint = describe_error(first_error, self._url, TIMEOUT_SECONDS)
         if is_generic_error(first_error):

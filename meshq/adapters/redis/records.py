@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from meshq.core.names import MAX_MAJOR, OPERATOR_NAME, Version, parse_major, parse_version
+from meshq.core.names import MAX_MAJOR_VERSION, OPERATOR_NAME, Version, parse_major, parse_version
 from meshq.core.registry.instances import (
     CurrentVersionRecord,
     Instance,
@@ -46,7 +46,7 @@ class InstanceEntry(NamedTuple):
     instance: Instance
     is_expired: bool
     """Whether the lease has expired but the instance has not been evicted."""
-    has_unlogged_change: bool
+    has_unlogged_expiry: bool
     """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
     is_evictable: bool
     """Whether the lease expired at least one TTL ago and the instance has not been evicted."""
@@ -91,10 +91,12 @@ def encode_route_policy(policy: Policy | None) -> str:
     return "" if policy is None else json.dumps(policy_as_json(policy), ensure_ascii=False)
 
 
-def encode_current_version(current: CurrentVersionRecord) -> str:
+def encode_current_version(current_version: CurrentVersionRecord) -> str:
     """Encode the record as text. The revision comes first, because put_current_version.lua compares it."""
-    flags = [flag for flag, name in CURRENT_VERSION_FLAGS.items() if getattr(current, name)]
-    return " ".join((str(current.revision), str(current.major), current.workload or "-", *flags))
+    flags = [flag for flag, name in CURRENT_VERSION_FLAGS.items() if getattr(current_version, name)]
+    return " ".join(
+        (str(current_version.revision), str(current_version.major), current_version.workload or "-", *flags)
+    )
 
 
 def version_sort_key(version: Version) -> str:
@@ -104,11 +106,11 @@ def version_sort_key(version: Version) -> str:
     alphanumeric ones, and by length first. The terminator "!" sorts before every character of an identifier, so a
     version with fewer identifiers comes first.
     """
-    numbers = f"{version.major:010d}{version.minor:010d}{version.patch:010d}"
+    padded_numbers = f"{version.major:010d}{version.minor:010d}{version.patch:010d}"
     if not version.prerelease:
-        return numbers + "~"
+        return padded_numbers + "~"
     fields = (f"0{len(f):03d}{f}" if f.isdecimal() else f"1{f}" for f in version.prerelease)
-    return numbers + "".join(f"{field}!" for field in fields) + "!"
+    return padded_numbers + "".join(f"{field}!" for field in fields) + "!"
 
 
 def _pack(content: object) -> bytes:
@@ -132,14 +134,14 @@ class RecordCache:
     """
 
     def __init__(self, previous: "RecordCache | None", excluded_ids: Sequence[str] | None) -> None:
-        self._previous: dict[bytes, tuple[bytes, Any]] = {} if previous is None else previous._entries
-        self._entries: dict[bytes, tuple[bytes, Any]] = {} if excluded_ids is None else self._previous.copy()
+        self._previous_entries: dict[bytes, tuple[bytes, Any]] = {} if previous is None else previous._entries
+        self._entries: dict[bytes, tuple[bytes, Any]] = {} if excluded_ids is None else self._previous_entries.copy()
         for instance_id in excluded_ids or ():
             for field in (instance_id.encode(), _metadata_field(instance_id.encode())):
                 self._entries.pop(field, None)
 
     def get_or_parse(self, field: bytes, text: bytes, parse: Callable[[bytes], T]) -> T:
-        entry = self._previous.get(field)
+        entry = self._previous_entries.get(field)
         if entry is None or entry[0] != text:
             entry = text, parse(text)
         self._entries[field] = entry
@@ -151,7 +153,7 @@ def decode_instance(
     service: str,
     instance_id: bytes,
     fields: Mapping[bytes, bytes],
-    deadlines: Mapping[bytes, bytes],
+    lease_expiries: Mapping[bytes, bytes],
     now_ms: int,
     cache: RecordCache,
 ) -> InstanceEntry:
@@ -161,16 +163,16 @@ def decode_instance(
         service: The service name.
         instance_id: The instance to decode.
         fields: The contents of the hash `inst`.
-        deadlines: Instance ID to lease expiry time. An instance that is missing here has been evicted.
+        lease_expiries: Instance ID to lease expiry time. An instance that is missing here has been evicted.
         now_ms: The current time on the Redis server.
         cache: Cache for the parsed fields.
     """
     record = cache.get_or_parse(instance_id, fields[instance_id], _decode_record)
-    generation, reported_state, *numbers = fields[instance_id + b":status"].split()
-    _, in_flight, capacity, ttl, expiry_marker = map(parse_int, numbers)
-    is_evicted = instance_id not in deadlines
-    deadline = expiry_marker if is_evicted else parse_int(float(deadlines[instance_id]))
-    is_expired = now_ms >= deadline
+    generation, reported_state, *numeric_fields = fields[instance_id + b":status"].split()
+    _, in_flight, capacity, ttl, expiry_marker = map(parse_int, numeric_fields)
+    is_evicted = instance_id not in lease_expiries
+    lease_expiry_ms = expiry_marker if is_evicted else parse_int(float(lease_expiries[instance_id]))
+    is_expired = now_ms >= lease_expiry_ms
     packed_commands = fields.get(instance_id + b":wants")
     own_pause, commands, has_pause_ended = (
         (None, OperatorCommands(), False) if packed_commands is None else _decode_commands(packed_commands, now_ms)
@@ -189,7 +191,7 @@ def decode_instance(
         if packed_metadata is None
         else cache.get_or_parse(_metadata_field(instance_id), packed_metadata, _decode_string_map),
         InstanceLoad(in_flight, capacity),
-        min(deadline - ttl, now_ms),
+        min(lease_expiry_ms - ttl, now_ms),
         parse_int(generation),
         record.endpoints,
         record.ttl_ms,
@@ -197,9 +199,9 @@ def decode_instance(
         commands,
         record.workload,
     )
-    has_unlogged_change = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
+    has_unlogged_expiry = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
     return InstanceEntry(
-        instance, is_expired and not is_evicted, has_unlogged_change, not is_evicted and now_ms >= deadline + ttl
+        instance, is_expired and not is_evicted, has_unlogged_expiry, not is_evicted and now_ms >= lease_expiry_ms + ttl
     )
 
 
@@ -221,7 +223,7 @@ def _decode_record(packed: bytes) -> InstanceRecord:
     is_valid = (
         isinstance(version, str)
         and isinstance(majors, list)
-        and all(type(major) is int and 0 <= major <= MAX_MAJOR for major in majors)
+        and all(type(major) is int and 0 <= major <= MAX_MAJOR_VERSION for major in majors)
         and isinstance(address, str)
         and type(ttl) is int
         and isinstance(workload, str)
@@ -261,8 +263,8 @@ def _decode_commands(packed: bytes, now_ms: int) -> tuple[Pause | None, Operator
 def _decode_pause(content: Any) -> Pause | None:
     if content is None:
         return None
-    until = content.get("until")
-    return Pause(str(content["reason"]), None if until is None else parse_int(until))
+    until_ms = content.get("until")
+    return Pause(str(content["reason"]), None if until_ms is None else parse_int(until_ms))
 
 
 def _unpack_map(packed: bytes) -> dict[Any, Any]:
@@ -288,19 +290,19 @@ def decode_route_policy(service: str, text: bytes) -> tuple[Policy, str]:
         allows only operators.
     """
     try:
-        stored = json.loads(text)
+        stored_policy = json.loads(text)
     except (ValueError, RecursionError) as error:
         return operators_only_policy(service), str(error)
-    return decode_policy(service, stored)
+    return decode_policy(service, stored_policy)
 
 
 def encode_subscription(record: SubscriptionRecord) -> str:
     return json.dumps(records.record_as_json(record))
 
 
-def decode_subscriptions(flat: Sequence[bytes], now_ms: int) -> Iterator[SubscriptionRecord]:
+def decode_subscriptions(fields_and_values: Sequence[bytes], now_ms: int) -> Iterator[SubscriptionRecord]:
     """Parse the hash returned by subscriptions.lua, skipping entries that this release cannot read."""
-    for text in flat[1::2]:
+    for text in fields_and_values[1::2]:
         reported_at, _, payload = text.partition(b" ")
         with suppress(ValueError):
             yield records.parse_record(json.loads(payload), max(0, now_ms - int(reported_at)))
@@ -315,5 +317,5 @@ def decode_current_version(text: bytes) -> CurrentVersionRecord:
     )
 
 
-def pairs_to_dict(flat: Sequence[bytes]) -> dict[bytes, bytes]:
-    return dict(zip(flat[::2], flat[1::2], strict=True))
+def pairs_to_dict(fields_and_values: Sequence[bytes]) -> dict[bytes, bytes]:
+    return dict(zip(fields_and_values[::2], fields_and_values[1::2], strict=True))

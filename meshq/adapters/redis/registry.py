@@ -23,7 +23,7 @@ from meshq.adapters.redis.scripts import (
     LogDeduplicator,
     ScriptRunner,
     UnreadableReplyError,
-    mark_reported_call,
+    build_mark_logged_call,
 )
 from meshq.adapters.redis.snapshot import SnapshotReader
 from meshq.adapters.redis.url import Password, parse_redis_url
@@ -56,10 +56,14 @@ MAX_TRACKED_INSTANCES = 10_000
 """Maximum number of instances whose write counts are tracked. The least recently updated one is dropped first."""
 MAX_SERVICES = 10_000
 """Maximum number of services whose load reports are read. Snapshots have the same limit (read_changes.lua)."""
-STREAM_READ_COUNT = 1000
-ONLY_NEW_ENTRIES = "$"
+MAX_ENTRIES_PER_STREAM_READ = 1000
+NEW_ENTRIES_STREAM_ID = "$"
 """The stream id that makes XREAD return only new entries."""
-_CHANGE_LOG_OPS = {"set_metadata": "describe", "request_drain": "order_drain", "put_current_version": "keep_current"}
+_CHANGE_LOG_OP_BY_SCRIPT = {
+    "set_metadata": "describe",
+    "request_drain": "order_drain",
+    "put_current_version": "keep_current",
+}
 """Maps a Lua script's name to the `op` value that it stores in the change log, if the two differ."""
 
 
@@ -87,15 +91,17 @@ class RedisRegistry:
         ttl_ms: int = LEASE_TTL_MS,
     ) -> None:
         redis_url = parse_redis_url(url, password)
-        self._ttl_ms = ttl_ms
+        self._default_lease_ttl_ms = ttl_ms
         self._keys = RegistryKeys(mesh)
-        self._scripts = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls, single_connection=True))
-        self._blocking_scripts = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
+        self._script_runner = ScriptRunner(
+            redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls, single_connection=True)
+        )
+        self._blocking_runner = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
         """Runs blocking reads on separate connections, so that they do not delay other calls."""
-        self._change_log = ChangeLog(self._scripts, self._keys)
-        self._sweeper = LeaseSweeper(self._scripts, self._keys, self._change_log, ttl_ms)
-        self._snapshot_reader = SnapshotReader(self._scripts, self._blocking_scripts, self._keys, self._sweeper)
-        self._unreadable_reports = LogDeduplicator()
+        self._change_log = ChangeLog(self._script_runner, self._keys)
+        self._sweeper = LeaseSweeper(self._script_runner, self._keys, self._change_log, ttl_ms)
+        self._snapshot_reader = SnapshotReader(self._script_runner, self._blocking_runner, self._keys, self._sweeper)
+        self._report_error_deduplicator = LogDeduplicator()
         self._write_counts: dict[tuple[str, str, int], int] = {}
         """The number of writes to each instance that this process owns, keyed by (service, instance ID, generation).
 
@@ -105,8 +111,8 @@ class RedisRegistry:
         """Identifies this process in its registrations."""
 
     async def close(self) -> None:
-        await self._scripts.connection.close()
-        await self._blocking_scripts.connection.close()
+        await self._script_runner.connection.close()
+        await self._blocking_runner.connection.close()
 
     async def register(self, instance: Instance) -> int:
         args = (
@@ -115,40 +121,42 @@ class RedisRegistry:
             records.encode_metadata(instance.metadata),
             instance.state.value,
             records.encode_load(instance.load),
-            instance.ttl_ms or self._ttl_ms,
+            instance.ttl_ms or self._default_lease_ttl_ms,
             records.encode_pause(instance.pause),
             records.encode_pause(instance.commands.pause),
-            self._sweeper.eviction_guard_ms,
+            self._sweeper.eviction_grace_ms,
         )
-        keys = self._keys.service(instance.service)
+        keys = self._keys.service_keys(instance.service)
         generation: int
-        generation, due_ms = await self._scripts.run("service/register", keys, args)
+        generation, next_expiry_ms = await self._script_runner.run("service/register", keys, args)
         self._clear_write_counts(instance.service, instance.id)
-        await self._change_log.append_change("register", format_subject(instance.service, instance.id), due_ms)
+        await self._change_log.append_change("register", format_subject(instance.service, instance.id), next_expiry_ms)
         return generation
 
     async def heartbeat(
         self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
     ) -> HeartbeatAck | None:
-        registration = (service, instance, generation)
+        registration_key = (service, instance, generation)
         args = (
             instance,
             self._owner_token(generation),
             records.encode_load(load),
-            self._write_counts.get(registration, 0),
-            self._sweeper.eviction_guard_ms,
+            self._write_counts.get(registration_key, 0),
+            self._sweeper.eviction_grace_ms,
             b"" if report is None else encode_report(report),
         )
-        keys = self._keys.service(service)
-        ownership, now, changed, write_count, _ = await self._scripts.run("service/heartbeat", keys, args)
-        if ownership != b"ok":
-            self._write_counts.pop(registration, None)
-            self._raise_if_fenced(ownership, service, instance)
+        keys = self._keys.service_keys(service)
+        ownership_status, now, has_unlogged_change, write_count, _ = await self._script_runner.run(
+            "service/heartbeat", keys, args
+        )
+        if ownership_status != b"ok":
+            self._write_counts.pop(registration_key, None)
+            self._raise_if_fenced(ownership_status, service, instance)
             return None
-        self._record_write_count(registration, write_count)
-        if changed:
+        self._record_write_count(registration_key, write_count)
+        if has_unlogged_change:
             revision = await self._change_log.append_change("renew", format_subject(service, instance))
-            await self._mark_reported(service, now, instance)
+            await self._mark_change_logged(service, now, instance)
             return HeartbeatAck(now, revision)
         return HeartbeatAck(now, (await self._sweeper.read_changes(service)).revision)
 
@@ -184,39 +192,41 @@ class RedisRegistry:
             FencedError: Another process has registered the same instance ID.
         """
         script_args = (instance, self._owner_token(generation), *args)
-        keys = self._keys.service(service)
-        ownership, now, changed, write_count, due_ms = await self._scripts.run(f"service/{script}", keys, script_args)
-        self._raise_if_fenced(ownership, service, instance)
-        if generation is not None and ownership == b"ok":
+        keys = self._keys.service_keys(service)
+        ownership_status, now, has_unlogged_change, write_count, next_expiry_ms = await self._script_runner.run(
+            f"service/{script}", keys, script_args
+        )
+        self._raise_if_fenced(ownership_status, service, instance)
+        if generation is not None and ownership_status == b"ok":
             self._record_write_count((service, instance, generation), write_count)
-        if changed:
+        if has_unlogged_change:
             await self._change_log.append_change(
-                _CHANGE_LOG_OPS.get(script, script), format_subject(service, instance), due_ms
+                _CHANGE_LOG_OP_BY_SCRIPT.get(script, script), format_subject(service, instance), next_expiry_ms
             )
-            await self._mark_reported(service, now, instance)
-        return bool(ownership == b"ok")
+            await self._mark_change_logged(service, now, instance)
+        return bool(ownership_status == b"ok")
 
     def _owner_token(self, generation: int | None) -> str:
         return "" if generation is None else f"{generation} {self._process_id}"
 
-    async def _mark_reported(self, service: str, now_ms: int, instance: str = "") -> None:
+    async def _mark_change_logged(self, service: str, now_ms: int, instance: str = "") -> None:
         with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
-            await self._scripts.run_all([mark_reported_call(self._keys, service, now_ms, [instance])])
+            await self._script_runner.run_all([build_mark_logged_call(self._keys, service, now_ms, [instance])])
 
-    def _raise_if_fenced(self, ownership: bytes, service: str, instance: str) -> None:
-        if ownership == b"fenced":
+    def _raise_if_fenced(self, ownership_status: bytes, service: str, instance: str) -> None:
+        if ownership_status == b"fenced":
             raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
 
-    def _record_write_count(self, registration: tuple[str, str, int], write_count: int) -> None:
-        self._write_counts[registration] = max(write_count, self._write_counts.pop(registration, 0))
+    def _record_write_count(self, registration_key: tuple[str, str, int], write_count: int) -> None:
+        self._write_counts[registration_key] = max(write_count, self._write_counts.pop(registration_key, 0))
         if len(self._write_counts) > MAX_TRACKED_INSTANCES:
             del self._write_counts[next(iter(self._write_counts))]
 
     def _clear_write_counts(self, service: str, instance: str) -> None:
-        for registration in [
-            registration for registration in self._write_counts if registration[:2] == (service, instance)
+        for registration_key in [
+            registration_key for registration_key in self._write_counts if registration_key[:2] == (service, instance)
         ]:
-            del self._write_counts[registration]
+            del self._write_counts[registration_key]
 
     async def snapshot(self) -> Snapshot:
         return await self._snapshot_reader.read_snapshot()
@@ -226,49 +236,49 @@ class RedisRegistry:
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
         await self._update_service(
-            "put_policy", service, self._keys.with_policy(service), records.encode_route_policy(policy), ""
+            "put_policy", service, self._keys.service_and_policy_keys(service), records.encode_route_policy(policy), ""
         )
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
-        majors = (arg for major, version in lost_data.majors.items() for arg in (major, str(version)))
-        keys = self._keys.with_policy(service)
+        version_args = (arg for major, version in lost_data.majors.items() for arg in (major, str(version)))
+        keys = self._keys.service_and_policy_keys(service)
         await self._update_service(
             "put_policy",
             service,
             keys,
             records.encode_route_policy(lost_data.policy),
             lost_data.policy_updated_ms,
-            *majors,
+            *version_args,
         )
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
         await self._update_service(
-            "put_current_version", service, self._keys.service(service), records.encode_current_version(current)
+            "put_current_version", service, self._keys.service_keys(service), records.encode_current_version(current)
         )
 
     async def _update_service(self, script: str, service: str, keys: list[str], *args: object) -> None:
         """Run a script that updates service-level data, and log the change."""
-        now, changed = await self._scripts.run(f"service/{script}", keys, args)
-        if changed:
-            await self._change_log.append_change(_CHANGE_LOG_OPS.get(script, script), f"{service}/")
-            await self._mark_reported(service, now)
+        now, has_unlogged_change = await self._script_runner.run(f"service/{script}", keys, args)
+        if has_unlogged_change:
+            await self._change_log.append_change(_CHANGE_LOG_OP_BY_SCRIPT.get(script, script), f"{service}/")
+            await self._mark_change_logged(service, now)
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
-        majors: dict[str, list[int]] = {}
+        majors_by_service: dict[str, list[int]] = {}
         for service, major in map(parse_topic, topics):
-            majors.setdefault(service, []).append(major)
-        await self._scripts.run_all(
+            majors_by_service.setdefault(service, []).append(major)
+        await self._script_runner.run_all(
             [
-                FunctionCall("service/callers", self._keys.callers(name), (CALLERS_TTL_MS, caller, *called_majors))
-                for name, called_majors in majors.items()
+                FunctionCall("service/callers", self._keys.caller_keys(name), (CALLERS_TTL_MS, caller, *called_majors))
+                for name, called_majors in majors_by_service.items()
             ]
         )
 
     async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
-        call = FunctionCall("service/callers", self._keys.callers(service), (CALLERS_TTL_MS,))
-        (flat,) = await self._scripts.run_skipping_invalid([call])
+        call = FunctionCall("service/callers", self._keys.caller_keys(service), (CALLERS_TTL_MS,))
+        (fields_and_values,) = await self._script_runner.run_skipping_corrupt_data([call])
         callers: dict[tuple[int, str], int] = {}
-        for field, called_at in records.pairs_to_dict(flat or ()).items():
+        for field, called_at in records.pairs_to_dict(fields_and_values or ()).items():
             with suppress(ValueError):  # skip invalid entries: every service can write to this hash
                 major, _, caller = field.decode().partition(" ")
                 callers[parse_major(major), validate_service_name(caller)] = int(called_at)
@@ -278,40 +288,44 @@ class RedisRegistry:
         self, service: str, reported: Sequence[SubscriptionRecord] = ()
     ) -> Sequence[SubscriptionRecord]:
         args = [part for record in reported for part in (record.record_key, records.encode_subscription(record))]
-        now, _, stored = await self._update_subscriptions(service, "", *args)
-        return list(records.decode_subscriptions(stored, now))
+        now, _, stored_subscriptions = await self._update_subscriptions(service, "", *args)
+        return list(records.decode_subscriptions(stored_subscriptions, now))
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
-        calls = [FunctionCall("service/subscriptions", self._keys.subscriptions(name), ("",)) for name in services]
-        replies = [reply or (0, 0, (), 0) for reply in await self._scripts.run_skipping_invalid(calls)]
-        return [list(records.decode_subscriptions(stored, now)) for now, _, stored, _ in replies]
+        calls = [FunctionCall("service/subscriptions", self._keys.subscription_keys(name), ("",)) for name in services]
+        replies = [reply or (0, 0, (), 0) for reply in await self._script_runner.run_skipping_corrupt_data(calls)]
+        return [
+            list(records.decode_subscriptions(stored_subscriptions, now)) for now, _, stored_subscriptions, _ in replies
+        ]
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         _, removed, _ = await self._update_subscriptions(service, record.record_key)
         return bool(removed)
 
     async def _update_subscriptions(self, service: str, *args: str) -> Any:
-        keys = self._keys.subscriptions(service)
-        now, removed, stored, changed = await self._scripts.run("service/subscriptions", keys, args)
-        if changed:
+        keys = self._keys.subscription_keys(service)
+        now, removed, stored_subscriptions, has_unlogged_change = await self._script_runner.run(
+            "service/subscriptions", keys, args
+        )
+        if has_unlogged_change:
             await self._change_log.append_change("subscriptions", f"{service}/")
-            await self._mark_reported(service, now)
-        return now, removed, stored
+            await self._mark_change_logged(service, now)
+        return now, removed, stored_subscriptions
 
     async def retire(self, service: str, major: int) -> bool:
-        keys = self._keys.with_policy(service)
-        is_retired, changed, removed, now = await self._scripts.run("service/retire", keys, (major,))
-        if changed:
+        keys = self._keys.service_and_policy_keys(service)
+        is_retired, has_unlogged_change, removed, now = await self._script_runner.run("service/retire", keys, (major,))
+        if has_unlogged_change:
             await self._change_log.append_change("retire", service, removed_service=service if removed else "")
-            await self._mark_reported(service, now)
+            await self._mark_change_logged(service, now)
         return bool(is_retired)
 
     async def get_reports(self) -> Sequence[InstanceReport]:
-        key = self._keys.services
-        names = await self._scripts.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
-        services = sorted(self._scripts.filter_valid_subjects(names, key))
-        calls = [FunctionCall("service/reports", self._keys.service(name), ()) for name in services]
-        replies = zip(services, await self._scripts.run_skipping_invalid(calls), strict=True)
+        key = self._keys.service_list_key
+        names = await self._script_runner.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
+        services = sorted(self._script_runner.filter_valid_subjects(names, key))
+        calls = [FunctionCall("service/reports", self._keys.service_keys(name), ()) for name in services]
+        replies = zip(services, await self._script_runner.run_skipping_corrupt_data(calls), strict=True)
         return [report for name, reply in replies if reply is not None for report in self._decode_reports(name, reply)]
 
     def _decode_reports(self, service: str, reply: bytes) -> Iterator[InstanceReport]:
@@ -321,7 +335,7 @@ class RedisRegistry:
             try:
                 yield InstanceReport(service, instance, records.parse_int(reported_at), decode_report(content))
             except ValueError as error:  # a newer version of meshq may have written the report
-                if self._unreadable_reports.is_new(service, instance):
+                if self._report_error_deduplicator.is_new(service, instance):
                     log.warning(
                         "skipping an unreadable load report in Redis (service=%s, instance=%s): %s",
                         service,
@@ -331,7 +345,7 @@ class RedisRegistry:
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         args = (queue, b"" if progress is None else encode_report(LoadReport(replay_progress=progress)))
-        await self._scripts.run("service/put_replay_progress", self._keys.service(service), args)
+        await self._script_runner.run("service/put_replay_progress", self._keys.service_keys(service), args)
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         """Append the messages to the channel's stream as one entry.
@@ -339,19 +353,23 @@ class RedisRegistry:
         The entry ID, assigned by Redis, serves as the read position. Long streams are trimmed approximately, so they
         can exceed their limit by a few entries.
         """
-        key, max_entries = self._keys.broadcasts[channel], MAX_RETAINED_BROADCASTS[channel]
+        key, max_entries = self._keys.broadcast_keys[channel], MAX_RETAINED_BROADCASTS[channel]
         trim_args = ("MAXLEN", "=" if max_entries < 100 else "~", max_entries)
-        await self._scripts.execute(RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages))))
+        await self._script_runner.execute(
+            RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages)))
+        )
 
     async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        key, clock = self._keys.broadcasts[channel], asyncio.get_running_loop().time
+        key, clock = self._keys.broadcast_keys[channel], asyncio.get_running_loop().time
         deadline = clock() + timeout
         after = after or await self._get_last_entry_id(key)
         while True:
             try:
-                entries = await self._blocking_scripts.read_stream(key, after, STREAM_READ_COUNT, deadline - clock())
+                entries = await self._blocking_runner.read_stream(
+                    key, after, MAX_ENTRIES_PER_STREAM_READ, deadline - clock()
+                )
             except UnreadableReplyError:
-                return ONLY_NEW_ENTRIES, ()
+                return NEW_ENTRIES_STREAM_ID, ()
             if entries:
                 return entries[-1][0].decode(), _extract_messages(entries)
             if clock() >= deadline:
@@ -359,12 +377,12 @@ class RedisRegistry:
 
     async def _get_last_entry_id(self, key: str) -> str:
         try:
-            entries = await self._scripts.execute(RedisCommand(key, ("XREVRANGE", key, "+", "-", "COUNT", 1)))
+            entries = await self._script_runner.execute(RedisCommand(key, ("XREVRANGE", key, "+", "-", "COUNT", 1)))
         except UnreadableReplyError:
-            return ONLY_NEW_ENTRIES
+            return NEW_ENTRIES_STREAM_ID
         return entries[0][0].decode() if entries else BROADCAST_START
 
 
 def _extract_messages(entries: Sequence[tuple[bytes, Mapping[bytes, bytes]]]) -> tuple[str, ...]:
-    joined = b" ".join(fields.get(b"topics", b"") for _, fields in entries)
-    return tuple(dict.fromkeys(joined.decode(errors="replace").split()))
+    joined_messages = b" ".join(fields.get(b"topics", b"") for _, fields in entries)
+    return tuple(dict.fromkeys(joined_messages.decode(errors="replace").split()))

@@ -107,27 +107,31 @@ async def call_functions(connection: RedisConnection, calls: Sequence[FunctionCa
     """
     commands = [_build_fcall(call) for call in calls]
     replies = await connection.execute(commands)
-    not_run = [n for n, reply in enumerate(replies) if is_generic_error(reply)]  # see lua/errors.lua
-    if not not_run:
+    unexecuted_indexes = [n for n, reply in enumerate(replies) if is_generic_error(reply)]  # see lua/errors.lua
+    if not unexecuted_indexes:
         return replies
-    is_missing, can_load = await _probe_library(connection, {commands[n].key for n in not_run})
+    is_missing, can_load = await _check_library(connection, {commands[n].key for n in unexecuted_indexes})
     if is_missing and can_load:
         await connection.execute_on_masters(("FUNCTION", "LOAD", build_library()))
     # Retry even if this process did not load the library: another process may just have loaded it.
-    for n, reply in zip(not_run, await connection.execute([commands[n] for n in not_run]), strict=True):
+    for n, reply in zip(
+        unexecuted_indexes, await connection.execute([commands[n] for n in unexecuted_indexes]), strict=True
+    ):
         replies[n] = FunctionMissingError(str(reply)) if is_missing and is_generic_error(reply) else reply
     return replies
 
 
-async def _probe_library(connection: RedisConnection, keys: set[str]) -> tuple[bool, bool]:
+async def _check_library(connection: RedisConnection, keys: set[str]) -> tuple[bool, bool]:
     """Return whether the library is missing on a server that owns one of `keys`, and whether the user can load it.
 
     The permission is tested with an empty library, because the real one is large and thousands of sidecars can find it
     missing at the same time.
     """
-    no_op = ("FCALL_RO", function_name("store/get"), 0, msgpack.packb([]))
-    load = RedisCommand(next(iter(keys)), ("FUNCTION", "LOAD", ""))
-    *call_replies, load_reply = await connection.execute([*(RedisCommand(key, no_op) for key in keys), load])
+    no_op_args = ("FCALL_RO", function_name("store/get"), 0, msgpack.packb([]))
+    load_command = RedisCommand(next(iter(keys)), ("FUNCTION", "LOAD", ""))
+    *call_replies, load_reply = await connection.execute(
+        [*(RedisCommand(key, no_op_args) for key in keys), load_command]
+    )
     return any(isinstance(reply, RedisError) for reply in call_replies), not isinstance(load_reply, NoPermissionError)
 
 
@@ -138,7 +142,7 @@ def _build_fcall(call: FunctionCall) -> RedisCommand:
 
 CALL_TIMEOUT_SECONDS = 2.0
 """Timeout for one registry call."""
-MAX_BLOCK_SECONDS = 2.0
+MAX_BLOCKING_READ_SECONDS = 2.0
 """Maximum duration of one blocking read, so that a dead connection is detected quickly."""
 MAX_BATCH_SIZE = 1000
 """Maximum number of function calls in one round trip."""
@@ -155,7 +159,7 @@ class UnreadableReplyError(RegistryUnavailableError):
     """
 
 
-_REGISTRY_ERRORS: dict[type[Exception], type[RegistryUnavailableError]] = {
+_REGISTRY_ERROR_BY_REDIS_ERROR: dict[type[Exception], type[RegistryUnavailableError]] = {
     ReplyTooLargeError: UnreadableReplyError,
     NoPermissionError: RegistryPermissionError,
 }
@@ -165,13 +169,13 @@ class LogDeduplicator:
     """Tracks errors about unreadable data in Redis, so that each is logged only once."""
 
     def __init__(self) -> None:
-        self._seen: set[Hashable] = set()
+        self._seen_keys: set[Hashable] = set()
 
     def is_new(self, *error_key: Hashable) -> bool:
         """Return True the first time that `error_key` is seen, unless `MAX_LOGGED_ERRORS` keys are already tracked."""
-        if error_key in self._seen or len(self._seen) >= MAX_LOGGED_ERRORS:
+        if error_key in self._seen_keys or len(self._seen_keys) >= MAX_LOGGED_ERRORS:
             return False
-        self._seen.add(error_key)
+        self._seen_keys.add(error_key)
         return True
 
 
@@ -180,7 +184,7 @@ class ScriptRunner:
 
     def __init__(self, url: RedisUrl, connection: RedisConnection) -> None:
         self._url = url
-        self._logged = LogDeduplicator()
+        self._log_deduplicator = LogDeduplicator()
         self.connection = connection
 
     async def run(self, name: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
@@ -192,7 +196,7 @@ class ScriptRunner:
             await self._run_with_timeout(CALL_TIMEOUT_SECONDS, call_functions(self.connection, calls)) if calls else []
         )
 
-    async def run_skipping_invalid(self, calls: Sequence[FunctionCall]) -> list[Any]:
+    async def run_skipping_corrupt_data(self, calls: Sequence[FunctionCall]) -> list[Any]:
         """Run the functions, and return None for each one that failed because its keys hold invalid data.
 
         Calls are sent in batches of `MAX_BATCH_SIZE`, each with its own timeout.
@@ -208,7 +212,7 @@ class ScriptRunner:
         replies = await call_functions(self.connection, calls)
         for n, (call, reply) in enumerate(zip(calls, replies, strict=True)):
             if is_data_error(reply):
-                self._warn_foreign_data(call.keys[0])
+                self._warn_about_invalid_data(call.keys[0])
                 replies[n] = None
         return replies
 
@@ -222,12 +226,12 @@ class ScriptRunner:
                 text = subject.decode()
                 validate_service_name(text.partition("/")[0])
             except ValueError:
-                self._warn_foreign_data(f"{key}: {subject[:MAX_LOGGED_BYTES]!r}")
+                self._warn_about_invalid_data(f"{key}: {subject[:MAX_LOGGED_BYTES]!r}")
             else:
                 yield text
 
-    def _warn_foreign_data(self, location: str) -> None:
-        if self._logged.is_new(location):
+    def _warn_about_invalid_data(self, location: str) -> None:
+        if self._log_deduplicator.is_new(location):
             log.warning("ignoring data in Redis that meshq did not write, at %s", location)
 
     async def execute(self, command: RedisCommand) -> Any:
@@ -236,9 +240,9 @@ class ScriptRunner:
     async def read_stream(self, stream: str, after: str, max_entries: int, timeout: float) -> Any:
         """Return up to `max_entries` stream entries after the ID `after`.
 
-        If there are none, block for up to `timeout` seconds, capped at `MAX_BLOCK_SECONDS`.
+        If there are none, block for up to `timeout` seconds, capped at `MAX_BLOCKING_READ_SECONDS`.
         """
-        block_ms = max(1, round(min(timeout, MAX_BLOCK_SECONDS) * 1000))
+        block_ms = max(1, round(min(timeout, MAX_BLOCKING_READ_SECONDS) * 1000))
         command = RedisCommand(stream, ("XREAD", "COUNT", max_entries, "BLOCK", block_ms, "STREAMS", stream, after))
         (reply,) = await self._run_with_timeout(
             block_ms / 1000 + CALL_TIMEOUT_SECONDS, self.connection.execute([command])
@@ -253,15 +257,15 @@ class ScriptRunner:
                 if isinstance(reply, RedisError):
                     raise reply
         except REDIS_ERRORS as error:
-            raise _REGISTRY_ERRORS.get(type(error), RegistryUnavailableError)(
+            raise _REGISTRY_ERROR_BY_REDIS_ERROR.get(type(error), RegistryUnavailableError)(
                 describe_error(error, self._url, timeout)
             ) from error
         return replies
 
 
-def mark_reported_call(keys: RegistryKeys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:
+def build_mark_logged_call(keys: RegistryKeys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:
     """Build the Lua call that marks a service's changes up to `until_ms` as appended to the change log.
 
     An instance ID of "" means the whole service.
     """
-    return FunctionCall("service/mark_reported", keys.service(service), (until_ms, *instances))
+    return FunctionCall("service/mark_reported", keys.service_keys(service), (until_ms, *instances))

@@ -34,7 +34,7 @@ from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 log = logging.getLogger(__name__)
 
-MAX_LOGGED_CHARS = 100
+MAX_LOGGED_NAME_CHARS = 100
 """Maximum length of an instance ID in a log message."""
 
 
@@ -43,80 +43,86 @@ class ServiceSnapshot(NamedTuple):
 
     service: ServiceRecord
     policy: Policy | None
-    policy_ms: int
+    policy_updated_ms: int
     """When the policy was set or removed."""
     lease_count: int
     """The number of instances that have not been evicted."""
-    expired_count: int
-    has_unlogged_change: bool
+    expired_lease_count: int
+    has_unlogged_expiry: bool
     """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
     has_evictable_instance: bool
     created_at: bytes
     """When the first instance registered. A changed value means that the service's data was lost."""
-    recovered_at_ms: int
+    lease_recovered_at_ms: int
     """When an expired lease was last renewed, or 0 if never."""
     cache: records.RecordCache
 
     @property
     def has_data(self) -> bool:
         """Whether the service has major versions, instances or a route policy, rather than just a listed name."""
-        return bool(self.service.majors or self.service.instances or self.policy_ms)
+        return bool(self.service.majors or self.service.instances or self.policy_updated_ms)
 
 
 class ServiceDecoder:
     """Decodes one service's data from Redis, logging and skipping unreadable records."""
 
     def __init__(self) -> None:
-        self._logged = LogDeduplicator()
+        self._log_deduplicator = LogDeduplicator()
 
     def decode(
-        self, name: str, packed: bytes, previous: ServiceSnapshot | None, instance_ids: Sequence[str] | None
+        self,
+        name: str,
+        packed_reply: bytes,
+        previous_snapshot: ServiceSnapshot | None,
+        instance_ids: Sequence[str] | None,
     ) -> ServiceSnapshot:
         """Decode the reply of snapshot.lua or read_instances.lua.
 
         Args:
             name: The service name.
-            packed: The script's msgpack reply.
+            packed_reply: The script's msgpack reply.
             previous: The service's previous snapshot, if any.
             instance_ids: For an incremental read, the instances that were requested; the others are copied from
                 `previous`. None for a full read.
         """
-        now, fields, leases, evicted, service_fields, raw_policy = msgpack.unpackb(packed, raw=True)
-        instance_data, deadlines = records.pairs_to_dict(fields), records.pairs_to_dict(leases)
-        cache = records.RecordCache(None if previous is None else previous.cache, instance_ids)
+        now, fields, leases, evicted_entries, service_fields, raw_policy = msgpack.unpackb(packed_reply, raw=True)
+        instance_data, lease_expiries = records.pairs_to_dict(fields), records.pairs_to_dict(leases)
+        cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
         entries: list[records.InstanceEntry] = []
-        for instance_id in (*deadlines, *evicted[::2]):
+        for instance_id in (*lease_expiries, *evicted_entries[::2]):
             try:
-                entries.append(records.decode_instance(name, instance_id, instance_data, deadlines, now, cache))
+                entries.append(records.decode_instance(name, instance_id, instance_data, lease_expiries, now, cache))
             except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
                 self._warn_unreadable(
                     name, instance_id.decode(errors="replace"), instance_data.get(instance_id, b""), error
                 )
         service_data = records.pairs_to_dict(service_fields)
-        policy_ms, policy = self._decode_policy(name, raw_policy or b"", cache)
-        majors, current = self._decode_majors(name, service_data)
+        policy_updated_ms, policy = self._decode_policy(name, raw_policy or b"", cache)
+        majors, current_version = self._decode_majors(name, service_data)
         instances = [entry.instance for entry in entries]
-        if previous is not None and instance_ids is not None:
+        if previous_snapshot is not None and instance_ids is not None:
             updated_ids = set(instance_ids)
-            instances += [instance for instance in previous.service.instances if instance.id not in updated_ids]
+            instances += [
+                instance for instance in previous_snapshot.service.instances if instance.id not in updated_ids
+            ]
         instances.sort(key=lambda instance: instance.id)
         declarations = tuple(self._decode_declarations(name, service_data))
-        service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current, declarations)
-        if previous is not None and instance_ids is not None:
+        service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current_version, declarations)
+        if previous_snapshot is not None and instance_ids is not None:
             created_at = service_data.get(b"born", b"")
-            return previous._replace(
-                service=service, policy=policy, policy_ms=policy_ms, created_at=created_at, cache=cache
+            return previous_snapshot._replace(
+                service=service, policy=policy, policy_updated_ms=policy_updated_ms, created_at=created_at, cache=cache
             )
         return ServiceSnapshot(
             service,
             policy,
-            policy_ms,
-            len(deadlines),
+            policy_updated_ms,
+            len(lease_expiries),
             sum(entry.is_expired for entry in entries),
-            any(entry.has_unlogged_change for entry in entries),
+            any(entry.has_unlogged_expiry for entry in entries),
             any(entry.is_evictable for entry in entries),
             service_data.get(b"born", b""),
-            _parse_recovered_at(service_data.get(b"returned", b""), now),
+            _parse_lease_recovery_time(service_data.get(b"returned", b""), now),
             cache,
         )
 
@@ -131,7 +137,7 @@ class ServiceDecoder:
                 policy, reason = cache.get_or_parse(b":policy", text, partial(records.decode_route_policy, name))
         except Exception as error:  # noqa: BLE001 - as above
             updated_at_ms, policy, reason = 0, records.operators_only_policy(name), repr(error)
-        if reason and self._logged.is_new(name, "route policy", hashlib.sha256(raw_policy).digest()):
+        if reason and self._log_deduplicator.is_new(name, "route policy", hashlib.sha256(raw_policy).digest()):
             log.warning(
                 "only operators may call %s, because this release of meshq cannot parse its list of allowed callers "
                 "(%s). Upgrade meshq on this instance, or set the list again: meshq route set %s --allow SERVICE",
@@ -143,17 +149,17 @@ class ServiceDecoder:
         self, name: str, fields: dict[bytes, bytes]
     ) -> tuple[dict[int, Version], CurrentVersionRecord | None]:
         majors: dict[int, Version] = {}
-        current: CurrentVersionRecord | None = None
+        current_version: CurrentVersionRecord | None = None
         for field, text in fields.items():
             try:
                 if field == b"current":
-                    current = records.decode_current_version(text)
+                    current_version = records.decode_current_version(text)
                 elif field.isdigit():
                     majors[parse_major(field.decode())] = parse_version(text.decode())
             except Exception as error:  # noqa: BLE001 - as above
                 record_name = "current version" if field == b"current" else f"major version {field.decode()}"
                 self._warn_unreadable(name, record_name, text, error)
-        return dict(sorted(majors.items())), current
+        return dict(sorted(majors.items())), current_version
 
     def _decode_declarations(self, name: str, fields: dict[bytes, bytes]) -> Iterator[SubscriptionDeclaration]:
         for field in sorted(field for field in fields if field.startswith(b"on ")):
@@ -167,19 +173,19 @@ class ServiceDecoder:
 
         The record is not deleted, because a newer version of meshq or another application may have written it.
         """
-        record_name = record_name[:MAX_LOGGED_CHARS]
-        if self._logged.is_new(service, record_name, hashlib.sha256(content).digest()):
+        record_name = record_name[:MAX_LOGGED_NAME_CHARS]
+        if self._log_deduplicator.is_new(service, record_name, hashlib.sha256(content).digest()):
             log.warning(
                 "skipping an unreadable registry record (service=%s, record=%s): %r", service, record_name, error
             )
 
 
-def _parse_recovered_at(text: bytes, now_ms: int) -> int:
+def _parse_lease_recovery_time(text: bytes, now_ms: int) -> int:
     """Parse the time at which an expired lease was last renewed, or return 0 if it is invalid or in the future.
 
     A future time would block all evictions.
     """
-    is_valid = text.isdigit() and len(text) < MAX_LOGGED_CHARS
+    is_valid = text.isdigit() and len(text) < MAX_LOGGED_NAME_CHARS
     return recovered_at_ms if is_valid and (recovered_at_ms := int(text)) <= now_ms else 0
 
 
@@ -206,9 +212,9 @@ In a larger mesh, heartbeats are frequent enough to trigger the sweep on time.
 """
 MIN_NOTIFY_INTERVAL_SECONDS = 0.1
 """Minimum interval between two change notifications to a watcher."""
-COOLDOWN_FACTOR = 10
+NOTIFY_DELAY_FACTOR = 10
 """Change notifications are spaced by this multiple of the last snapshot's read time, to spare a busy Redis."""
-MAX_COOLDOWN_SECONDS = 0.5
+MAX_NOTIFY_DELAY_SECONDS = 0.5
 """Upper bound of the delay between change notifications when snapshot reads are slow."""
 
 
@@ -225,20 +231,20 @@ class SnapshotReader:
     def __init__(
         self, scripts: ScriptRunner, blocking_scripts: ScriptRunner, keys: RegistryKeys, sweeper: LeaseSweeper
     ) -> None:
-        self._scripts = scripts
-        self._blocking_scripts = blocking_scripts
+        self._script_runner = scripts
+        self._blocking_runner = blocking_scripts
         self._keys = keys
         self._sweeper = sweeper
         self._decoder = ServiceDecoder()
         self._services: Mapping[str, ServiceSnapshot] = {}
         self._last_state: MeshState | None = None
         """The mesh-wide state at the last snapshot."""
-        self._full_read_at = 0.0
+        self._last_full_read_at = 0.0
         self._is_watching = False
         """Whether `wait_for_change` has been called since the last snapshot."""
         self._has_seen_change = False
         """Whether `wait_for_change` has reported a change since the last snapshot."""
-        self._not_before = 0.0
+        self._next_notify_at = 0.0
         self.instance_count = 0
         """The number of instances in the last snapshot."""
         self._read_duration = 0.0
@@ -250,33 +256,33 @@ class SnapshotReader:
         self._is_watching = True
         state = await self._sweeper.read_changes()
         while state.revision == revision and (self._last_state is None or self._last_state.epoch == state.epoch):
-            remaining = deadline - clock()
-            if remaining <= 0:
+            remaining_seconds = deadline - clock()
+            if remaining_seconds <= 0:
                 return revision
-            state = await self._wait_for_next_state(state, remaining)
-        await asyncio.sleep(max(0.0, min(self._not_before, deadline) - clock()))
+            state = await self._wait_for_next_state(state, remaining_seconds)
+        await asyncio.sleep(max(0.0, min(self._next_notify_at, deadline) - clock()))
         self._has_seen_change = True
-        self._not_before = clock() + max(
-            MIN_NOTIFY_INTERVAL_SECONDS, min(COOLDOWN_FACTOR * self._read_duration, MAX_COOLDOWN_SECONDS)
+        self._next_notify_at = clock() + max(
+            MIN_NOTIFY_INTERVAL_SECONDS, min(NOTIFY_DELAY_FACTOR * self._read_duration, MAX_NOTIFY_DELAY_SECONDS)
         )
         return state.revision
 
-    async def _wait_for_next_state(self, state: MeshState, remaining: float) -> MeshState:
-        """Wait for the next change, for at most `remaining` seconds, and return the mesh-wide state."""
+    async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
+        """Wait for the next change, for at most `remaining_seconds` seconds, and return the mesh-wide state."""
         if self.instance_count > POLLING_THRESHOLD_INSTANCES:
-            await self._blocking_scripts.connection.close_idle()
-            await asyncio.sleep(min(remaining, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
+            await self._blocking_runner.connection.close_idle()
+            await asyncio.sleep(min(remaining_seconds, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
             return await self._sweeper.change_log.poll_revision(state)
-        if state.sweep_due_ms is not None and self.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
-            remaining = min(remaining, state.sweep_due_ms / 1000)
+        if state.next_sweep_in_ms is not None and self.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
+            remaining_seconds = min(remaining_seconds, state.next_sweep_in_ms / 1000)
         with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
-            await self._blocking_scripts.read_stream(self._keys.log, state.change_id, 1, remaining)
+            await self._blocking_runner.read_stream(self._keys.change_log_key, state.change_id, 1, remaining_seconds)
         return await self._sweeper.read_changes()
 
     async def read_snapshot(self) -> Snapshot:
         clock = asyncio.get_running_loop().time
         started_at = clock()
-        max_age = (
+        full_read_interval = (
             2 * MAX_FULL_READ_INTERVAL_SECONDS
             if self._has_seen_change
             else min(
@@ -284,20 +290,20 @@ class SnapshotReader:
                 MAX_FULL_READ_INTERVAL_SECONDS,
             )
         )
-        is_fresh = self._is_watching and started_at - self._full_read_at < max_age
-        state, services = await self._read_services(full_read=not is_fresh)
-        if state.can_sweep and _is_sweep_needed(state, services, self._sweeper.eviction_guard_ms):
+        can_read_incrementally = self._is_watching and started_at - self._last_full_read_at < full_read_interval
+        state, services = await self._read_services(full_read=not can_read_incrementally)
+        if state.can_evict_instances and _is_sweep_needed(state, services, self._sweeper.eviction_grace_ms):
             await self._sweeper.sweep(state.now_ms)
             state, services = await self._read_services(full_read=True)
         if (
             self._last_state is not None
             and self._last_state.epoch == state.epoch
-            and _has_lost_data(self._services, services, is_full=state.is_full)
+            and _has_lost_data(self._services, services, is_full_read=state.lists_all_services)
         ):
             await self._sweeper.change_log.new_epoch(state.epoch)
             state, services = await self._read_services(full_read=True)
-        if state.is_full:
-            self._full_read_at = started_at
+        if state.lists_all_services:
+            self._last_full_read_at = started_at
         self._is_watching = self._has_seen_change = False
         self._last_state, self._services = state, {name: entry for name, entry in services.items() if entry.has_data}
         self.instance_count = sum(len(entry.service.instances) for entry in services.values())
@@ -306,26 +312,26 @@ class SnapshotReader:
 
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
         # Read the revision first. A change during the read is then seen twice, but never missed.
-        previous, last_state = self._services, self._last_state
-        since = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
-        state = await self._sweeper.read_changes(since=since)
-        ids_by_service = _group_by_service(state.subjects, {} if state.is_full else previous)
-        if state.is_truncated:  # previously known services may be missing from the list but still exist
-            ids_by_service |= dict.fromkeys(previous)
-        replies = await self._scripts.run_skipping_invalid(
+        previous_services, last_state = self._services, self._last_state
+        log_cursor = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
+        state = await self._sweeper.read_changes(since=log_cursor)
+        ids_by_service = _group_by_service(state.subjects, {} if state.lists_all_services else previous_services)
+        if state.is_service_list_truncated:  # previously known services may be missing from the list but still exist
+            ids_by_service |= dict.fromkeys(previous_services)
+        replies = await self._script_runner.run_skipping_corrupt_data(
             [self._build_read_call(name, instance_ids) for name, instance_ids in ids_by_service.items()]
         )
         services: dict[str, ServiceSnapshot] = {}
         for (name, instance_ids), reply in zip(ids_by_service.items(), replies, strict=True):
             if reply is not None:
-                services[name] = self._decoder.decode(name, reply, previous.get(name), instance_ids)
-            elif name in previous:
-                services[name] = previous[name]
-        return state, services if state.is_full else {**previous, **services}
+                services[name] = self._decoder.decode(name, reply, previous_services.get(name), instance_ids)
+            elif name in previous_services:
+                services[name] = previous_services[name]
+        return state, services if state.lists_all_services else {**previous_services, **services}
 
     def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
         function = "service/snapshot" if instance_ids is None else "service/read_instances"
-        return FunctionCall(function, self._keys.with_policy(name), instance_ids or ())
+        return FunctionCall(function, self._keys.service_and_policy_keys(name), instance_ids or ())
 
 
 def _group_by_service(
@@ -342,43 +348,49 @@ def _group_by_service(
     return ids_by_service
 
 
-def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], guard_ms: int) -> bool:
+def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], grace_period_ms: int) -> bool:
     """Return whether the registry data shows that a sweep for expired leases is overdue.
 
     The signs are expiries missing from the change log, overdue evictions, and a stale self-preservation flag. They
     occur while another process is sweeping, after a process crashed during its sweep, or when many instances recover at
     the same time. The result is False after an incremental read.
     """
-    if not state.is_full:
+    if not state.lists_all_services:
         return False
     self_preservation = should_self_preserve(
-        sum(entry.lease_count for entry in services.values()), sum(entry.expired_count for entry in services.values())
+        sum(entry.lease_count for entry in services.values()),
+        sum(entry.expired_lease_count for entry in services.values()),
     )
-    has_evictable = any(entry.has_evictable_instance for entry in services.values())
-    is_guarded = any(
-        entry.recovered_at_ms + guard_ms > state.now_ms for entry in services.values() if entry.recovered_at_ms
+    has_evictable_instance = any(entry.has_evictable_instance for entry in services.values())
+    is_in_grace_period = any(
+        entry.lease_recovered_at_ms + grace_period_ms > state.now_ms
+        for entry in services.values()
+        if entry.lease_recovered_at_ms
     )
-    self_preservation = self_preservation or (is_guarded and has_evictable)
+    self_preservation = self_preservation or (is_in_grace_period and has_evictable_instance)
     return (
         self_preservation is not state.self_preservation
-        or any(entry.has_unlogged_change for entry in services.values())
-        or (has_evictable and not self_preservation)
+        or any(entry.has_unlogged_expiry for entry in services.values())
+        or (has_evictable_instance and not self_preservation)
     )
 
 
 def _has_lost_data(
-    previous: Mapping[str, ServiceSnapshot], current: Mapping[str, ServiceSnapshot], *, is_full: bool
+    previous_services: Mapping[str, ServiceSnapshot],
+    current_services: Mapping[str, ServiceSnapshot],
+    *,
+    is_full_read: bool,
 ) -> bool:
     """Return whether any service's creation time has changed, which indicates data loss.
 
     In an incremental read, a missing creation time is attributed to retirement instead.
     """
     creation_times = (
-        (old.created_at, current[name].created_at)
-        for name, old in previous.items()
-        if old.created_at and name in current
+        (old.created_at, current_services[name].created_at)
+        for name, old in previous_services.items()
+        if old.created_at and name in current_services
     )
-    return any(new != old and (new or is_full) for old, new in creation_times)
+    return any(new != old and (new or is_full_read) for old, new in creation_times)
 
 
 def _build_snapshot(state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:
@@ -393,7 +405,7 @@ def _build_snapshot(state: MeshState, services: Mapping[str, ServiceSnapshot]) -
         MappingProxyType(service_records),
         policies=MappingProxyType(policies),
         policy_updated_ms=MappingProxyType(
-            {name: entry.policy_ms for name, entry in sorted(services.items()) if entry.policy_ms}
+            {name: entry.policy_updated_ms for name, entry in sorted(services.items()) if entry.policy_updated_ms}
         ),
         epoch=state.epoch,
         self_preservation=state.self_preservation,

@@ -51,12 +51,12 @@ CALL_TIMEOUT_SECONDS = 1.0
 
 While Redis is marked unavailable, operations fail immediately.
 """
-TRANSFER_TIMEOUT_FACTOR = 10
+LARGE_VALUE_TIMEOUT_FACTOR = 10
 """Multiplier applied to the timeout for the transfer of a large response."""
-REFERENCE_PREFIX = b"@"
+LARGE_RESPONSE_REF_PREFIX = b"@"
 """Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
-QUOTA_HASH_TAG, BYTES_QUOTA = "room", "bytes"
-EVICTED_MESSAGE = (
+QUOTA_HASH_TAG, BYTES_QUOTA_KIND = "room", "bytes"
+KEYS_EVICTED_MESSAGE = (
     "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
     "maxmemory-policy to noeviction"
 )
@@ -88,10 +88,12 @@ class RedisStore:
         timeout: float = CALL_TIMEOUT_SECONDS,
     ) -> None:
         self._batcher = RedisBatcher(parse_redis_url(url, password), timeout, tls)
-        self._transfer_batcher = RedisBatcher(parse_redis_url(url, password), timeout * TRANSFER_TIMEOUT_FACTOR, tls)
-        self._transfer_lock = asyncio.Lock()
-        self._prefix = f"meshq:{mesh}"
-        self._retention = retention or RetentionLimits()
+        self._large_value_batcher = RedisBatcher(
+            parse_redis_url(url, password), timeout * LARGE_VALUE_TIMEOUT_FACTOR, tls
+        )
+        self._large_value_lock = asyncio.Lock()
+        self._key_prefix = f"meshq:{mesh}"
+        self._retention_limits = retention or RetentionLimits()
 
     async def open(self) -> None:
         """Check that Redis is available. If it is not, keep checking in the background."""
@@ -99,19 +101,21 @@ class RedisStore:
 
     async def close(self) -> None:
         await self._batcher.close()
-        await self._transfer_batcher.close()
+        await self._large_value_batcher.close()
 
     async def claim_key(
         self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
     ) -> IdempotencyClaim:
-        args = (key.digest, key.per_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
+        args = (key.digest, key.is_scoped_by_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
         ((state, *details),) = await self._batcher.call("claim_key", key.service, self._idempotency_keys(key), args)
         if state == b"evicted":
-            raise StoreUnavailableError(EVICTED_MESSAGE)
+            raise StoreUnavailableError(KEYS_EVICTED_MESSAGE)
         match ClaimState(state.decode()):
-            case ClaimState.DONE if details[0].startswith(REFERENCE_PREFIX):
-                status, _, response_id = details[0].removeprefix(REFERENCE_PREFIX).decode().partition(":")
-                (response,) = await self._transfer("get", key.service, [self._response_key(key, response_id)], ())
+            case ClaimState.DONE if details[0].startswith(LARGE_RESPONSE_REF_PREFIX):
+                status, _, response_id = details[0].removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
+                (response,) = await self._call_for_large_value(
+                    "get", key.service, [self._response_key(key, response_id)], ()
+                )
                 return (
                     IdempotencyClaim(ClaimState.DONE, response)
                     if response
@@ -131,78 +135,80 @@ class RedisStore:
     async def complete_key(
         self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
     ) -> None:
-        quota = response_quota(len(response), self._retention.max_bytes)
-        quota_requests = [(BYTES_QUOTA, len(response), ttl_seconds, quota)] if is_storable(response) else []
-        granted = await self._reserve_quota(quota_requests, key.service)
-        payload, response_id = response if granted == [True] else b"", ""
+        quota = response_quota(len(response), self._retention_limits.max_bytes)
+        quota_requests = [(BYTES_QUOTA_KIND, len(response), ttl_seconds, quota)] if is_storable(response) else []
+        quota_grants = await self._reserve_quota(quota_requests, key.service)
+        payload, response_id = response if quota_grants == [True] else b"", ""
         if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
             try:
-                await self._transfer(
+                await self._call_for_large_value(
                     "put", key.service, [self._response_key(key, response_id)], (payload, _to_ms(ttl_seconds))
                 )
-                payload = b"%b%d:%b" % (REFERENCE_PREFIX, status, response_id.encode())
+                payload = b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode())
             except StoreUnavailableError as error:
                 # Complete the key anyway; otherwise a duplicate request would be processed again.
                 logger.warning(
                     "failed to store a response of %d bytes: %s; storing only its status", len(payload), error
                 )
                 payload = b""
-        args = (key.digest, key.per_digest, owner, status, payload, _to_ms(ttl_seconds))
-        (stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
-        if not (stored and payload):
-            self._release_quota(quota_requests, granted, key.service)
+        args = (key.digest, key.is_scoped_by_digest, owner, status, payload, _to_ms(ttl_seconds))
+        (is_stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
+        if not (is_stored and payload):
+            self._release_quota(quota_requests, quota_grants, key.service)
             if response_id:  # the large response is unreferenced, so expire it immediately
                 self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
 
-    async def _transfer(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> list[Any]:
-        async with self._transfer_lock:
-            return await self._transfer_batcher.call(script, slot, keys, args)
+    async def _call_for_large_value(
+        self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any]
+    ) -> list[Any]:
+        async with self._large_value_lock:
+            return await self._large_value_batcher.call(script, hash_tag, keys, args)
 
     def _response_key(self, key: IdempotencyKey, response_id: str) -> str:
         return f"{self._idempotency_keys(key)[0]}:{response_id}:response"
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
-        args = (key.digest, key.per_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))
+        args = (key.digest, key.is_scoped_by_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))
         await self._batcher.call("release_key", key.service, self._idempotency_keys(key), args)
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         if message_ids:
-            keys = [f"{self._prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
+            keys = [f"{self._key_prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
             await self._batcher.call(
                 "record_accepted", caller, keys, [callee, _to_ms(ttl_seconds)] * len(message_ids), len(message_ids)
             )
 
     async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
-        retention = self._retention
+        retention = self._retention_limits
         tombstone_ttl = retention.result_ttl + retention.tombstone_ttl
         quota_requests = [("tombstones", 1, tombstone_ttl, retention.max_tombstones)]
         if is_storable(result):
-            quota_requests.append((BYTES_QUOTA, len(result), retention.result_ttl, retention.max_bytes))
-        granted = await self._reserve_quota(quota_requests, caller)
-        payload = result if granted[1:] == [True] else b""
+            quota_requests.append((BYTES_QUOTA_KIND, len(result), retention.result_ttl, retention.max_bytes))
+        quota_grants = await self._reserve_quota(quota_requests, caller)
+        payload = result if quota_grants[1:] == [True] else b""
         args = (
             callee,
             status,
             payload,
             _to_ms(retention.result_ttl),
-            _to_ms(tombstone_ttl if granted[0] else retention.result_ttl),
+            _to_ms(tombstone_ttl if quota_grants[0] else retention.result_ttl),
         )
-        call = self._transfer if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
+        call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
         reply = call("put_result", caller, self._request_keys(caller, message_id), args)
         marker_key = self._start_marker_key(callee, message_id)
         self._batcher.call_nowait(
             "settled", callee, [marker_key, f"{marker_key}:try"], (_to_ms(retention.settled_ttl),)
         )
-        (stored,) = await reply
-        if not stored:
-            self._release_quota(quota_requests, granted, caller)
+        (is_stored,) = await reply
+        if not is_stored:
+            self._release_quota(quota_requests, quota_grants, caller)
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         keys = self._request_keys(caller, message_id)
         (record,) = await self._batcher.call("get_request", caller, keys, (LARGE_RESPONSE_BYTES,))
         if record is True:  # the result is too large for a shared round trip
-            (record,) = await self._transfer("get_request", caller, keys, (0,))
+            (record,) = await self._call_for_large_value("get_request", caller, keys, (0,))
         if not record:
             return None
         callee, status, is_expired, result = record
@@ -215,13 +221,17 @@ class RedisStore:
             return []
         keys = [self._start_marker_key(callee, message_id) for message_id in message_ids]
         return await self._batcher.call(
-            "mark_started", callee, keys, [_to_ms(self._retention.started_ttl)] * len(message_ids), len(message_ids)
+            "mark_started",
+            callee,
+            keys,
+            [_to_ms(self._retention_limits.started_ttl)] * len(message_ids),
+            len(message_ids),
         )
 
     async def cancel(self, callee: str, message_id: str) -> bool:
-        args = (_to_ms(self._retention.cancelled_ttl),)
-        (cancelled,) = await self._batcher.call("cancel", callee, [self._start_marker_key(callee, message_id)], args)
-        return bool(cancelled)
+        args = (_to_ms(self._retention_limits.cancelled_ttl),)
+        (is_cancelled,) = await self._batcher.call("cancel", callee, [self._start_marker_key(callee, message_id)], args)
+        return bool(is_cancelled)
 
     async def record_failed_attempt(
         self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
@@ -235,31 +245,31 @@ class RedisStore:
         (record,) = await self._batcher.call("get", callee, [f"{self._start_marker_key(callee, message_id)}:try"])
         if not record:
             return None
-        attempt, status, next_ms = map(int, record.split())
-        return FailedAttempt(attempt, status or None, next_ms)
+        attempt, status, next_attempt_ms = map(int, record.split())
+        return FailedAttempt(attempt, status or None, next_attempt_ms)
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(
-            "acquire_lease", name, [f"{self._prefix}:lead:{{{name}}}"], (owner, _to_ms(ttl_seconds))
+            "acquire_lease", name, [f"{self._key_prefix}:lead:{{{name}}}"], (owner, _to_ms(ttl_seconds))
         )
         return bool(is_acquired)
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
         args = (str(offset), 0 if ttl_seconds is None else _to_ms(ttl_seconds))
-        await self._batcher.call("put", name, [f"{self._prefix}:offset:{{{name}}}"], args)
+        await self._batcher.call("put", name, [f"{self._key_prefix}:offset:{{{name}}}"], args)
 
     async def get_offset(self, name: str) -> int | None:
-        (raw_offset,) = await self._batcher.call("get", name, [f"{self._prefix}:offset:{{{name}}}"])
+        (raw_offset,) = await self._batcher.call("get", name, [f"{self._key_prefix}:offset:{{{name}}}"])
         return int(raw_offset) if raw_offset else None
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         if not usage_seconds:
             return {}
-        keys = [f"{self._prefix}:spent:{{{service}}}:{name}" for name in usage_seconds]
-        balances_ms = await self._batcher.call(
+        keys = [f"{self._key_prefix}:spent:{{{service}}}:{name}" for name in usage_seconds]
+        bucket_levels_ms = await self._batcher.call(
             "add_usage", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
         )
-        return {name: ms / 1000 for name, ms in zip(usage_seconds, balances_ms, strict=True)}
+        return {name: ms / 1000 for name, ms in zip(usage_seconds, bucket_levels_ms, strict=True)}
 
     async def _reserve_quota(self, quota_requests: list[tuple[str, int, float, int]], service: str) -> list[Any]:
         """Reserve storage quota, and return whether each request was granted.
@@ -275,9 +285,9 @@ class RedisStore:
         return await self._batcher.call("reserve_quota", QUOTA_HASH_TAG, keys, args, len(quota_requests))
 
     def _release_quota(
-        self, quota_requests: list[tuple[str, int, float, int]], granted: list[Any], service: str
+        self, quota_requests: list[tuple[str, int, float, int]], quota_grants: list[Any], service: str
     ) -> None:
-        for (kind, amount, ttl_seconds, limit), is_granted in zip(quota_requests, granted, strict=True):
+        for (kind, amount, ttl_seconds, limit), is_granted in zip(quota_requests, quota_grants, strict=True):
             if is_granted:
                 self._batcher.call_nowait(
                     "reserve_quota",
@@ -291,19 +301,19 @@ class RedisStore:
 
         Only the byte quota is tracked per service. For any other kind, both keys are the mesh-wide key.
         """
-        mesh_key = f"{self._prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
-        return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA else mesh_key]
+        mesh_key = f"{self._key_prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
+        return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA_KIND else mesh_key]
 
     def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
         """Return the three Redis keys of an idempotency key: without and with the request digest, and retry state."""
-        name = f"{self._prefix}:once:{{{key.service}}}:{key.scope}"
+        name = f"{self._key_prefix}:once:{{{key.service}}}:{key.scope}"
         return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
 
     def _start_marker_key(self, callee: str, message_id: str) -> str:
-        return f"{self._prefix}:claim:{{{callee}}}:{message_id}"
+        return f"{self._key_prefix}:claim:{{{callee}}}:{message_id}"
 
     def _request_keys(self, caller: str, message_id: str) -> list[str]:
-        return [f"{self._prefix}:{kind}:{{{caller}}}:{message_id}" for kind in ("req", "result")]
+        return [f"{self._key_prefix}:{kind}:{{{caller}}}:{message_id}" for kind in ("req", "result")]
 
 
 def _to_ms(seconds: float) -> int:

@@ -132,8 +132,8 @@ def _invalid_host_error() -> ValueError:
 
 def _parse_query(text: str, kind: RedisKind) -> dict[str, str]:
     params = dict(parse_qsl(text, keep_blank_values=True))
-    allowed = {"sentinel_user", "sentinel_password"} if kind is RedisKind.SENTINEL else set()
-    if not params.keys() <= allowed:
+    allowed_names = {"sentinel_user", "sentinel_password"} if kind is RedisKind.SENTINEL else set()
+    if not params.keys() <= allowed_names:
         raise ValueError(
             "the registry URL accepts only the query parameters sentinel_user and sentinel_password, and only with "
             "redis+sentinel://; set TLS certificate files with MESHQ_TLS_CA, MESHQ_TLS_CERT and MESHQ_TLS_KEY"

@@ -29,7 +29,7 @@ import msgpack
 from meshq.adapters import lock
 from meshq.adapters.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, read_next_row
 from meshq.adapters.sqlite import CommitCallback, GroupCommitter
-from meshq.core.protocol.message import is_valid_id
+from meshq.core.protocol.message import is_valid_message_id
 from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
 from meshq.tasks import call_logging_errors
 
@@ -44,7 +44,7 @@ POSITIONS_PER_ROW = 2**20
 """A message's sequence number is its row number times this constant, plus its position in the row."""
 _RECORD_HEADER = struct.Struct(">II")
 """The prefix of each message: its length and its CRC-32 checksum."""
-_NO_POSITIONS = set[int]()
+_EMPTY_POSITION_SET = set[int]()
 """An empty set of positions, shared by all rows whose messages have all been removed.
 
 Sharing it saves memory, because such rows accumulate while the disk is full.
@@ -55,7 +55,7 @@ Sharing it saves memory, because such rows accumulate while the disk is full.
 class _CommitGroup:
     """Messages that are committed together."""
 
-    content: list[bytes] = field(default_factory=list)
+    chunks: list[bytes] = field(default_factory=list)
     callbacks: list[Callable[[SpoolOutcome], None]] = field(default_factory=list)
     size: int = 0
 
@@ -65,16 +65,16 @@ class DiskSpool:
 
     Args:
         directory: The spool's directory, which is locked until `close`.
-        limit: Maximum disk usage, in bytes.
+        max_bytes: Maximum disk usage, in bytes.
 
     Raises:
         StorageUnavailableError: The directory is locked by another process or cannot be used.
     """
 
-    def __init__(self, directory: Path, limit: int) -> None:
+    def __init__(self, directory: Path, max_bytes: int) -> None:
         self._lock_fd = lock.acquire_file_lock(directory / "lock", directory)
         self._directory = directory
-        self._file = SpoolFile(directory / "spool.db", limit)
+        self._file = SpoolFile(directory / "spool.db", max_bytes)
         try:
             self.message_count, self._last_written_row = self._file.scan()
         except BaseException:
@@ -119,7 +119,7 @@ class DiskSpool:
             if not self._writing:
                 asyncio.get_running_loop().call_soon(self._submit_next_group)
         group = self._pending_groups[-1]
-        group.content += (_RECORD_HEADER.pack(len(content), crc32(content)), content)
+        group.chunks += (_RECORD_HEADER.pack(len(content), crc32(content)), content)
         group.callbacks.append(on_done)
         group.size += size
         self._unsynced_bytes += size
@@ -134,7 +134,7 @@ class DiskSpool:
             group = self._pending_groups.popleft()
             self._last_submitted_row += 1
             with self._committer.start() as changes:
-                changes.added.append((self._last_submitted_row, len(group.callbacks), b"".join(group.content)))
+                changes.added_rows.append((self._last_submitted_row, len(group.callbacks), b"".join(group.chunks)))
                 changes.callbacks.append(
                     CommitCallback(partial(self._on_written, self._last_submitted_row, group), retry=False)
                 )
@@ -168,10 +168,10 @@ class DiskSpool:
         self._last_read_row, self._unread_count = 0, self.message_count
 
     def _remove(self, row: int, positions: set[int]) -> None:
-        remaining = self._remaining_positions[row]
-        remaining -= positions
-        if not remaining:
-            self._remaining_positions[row] = _NO_POSITIONS
+        remaining_positions = self._remaining_positions[row]
+        remaining_positions -= positions
+        if not remaining_positions:
+            self._remaining_positions[row] = _EMPTY_POSITION_SET
         self.message_count -= len(positions)
         if row > self._last_read_row:  # the message was read before a `rewind`
             self._unread_count -= len(positions)
@@ -227,38 +227,39 @@ class DiskSpool:
         records = _split_row(row.content)
         if row.number not in self._remaining_positions:
             self._remaining_positions[row.number] = row.get_remaining_positions(len(records))
-            missing = (row.message_count if row.remaining_count is None else row.remaining_count) - len(
+            missing_count = (row.message_count if row.remaining_count is None else row.remaining_count) - len(
                 self._remaining_positions[row.number]
             )
-            if missing:
-                self._unread_count -= missing
-                self.message_count -= missing
-                self._report_lost(max(missing, 1), "invalid length prefix")
+            if missing_count:
+                self._unread_count -= missing_count
+                self.message_count -= missing_count
+                self._report_lost(max(missing_count, 1), "invalid length prefix")
                 self._remove(row.number, set())
-        remaining = self._remaining_positions[row.number]
-        self._unread_count -= len(remaining)
-        self._row_records = self._iter_records(row.number, remaining, records)
+        remaining_positions = self._remaining_positions[row.number]
+        self._unread_count -= len(remaining_positions)
+        self._row_records = self._iter_records(row.number, remaining_positions, records)
 
     def _iter_records(
-        self, row_number: int, remaining: set[int], records: list[tuple[bytes, int]]
+        self, row_number: int, remaining_positions: set[int], records: list[tuple[bytes, int]]
     ) -> Iterator[SpoolRecord]:
         """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
-        damaged, damaged_ids = set[int](), list[str]()
+        damaged_positions, damaged_ids = set[int](), list[str]()
         for position, (content, checksum) in enumerate(records):
-            if position in remaining:
+            if position in remaining_positions:
                 publication = unpack_publication(content)
                 if publication is not None and crc32(content) == checksum:
                     yield SpoolRecord(row_number * POSITIONS_PER_ROW + position, publication)
                 else:
-                    damaged.add(position)
+                    damaged_positions.add(position)
                     damaged_ids += (
-                        [publication.message_id] if publication and is_valid_id(publication.message_id) else []
+                        [publication.message_id] if publication and is_valid_message_id(publication.message_id) else []
                     )
-        if damaged:
+        if damaged_positions:
             self._report_lost(
-                len(damaged), f"checksum mismatch; recoverable message IDs: {', '.join(damaged_ids) or 'none'}"
+                len(damaged_positions),
+                f"checksum mismatch; recoverable message IDs: {', '.join(damaged_ids) or 'none'}",
             )
-            self._remove(row_number, damaged)
+            self._remove(row_number, damaged_positions)
 
     def _report_lost(self, count: int, reason: str) -> None:
         self.lost_count += count
@@ -274,7 +275,7 @@ class DiskSpool:
 
     @property
     def size_bytes(self) -> int:
-        return self._file.size
+        return self._file.size_bytes
 
     async def close(self) -> None:
         """Write all changes and release the directory lock."""

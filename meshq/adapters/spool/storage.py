@@ -24,7 +24,7 @@ T = TypeVar("T")
 MAX_SKIPPED_ROWS = 10_000
 """Maximum number of row numbers to skip while searching for the next readable row after a corrupt one."""
 
-_TABLES = """
+_SCHEMA_SQL = """
 BEGIN;
 CREATE TABLE IF NOT EXISTS messages (number INTEGER PRIMARY KEY, count INTEGER, content BLOB);
 CREATE TABLE IF NOT EXISTS rest (number INTEGER PRIMARY KEY, count INTEGER, places BLOB);
@@ -63,7 +63,7 @@ class SpoolRow(NamedTuple):
 class SpoolChanges:
     """The changes that the writer thread commits in one transaction."""
 
-    added: list[tuple[int, int, bytes]] = field(default_factory=list)
+    added_rows: list[tuple[int, int, bytes]] = field(default_factory=list)
     """New rows of the table `messages`, as (row number, message count, content)."""
     remaining_positions: dict[int, set[int]] = field(default_factory=dict)
     """The positions of the remaining messages by row number. An empty set deletes the row."""
@@ -72,24 +72,27 @@ class SpoolChanges:
     callbacks: list[CommitCallback] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.added or self.remaining_positions or self.damaged)
+        return bool(self.added_rows or self.remaining_positions or self.damaged)
 
     def merge_for_retry(self, newer: "SpoolChanges") -> "SpoolChanges":
-        waiting = [w for w in self.callbacks if w.retry] + newer.callbacks
+        callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
         return SpoolChanges(
-            newer.added, self.remaining_positions | newer.remaining_positions, self.damaged or newer.damaged, waiting
+            newer.added_rows,
+            self.remaining_positions | newer.remaining_positions,
+            self.damaged or newer.damaged,
+            callbacks,
         )
 
 
 class SpoolFile:
-    """The writer thread's handle on the spool file. `limit` is the maximum disk usage, in bytes."""
+    """The writer thread's handle on the spool file. `max_bytes` is the maximum disk usage, in bytes."""
 
-    def __init__(self, path: Path, limit: int) -> None:
+    def __init__(self, path: Path, max_bytes: int) -> None:
         self.path = path
-        self._limit = limit
-        self._wal_limit_bytes = min(limit // 32, 2**23)
+        self._max_bytes = max_bytes
+        self._wal_limit_bytes = min(max_bytes // 32, 2**23)
         """The WAL size at which SQLite checkpoints."""
-        self._page_size = 16384 if limit >= 2**24 else 4096
+        self._page_size = 16384 if max_bytes >= 2**24 else 4096
         """The page size in bytes. Large pages are faster, but waste too much of a small spool."""
         self._used_bytes = 0
         """Bytes in use in the file, without the WAL."""
@@ -97,7 +100,7 @@ class SpoolFile:
         self.repair_count = 0
 
     @property
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         """The combined size of the file and its WAL, in bytes."""
         total = 0
         for file in (self.path, _wal_path(self.path)):
@@ -107,7 +110,7 @@ class SpoolFile:
 
     def has_capacity(self, size: int) -> bool:
         """Return whether `size` more bytes fit. They count twice: once in the WAL and once in the file."""
-        return self._used_bytes + 2 * (self._wal_limit_bytes + size) <= self._limit
+        return self._used_bytes + 2 * (self._wal_limit_bytes + size) <= self._max_bytes
 
     def scan(self) -> tuple[int, int]:
         """Inspect an existing file, repairing it if necessary.
@@ -134,8 +137,8 @@ class SpoolFile:
 
     def _count_messages(self) -> tuple[int, int]:
         with closing(connect(self.path)) as db:
-            (pages,) = db.execute("PRAGMA page_count").fetchone()
-            if pages <= 1:  # an earlier process was killed while creating the file
+            (page_count,) = db.execute("PRAGMA page_count").fetchone()
+            if page_count <= 1:  # an earlier process was killed while creating the file
                 return 0, 0
             counts: tuple[int, int] = db.execute(
                 "SELECT coalesce(sum(coalesce(rest.count, messages.count)), 0), coalesce(max(number), 0) "
@@ -160,14 +163,14 @@ class SpoolFile:
             raise
 
     def _write(self, changes: SpoolChanges) -> None:
-        is_large = self._db is None or self._used_bytes > self._limit // 16
+        is_large = self._db is None or self._used_bytes > self._max_bytes // 16
         db = self._db or self._open()
         if changes.remaining_positions and is_large and not _has_remaining_messages(db, changes):
             self.close()
             self.path.unlink()
             _wal_path(self.path).unlink(missing_ok=True)
             self._used_bytes = 0
-            if not changes.added:
+            if not changes.added_rows:
                 return
             db = self._open()
         _write(db, changes)
@@ -185,7 +188,7 @@ class SpoolFile:
             FileNotFoundError: The file was deleted, so messages written to it would not survive a restart.
         """
         self._used_bytes = os.stat(self.path).st_size
-        if self._used_bytes > self._limit // 2:
+        if self._used_bytes > self._max_bytes // 2:
             (free_pages,), (page_size,) = (
                 db.execute(f"PRAGMA {pragma}").fetchone() for pragma in ("freelist_count", "page_size")
             )
@@ -213,10 +216,13 @@ class SpoolFile:
         new_path, damaged_path = self.path.with_suffix(".new"), self.path.with_suffix(".damaged")
         for stale_path in (new_path, _wal_path(new_path), damaged_path, _wal_path(damaged_path)):
             stale_path.unlink(missing_ok=True)
-        with closing(connect(self.path)) as damaged, closing(_create_database(new_path, self._page_size)) as target:
-            recovered = _copy_readable_rows(damaged, target)
+        with (
+            closing(connect(self.path)) as damaged_db,
+            closing(_create_database(new_path, self._page_size)) as target_db,
+        ):
+            recovered_count = _copy_readable_rows(damaged_db, target_db)
             with suppress(sqlite3.Error):
-                damaged.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                damaged_db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         with suppress(FileNotFoundError):
             _wal_path(self.path).replace(_wal_path(damaged_path))
         os.link(self.path, damaged_path)
@@ -225,7 +231,7 @@ class SpoolFile:
         log.error(
             "%s was corrupt; recovered %d messages. The corrupt file was moved to %s: "
             "`sqlite3 %s .recover` may find more; delete it when you no longer need it",
-            self.path, recovered, damaged_path, damaged_path,
+            self.path, recovered_count, damaged_path, damaged_path,
         )  # fmt: skip
 
 
@@ -247,12 +253,14 @@ def connect(path: Path) -> sqlite3.Connection:
 def _create_database(path: Path, page_size: int) -> sqlite3.Connection:
     with suppress(FileExistsError):
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-    return prepare_database(connect(path), _TABLES, f"page_size = {page_size}")
+    return prepare_database(connect(path), _SCHEMA_SQL, f"page_size = {page_size}")
 
 
 def _has_remaining_messages(db: sqlite3.Connection, changes: SpoolChanges) -> bool:
     """Return whether the file still holds any message after these changes."""
-    finished_rows = json.dumps([row for row, remaining in changes.remaining_positions.items() if not remaining])
+    finished_rows = json.dumps(
+        [row for row, remaining_positions in changes.remaining_positions.items() if not remaining_positions]
+    )
     sql = "SELECT 1 FROM messages WHERE number NOT IN (SELECT value FROM json_each(?)) LIMIT 1"
     return db.execute(sql, (finished_rows,)).fetchone() is not None
 
@@ -262,17 +270,19 @@ def _write(db: sqlite3.Connection, changes: SpoolChanges) -> None:
         if changes.remaining_positions:
             db.execute("BEGIN IMMEDIATE")
             partial_rows = [
-                (row, len(remaining), _encode_position_flags(remaining))
-                for row, remaining in changes.remaining_positions.items()
-                if remaining
+                (row, len(remaining_positions), _encode_position_flags(remaining_positions))
+                for row, remaining_positions in changes.remaining_positions.items()
+                if remaining_positions
             ]
-            finished_rows = [(row,) for row, remaining in changes.remaining_positions.items() if not remaining]
+            finished_rows = [
+                (row,) for row, remaining_positions in changes.remaining_positions.items() if not remaining_positions
+            ]
             db.executemany(_UPSERT_REMAINING, partial_rows)
             db.executemany("DELETE FROM rest WHERE number = ?", finished_rows)
             db.executemany("DELETE FROM messages WHERE number = ?", finished_rows)
-        elif len(changes.added) != 1:
+        elif len(changes.added_rows) != 1:
             db.execute("BEGIN IMMEDIATE")
-        for row in changes.added:
+        for row in changes.added_rows:
             db.execute(_INSERT_ROW, row)
         if not changes:  # test whether the disk can be written again
             db.execute("PRAGMA user_version = 1")
@@ -282,12 +292,12 @@ def _encode_position_flags(positions: set[int]) -> bytes:
     return bytes([position in positions for position in range(max(positions) + 1)])
 
 
-def read_next_row(db: sqlite3.Connection, after: int) -> SpoolRow | None:
-    """Return the first readable row whose number is greater than `after`, or None.
+def read_next_row(db: sqlite3.Connection, after_row: int) -> SpoolRow | None:
+    """Return the first readable row whose number is greater than `after_row`, or None.
 
     A corrupt page loses only its own rows, unless it is an interior page of the B-tree.
     """
-    for number in range(after, after + MAX_SKIPPED_ROWS):
+    for number in range(after_row, after_row + MAX_SKIPPED_ROWS):
         try:
             row = db.execute(_SELECT_NEXT_ROW, (number,)).fetchone()
         except sqlite3.Error as error:
@@ -301,19 +311,19 @@ def read_next_row(db: sqlite3.Connection, after: int) -> SpoolRow | None:
     return None
 
 
-def _copy_readable_rows(damaged: sqlite3.Connection, target: sqlite3.Connection) -> int:
+def _copy_readable_rows(damaged_db: sqlite3.Connection, target_db: sqlite3.Connection) -> int:
     """Copy all readable rows, and return the number of messages in them."""
-    recovered = after = 0
-    damaged.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
-    target.execute("BEGIN")
-    while (row := read_next_row(damaged, after)) is not None:
-        target.execute(_INSERT_ROW, row[:3])
+    recovered_count = after_row = 0
+    damaged_db.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
+    target_db.execute("BEGIN")
+    while (row := read_next_row(damaged_db, after_row)) is not None:
+        target_db.execute(_INSERT_ROW, row[:3])
         if row.remaining_count is not None:
-            target.execute(_UPSERT_REMAINING, (row.number, row.remaining_count, row.position_flags))
-        recovered += row.message_count if row.remaining_count is None else row.remaining_count
-        after = row.number
-    target.execute("COMMIT")
-    return recovered
+            target_db.execute(_UPSERT_REMAINING, (row.number, row.remaining_count, row.position_flags))
+        recovered_count += row.message_count if row.remaining_count is None else row.remaining_count
+        after_row = row.number
+    target_db.execute("COMMIT")
+    return recovered_count
 
 
 SQLITE_ERRORS = (sqlite3.Error, UnicodeDecodeError)

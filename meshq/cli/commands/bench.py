@@ -7,20 +7,26 @@ from urllib.parse import quote
 import typer
 
 from meshq.cli.client import ControlApiClient, MeshClient, MeshUnreachableError
-from meshq.cli.commands.call import Address, AppPath, Method, build_call_request
+from meshq.cli.commands.call import AddressArgument, MethodOption, PathArgument, build_call_request
 from meshq.cli.connect import create_client, open_client
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_with_error
-from meshq.cli.options import Data, HeaderOptions, check_positive_duration, duration_option, reject_ignored
-from meshq.cli.output import ControlUrl, Format, FormatOption, progress_bar, write_output
+from meshq.cli.options import (
+    DataOption,
+    HeaderOptions,
+    check_positive_duration,
+    duration_option,
+    reject_ineffective_options,
+)
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, progress_bar, write_output
 from meshq.cli.tables import Columns, Table, build_table
 from meshq.core.units import parse_duration_ms
 
 
 def bench(
-    address: Address,
-    path: AppPath = "/",
-    method: Method = None,
-    data: Data = None,
+    address: AddressArgument,
+    path: PathArgument = "/",
+    method: MethodOption = None,
+    data: DataOption = None,
     headers: HeaderOptions = None,
     connections: Annotated[
         int, typer.Option("-c", "--connections", metavar="N", min=1, max=500, help="Number of concurrent calls.")
@@ -40,8 +46,8 @@ def bench(
             "Default: MESHQ_URL, or else the control API.",
         ),
     ] = None,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Load-test a service.
 
@@ -51,20 +57,20 @@ def bench(
     Exits with 1 if no call succeeded.
     """
     if sidecar:
-        reject_ignored("with --sidecar", {"--control": control})
+        reject_ineffective_options("with --sidecar", {"--control": control})
     request = build_call_request(path, method, data, headers)
     target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target
-    seconds = parse_duration_ms(duration) / 1000
+    duration_seconds = parse_duration_ms(duration) / 1000
     with open_client(sidecar or control or os.environ.get("MESHQ_URL"), _create_http_client) as client:
         assert isinstance(client, ControlApiClient)
         import asyncio
 
-        from meshq.cli.load_generator import NO_RESPONSE, LoadGenerator
+        from meshq.cli.load_generator import NO_RESPONSE_LABEL, LoadGenerator
 
-        with progress_bar(f"calling {address}", seconds) as on_progress:
-            generator = LoadGenerator(client, request._replace(target=target), connections, seconds, rate)
+        with progress_bar(f"calling {address}", duration_seconds) as on_progress:
+            generator = LoadGenerator(client, request._replace(target=target), connections, duration_seconds, rate)
             results = asyncio.run(generator.run(on_progress))
-        if all(code.startswith(NO_RESPONSE) for code in results["codes"]):
+        if all(code.startswith(NO_RESPONSE_LABEL) for code in results["codes"]):
             raise MeshUnreachableError(f"all calls to {client.url.geturl()} failed: {', '.join(results['codes'])}")
     write_output(results, _results_table, output)
     if results["failed"] == results["calls"]:

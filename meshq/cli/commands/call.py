@@ -9,8 +9,8 @@ import typer
 from meshq.cli import tables
 from meshq.cli.connect import open_client
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import Data, HeaderOptions, duration_option, make_validator, parse_headers_and_body
-from meshq.cli.output import ControlUrl, Format, format_option, write_output
+from meshq.cli.options import DataOption, HeaderOptions, duration_option, make_validator, parse_headers_and_body
+from meshq.cli.output import ControlOption, OutputFormat, format_option, write_output
 from meshq.core.http import HttpRequest, HttpResponse, are_valid_header_names, get_error_code, get_header
 from meshq.core.names import parse_event
 from meshq.core.selectors import parse_address
@@ -19,7 +19,7 @@ from meshq.core.units import parse_duration_ms
 DEFAULT_TIMEOUT_SECONDS = 30.0
 
 
-Address = Annotated[
+AddressArgument = Annotated[
     str,
     typer.Argument(
         metavar="ADDRESS",
@@ -27,8 +27,8 @@ Address = Annotated[
         callback=make_validator(parse_address),
     ),
 ]
-AppPath = Annotated[str, typer.Argument(metavar="PATH", help="Request path, including any query string.")]
-Method = Annotated[
+PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Request path, including any query string.")]
+MethodOption = Annotated[
     str | None,
     typer.Option("-X", "--request", metavar="METHOD", help="HTTP method. Default: GET, or POST with -d."),
 ]
@@ -40,23 +40,25 @@ AsyncOption = Annotated[
     bool,
     typer.Option("--async", help="Make a durable call and print its ID and topic, without waiting for the response."),
 ]
-AcceptedFormat = Annotated[Format | None, format_option("Output format for --async. Default: the raw JSON response.")]
+AsyncFormatOption = Annotated[
+    OutputFormat | None, format_option("Output format for --async. Default: the raw JSON response.")
+]
 IncludeHeadersOption = Annotated[
     bool, typer.Option("-i", "-v", "--include", help="Also print the response status and headers to stderr.")
 ]
 
 
 def call(
-    address: Address,
-    path: AppPath = "/",
-    method: Method = None,
-    data: Data = None,
+    address: AddressArgument,
+    path: PathArgument = "/",
+    method: MethodOption = None,
+    data: DataOption = None,
     headers: HeaderOptions = None,
     timeout: TimeoutOption = None,
     durable: AsyncOption = False,
-    output: AcceptedFormat = None,
+    output: AsyncFormatOption = None,
     include: IncludeHeadersOption = False,
-    control: ControlUrl = None,
+    control: ControlOption = None,
 ) -> None:
     """Call a service and print the response.
 
@@ -69,12 +71,12 @@ def call(
         raise typer.BadParameter(
             "requires --async; without it, the app's response is printed unchanged", param_hint="-o"
         )
-    seconds = DEFAULT_TIMEOUT_SECONDS
+    timeout_seconds = DEFAULT_TIMEOUT_SECONDS
     if timeout is not None:
-        seconds = parse_duration_ms(timeout) / 1000
+        timeout_seconds = parse_duration_ms(timeout) / 1000
         request.headers.append((b"Meshq-Timeout", timeout.strip().encode()))
     with open_client(control) as client:
-        response = client.call(request, address, seconds)
+        response = client.call(request, address, timeout_seconds)
     _print_response(response, include, output)
 
 
@@ -90,8 +92,8 @@ def build_call_request(path: str, method: str | None, data: str | None, raw_head
     return HttpRequest(verb, target.encode(), headers, body)
 
 
-def _print_response(response: HttpResponse, include: bool, output: Format | None) -> None:
-    if include:
+def _print_response(response: HttpResponse, include_headers: bool, output: OutputFormat | None) -> None:
+    if include_headers:
         typer.echo(f"HTTP {response.status}", err=True)
         for name, value in response.headers:
             typer.echo(f"{name.decode('latin-1')}: {value.decode('latin-1')}", err=True)
@@ -118,10 +120,10 @@ def publish(
             callback=make_validator(parse_event),
         ),
     ],
-    data: Data = None,
+    data: DataOption = None,
     headers: HeaderOptions = None,
-    output: Annotated[Format | None, format_option("Output format. Default: the raw JSON response.")] = None,
-    control: ControlUrl = None,
+    output: Annotated[OutputFormat | None, format_option("Output format. Default: the raw JSON response.")] = None,
+    control: ControlOption = None,
 ) -> None:
     """Publish an event and print its ID and topic.
 
@@ -138,7 +140,7 @@ def publish(
     _print_publish_response(response, output)
 
 
-def _print_publish_response(response: HttpResponse, output: Format | None) -> None:
+def _print_publish_response(response: HttpResponse, output: OutputFormat | None) -> None:
     try:
         body = json.loads(response.body)
     except ValueError:

@@ -11,8 +11,8 @@ import typer
 from meshq.cli import client
 from meshq.cli.connect import build_request, create_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
-from meshq.cli.options import reject_ignored
-from meshq.cli.output import ControlUrl, Format, FormatOption, write_document
+from meshq.cli.options import reject_ineffective_options
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, write_document
 from meshq.cli.tables import sanitize_text
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 
@@ -30,8 +30,8 @@ def check(
     pods: Annotated[
         int | None, typer.Option(metavar="M", min=1, help="With --pre: the planned number of pods. Default: 30.")
     ] = None,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Check the mesh and its infrastructure.
 
@@ -46,8 +46,8 @@ def check(
     from meshq.control.checks import MeshSize
 
     if not pre:
-        reject_ignored("without --pre", {"--services": services, "--pods": pods})
-    size = MeshSize(services or 10, pods or 30)
+        reject_ineffective_options("without --pre", {"--services": services, "--pods": pods})
+    mesh_size = MeshSize(services or 10, pods or 30)
     findings_by_group: dict[str, list[Finding]] = {}
     if _should_check_cluster(control):
         from meshq.cli import kubectl
@@ -57,11 +57,11 @@ def check(
         )
     if not pre:
         try:
-            findings_by_group["Mesh"], size = _check_mesh(control)
-        except client.MeshUnreachableError as unreachable:
+            findings_by_group["Mesh"], mesh_size = _check_mesh(control)
+        except client.MeshUnreachableError as unreachable_error:
             if not findings_by_group:
-                exit_with_error(EXIT_UNREACHABLE, str(unreachable))
-            hint = f"{unreachable}. For a mesh in Kubernetes: kubectl -n meshq port-forward service/meshq-control 3590"
+                exit_with_error(EXIT_UNREACHABLE, str(unreachable_error))
+            hint = f"{unreachable_error}. For a mesh in Kubernetes: kubectl -n meshq port-forward service/meshq-control 3590"
             findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "cannot connect to the mesh", hint)]
         except client.ApiError as error:
             exit_with_error(EXIT_FAILURE, str(error))
@@ -69,15 +69,15 @@ def check(
         from meshq.cli.admin import ServerAdmin
 
         servers = ServerAdmin()
-        findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(size))
-        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(size))
+        findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(mesh_size))
+        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size))
     elif pre:
         hint = f"set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
     has_errors = any(
         finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
     )
-    if output is Format.TABLE:  # the format of `linkerd check`
+    if output is OutputFormat.TABLE:  # the format of `linkerd check`
         for group, findings in findings_by_group.items():
             print_findings(group, findings)
         typer.echo(f"Status check results are {(CheckStatus.FAILED if has_errors else CheckStatus.OK).value}")

@@ -9,7 +9,15 @@ from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import duration_option, make_validator
-from meshq.cli.output import ControlUrl, DryRun, Format, FormatOption, progress_bar, render_table, write_output
+from meshq.cli.output import (
+    ControlOption,
+    DryRunOption,
+    FormatOption,
+    OutputFormat,
+    progress_bar,
+    render_table,
+    write_output,
+)
 from meshq.cli.tables import Cell, Columns, Table, build_table, sanitize_line
 from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
@@ -18,7 +26,7 @@ RETIRE_TIMEOUT_SECONDS = 60.0
 """Timeout for the retire request. The control API spends a few seconds verifying that the queues were deleted."""
 
 
-def _check_major(text: str) -> None:
+def _require_major_version(text: str) -> None:
     address = parse_address(text)
     if address.selector is None or address.selector.major is None:
         raise ValueError(f"specify a major version to retire, such as {address.service}@1")
@@ -30,7 +38,7 @@ def retire(
         typer.Argument(
             metavar="ADDRESS",
             help="Service and major version, such as orders@1.",
-            callback=make_validator(_check_major),
+            callback=make_validator(_require_major_version),
         ),
     ],
     dry_run: Annotated[
@@ -45,8 +53,8 @@ def retire(
         ),
     ] = False,
     idle_for: Annotated[str, duration_option("--idle-for", help="Minimum time since the last call, up to 1d.")] = "1h",
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Decommission a major version of a service.
 
@@ -79,13 +87,13 @@ def retire(
 _PROBLEM_FIELDS = ("type", "title", "status", "detail")
 
 
-def _print_retire_result(result: dict[str, Any], output: Format) -> None:
-    if output is not Format.TABLE or result["reasons"]:
+def _print_retire_result(result: dict[str, Any], output: OutputFormat) -> None:
+    if output is not OutputFormat.TABLE or result["reasons"]:
         write_output(result, tables.retire_blockers_table, output)
-    if output is Format.TABLE and (result["retired"] or not result["reasons"]):
+    if output is OutputFormat.TABLE and (result["retired"] or not result["reasons"]):
         verb = "was" if result["retired"] else "can be"
-        queues = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
-        typer.echo(f"{result['topic']} {verb} retired; {queues}")
+        queues_note = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
+        typer.echo(f"{result['topic']} {verb} retired; {queues_note}")
     if result["warning"]:
         typer.echo(f"meshq: {result['warning']}", err=True)
 
@@ -97,7 +105,7 @@ GC_TIMEOUT_SECONDS = 120.0
 
 
 def gc(
-    dry_run: DryRun = False,
+    dry_run: DryRunOption = False,
     force: Annotated[
         bool,
         typer.Option(
@@ -105,8 +113,8 @@ def gc(
             help="Also delete subscriptions. A service that is merely scaled to zero will then miss all later events.",
         ),
     ] = False,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Delete orphaned queues.
 
@@ -116,22 +124,22 @@ def gc(
     """
     with open_client(control) as mesh_client:
         rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
-        deletable = [row["queue"] for row in rows if row["outcome"] == "deleted"]
-        if deletable and not dry_run:
+        deletable_queues = [row["queue"] for row in rows if row["outcome"] == "deleted"]
+        if deletable_queues and not dry_run:
             if sys.stdin.isatty():
                 # Print the preview to stderr, so that stdout contains only the final result.
                 typer.echo(f"{render_table(_gc_table(rows, dry_run=True))}\n", err=True)
-                typer.confirm(f"delete {pluralize(len(deletable), 'queue')}?", abort=True, err=True)
+                typer.confirm(f"delete {pluralize(len(deletable_queues), 'queue')}?", abort=True, err=True)
             outcomes: dict[str, Any] = {}
-            with progress_bar("deleting queues", len(deletable)) as on_progress:
-                for start in range(0, len(deletable), GC_BATCH_SIZE):
+            with progress_bar("deleting queues", len(deletable_queues)) as on_progress:
+                for start in range(0, len(deletable_queues), GC_BATCH_SIZE):
                     batch_request = build_request(
-                        "POST", "/v1/gc", {"queues": deletable[start : start + GC_BATCH_SIZE]}, force=force
+                        "POST", "/v1/gc", {"queues": deletable_queues[start : start + GC_BATCH_SIZE]}, force=force
                     )
                     outcomes |= {
                         row["queue"]: row for row in request_json(mesh_client, batch_request, GC_TIMEOUT_SECONDS)
                     }
-                    on_progress(min(start + GC_BATCH_SIZE, len(deletable)), "")
+                    on_progress(min(start + GC_BATCH_SIZE, len(deletable_queues)), "")
             rows = [outcomes.get(row["queue"], {**row, "outcome": "kept"}) for row in rows]
     write_output(rows, lambda body: _gc_table(body, dry_run=dry_run), output)
 

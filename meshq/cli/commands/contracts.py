@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from meshq.cli.output import Format, format_option, write_document
+from meshq.cli.output import OutputFormat, format_option, write_document
 
 _SERVICE_METAVAR = "MODULE:SERVICE"
 
@@ -39,7 +39,7 @@ def contracts(
             raise _usage_error(
                 f"cannot generate the OpenAPI document of {service}: {type(error).__name__}: {error}"
             ) from error
-    write_document(document, Format(output))
+    write_document(document, OutputFormat(output))
 
 
 def _import_app(name: str) -> Any:

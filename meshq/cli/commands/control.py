@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_on_invalid_settings, exit_with_error
-from meshq.cli.options import listen_option, make_validator, port_option, reject_ignored
+from meshq.cli.options import listen_option, make_validator, port_option, reject_ineffective_options
 from meshq.control import PORT
 from meshq.control.tokens import RegistrationTokens, parse_secrets
 from meshq.core.names import bare_host, validate_service_name
@@ -50,7 +50,7 @@ def control(
     """
     if context.invoked_subcommand is not None:
         server_options = {"--port": port != PORT, "--listen": listen != "127.0.0.1", "--allow-host": bool(allow_host)}
-        reject_ignored(f"on `meshq control {context.invoked_subcommand}`", server_options)
+        reject_ineffective_options(f"on `meshq control {context.invoked_subcommand}`", server_options)
         return
     import uvloop
 

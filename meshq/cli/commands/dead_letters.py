@@ -17,8 +17,25 @@ from meshq.cli import connect
 from meshq.cli.client import ApiError, ControlApiClient, MeshClient, MeshUnreachableError
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import make_validator
-from meshq.cli.output import ControlUrl, DryRun, Format, FormatOption, progress_bar, write_document, write_output
-from meshq.cli.tables import UNKNOWN, Cell, Columns, Table, build_table, format_time_ago, sanitize_line, sanitize_text
+from meshq.cli.output import (
+    ControlOption,
+    DryRunOption,
+    FormatOption,
+    OutputFormat,
+    progress_bar,
+    write_document,
+    write_output,
+)
+from meshq.cli.tables import (
+    UNKNOWN_PLACEHOLDER,
+    Cell,
+    Columns,
+    Table,
+    build_table,
+    format_time_ago,
+    sanitize_line,
+    sanitize_text,
+)
 from meshq.core.http import HttpRequest, HttpResponse, get_header
 from meshq.core.names import InvalidNameError, parse_topic
 from meshq.core.selectors import parse_address
@@ -48,13 +65,13 @@ def _normalize_topic(text: str | None) -> str | None:
     return topic
 
 
-def _check_since(text: str) -> None:
+def _validate_since_option(text: str) -> None:
     from meshq.control.dead_letters.views import parse_since
 
     parse_since(text, 0)
 
 
-Topic = Annotated[
+TopicArgument = Annotated[
     str,
     typer.Argument(
         metavar="TOPIC",
@@ -62,23 +79,25 @@ Topic = Annotated[
         callback=_normalize_topic,
     ),
 ]
-Ids = Annotated[
+IdsArgument = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="ID",
         help="Dead letter IDs or ID prefixes, as shown by `list`. Default: all that match the options.",
     ),
 ]
-Reason = Annotated[str | None, typer.Option(metavar="REASON", help="Only dead letters with this reason.")]
-Since = Annotated[
+ReasonOption = Annotated[str | None, typer.Option(metavar="REASON", help="Only dead letters with this reason.")]
+SinceOption = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
         help="Only messages dead-lettered within a duration (30m, 2h) or since a time (2026-11-01T10:00:00Z).",
-        callback=make_validator(_check_since),
+        callback=make_validator(_validate_since_option),
     ),
 ]
-Limit = Annotated[int | None, typer.Option(metavar="N", min=1, help="Maximum number of dead letters, oldest first.")]
+LimitOption = Annotated[
+    int | None, typer.Option(metavar="N", min=1, help="Maximum number of dead letters, oldest first.")
+]
 AllOption = Annotated[
     bool, typer.Option("--all", help="Select all dead letters of the topic, without a confirmation prompt.")
 ]
@@ -92,59 +111,59 @@ def list_dead_letters(
             metavar="TOPIC", help="Only this topic, such as orders.v2. Default: all topics.", callback=_normalize_topic
         ),
     ] = None,
-    reason: Reason = None,
-    since: Since = None,
-    limit: Limit = 100,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    reason: ReasonOption = None,
+    since: SinceOption = None,
+    limit: LimitOption = 100,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """List dead letters, oldest first.
 
     Possible reasons: rejected, attempts, deadline, no-such-version, key-reused, denied, unsendable, undecodable,
     delivery-limit, queue-gone.
     """
-    rows, remaining = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
+    rows, remaining_count = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
     write_output(rows, dead_letters_table, output)
-    _print_remaining(remaining)
+    _print_remaining_count(remaining_count)
 
 
 @app.command()
 def show(
-    topic: Topic,
-    ids: Ids = None,
-    reason: Reason = None,
-    since: Since = None,
-    limit: Limit = 10,
+    topic: TopicArgument,
+    ids: IdsArgument = None,
+    reason: ReasonOption = None,
+    since: SinceOption = None,
+    limit: LimitOption = 10,
     full_body: Annotated[bool, typer.Option("--all", help="Show the whole body instead of truncating it.")] = False,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Show the details of dead letters.
 
     Shows the headers, the body and the app's last response. With -o json or -o yaml, the output is an object for a
     single ID, and a list otherwise.
     """
-    rows, remaining = _fetch_dead_letters(
+    rows, remaining_count = _fetch_dead_letters(
         control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=full_body
     )
     if ids and not rows:
-        exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining))
-    if output is Format.TABLE:
+        exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining_count))
+    if output is OutputFormat.TABLE:
         for number, dead_letter in enumerate(rows):
             typer.echo("\n" * bool(number) + format_dead_letter(dead_letter))
     else:
         write_document(rows[0] if ids and len(ids) == 1 and len(rows) == 1 else rows, output)
     if not ids:
-        _print_remaining(remaining)
+        _print_remaining_count(remaining_count)
 
 
 @app.command()
 def replay(
-    topic: Topic,
-    ids: Ids = None,
-    reason: Reason = None,
-    since: Since = None,
-    limit: Limit = None,
+    topic: TopicArgument,
+    ids: IdsArgument = None,
+    reason: ReasonOption = None,
+    since: SinceOption = None,
+    limit: LimitOption = None,
     to: Annotated[
         str | None,
         typer.Option(
@@ -153,7 +172,7 @@ def replay(
             callback=make_validator(parse_address),
         ),
     ] = None,
-    dry_run: DryRun = False,
+    dry_run: DryRunOption = False,
     force: Annotated[
         bool,
         typer.Option(
@@ -162,8 +181,8 @@ def replay(
         ),
     ] = False,
     select_all: AllOption = False,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Republish dead letters for processing.
 
@@ -178,18 +197,18 @@ def replay(
 
 @app.command("return")
 def return_dead_letters(
-    topic: Topic,
-    ids: Ids = None,
-    reason: Reason = None,
-    since: Since = None,
-    limit: Limit = None,
+    topic: TopicArgument,
+    ids: IdsArgument = None,
+    reason: ReasonOption = None,
+    since: SinceOption = None,
+    limit: LimitOption = None,
     queue: Annotated[
         str | None, typer.Option(metavar="NAME", help="External queue to use instead of the original one.")
     ] = None,
-    dry_run: DryRun = False,
+    dry_run: DryRunOption = False,
     select_all: AllOption = False,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Return native AMQP messages to their original queue.
 
@@ -205,15 +224,15 @@ def return_dead_letters(
 
 @app.command()
 def drop(
-    topic: Topic,
-    ids: Ids = None,
-    reason: Reason = None,
-    since: Since = None,
-    limit: Limit = None,
-    dry_run: DryRun = False,
+    topic: TopicArgument,
+    ids: IdsArgument = None,
+    reason: ReasonOption = None,
+    since: SinceOption = None,
+    limit: LimitOption = None,
+    dry_run: DryRunOption = False,
     select_all: AllOption = False,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Delete dead letters permanently."""
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
@@ -227,16 +246,18 @@ def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[st
     return json.loads(response.body), int(get_header(response.headers, b"meshq-remaining") or 0)
 
 
-def _print_remaining(remaining: int) -> None:
-    if remaining:
-        typer.echo(f"and {remaining:,} more: raise --limit, or filter with --reason and --since", err=True)
+def _print_remaining_count(remaining_count: int) -> None:
+    if remaining_count:
+        typer.echo(f"and {remaining_count:,} more: raise --limit, or filter with --reason and --since", err=True)
 
 
-def _format_not_found(topic: str, ids: list[str], remaining: int) -> str:
-    from meshq.control.dead_letters.views import short_id_hint
+def _format_not_found(topic: str, ids: list[str], remaining_count: int) -> str:
+    from meshq.control.dead_letters.views import format_short_id_hint
 
-    unread_note = f"; {remaining:,} more were not read, because one command reads at most 10,000" if remaining else ""
-    return f"{topic} has no dead letter {' or '.join(ids)}{short_id_hint(ids)}{unread_note}"
+    unread_note = (
+        f"; {remaining_count:,} more were not read, because one command reads at most 10,000" if remaining_count else ""
+    )
+    return f"{topic} has no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}{unread_note}"
 
 
 def _run_action(
@@ -245,7 +266,7 @@ def _run_action(
     options: dict[str, Any],
     dry_run: bool,
     select_all: bool,
-    output: Format,
+    output: OutputFormat,
     control: str | None,
 ) -> None:
     """Replay, return or drop dead letters, and print the result.
@@ -264,7 +285,7 @@ def _run_action(
             count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
             typer.confirm(f"{action} {limit_prefix}{count_text} of {topic}?", abort=True, err=True)
         result = json.loads(_send_with_progress(client, request, topic, action).body)
-    if output is Format.TABLE:
+    if output is OutputFormat.TABLE:
         _print_action_result(result, action)
     else:
         write_document(result, output)
@@ -291,8 +312,8 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
         future = pool.submit(client.request, request, ACTION_TIMEOUT_SECONDS)
         while not wait([future], PROGRESS_INTERVAL_SECONDS).done:
             with suppress(MeshUnreachableError, ApiError):  # a failed progress poll does not affect the action itself
-                if (remaining := _count_dead_letters(client, topic)) is not None:
-                    on_progress(total - remaining, f"{remaining:,} left")
+                if (remaining_count := _count_dead_letters(client, topic)) is not None:
+                    on_progress(total - remaining_count, f"{remaining_count:,} left")
         return future.result()
 
 
@@ -303,7 +324,7 @@ def _print_action_result(result: dict[str, Any], action: str) -> None:
     """
     rows = [row for row in result["deadLetters"] if result["dryRun"] or row["outcome"] == "skipped" or row["detail"]]
     if rows:
-        write_output(rows, outcomes_table, Format.TABLE)
+        write_output(rows, outcomes_table, OutputFormat.TABLE)
     verb = {"drop": "dropped", "replay": "replayed", "return": "returned"}[action]
     if queues := sorted({sanitize_line(row["queue"]) for row in result["deadLetters"] if row["outcome"] == "returned"}):
         verb += f" to {', '.join(queues)}"
@@ -404,7 +425,7 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
 
 def _format_path(path: str | None) -> str:
     if path is None:
-        return UNKNOWN
+        return UNKNOWN_PLACEHOLDER
     text = sanitize_line(path)
     return text if len(text) <= MAX_PATH_CHARS else f"{text[: MAX_PATH_CHARS - 1]}…"
 

@@ -8,9 +8,9 @@ import typer
 
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
 from meshq.cli.options import duration_option, make_validator
-from meshq.cli.output import ControlUrl, Format, FormatOption, print_row, write_output, write_stream_document
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, print_row, write_output, write_stream_document
 from meshq.cli.tables import (
-    UNKNOWN,
+    UNKNOWN_PLACEHOLDER,
     Cell,
     Columns,
     Table,
@@ -57,8 +57,8 @@ def tap(
         bool, typer.Option("--payload", help="Also show headers and bodies, with credentials redacted.")
     ] = False,
     limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Exit after this many messages.")] = None,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Stream live messages until interrupted.
 
@@ -97,9 +97,9 @@ def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
         yield f"No response from {abbreviate_list(result['unresponsive'])}."
 
 
-def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
+def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> None:
     for message in messages:
-        if output is Format.TABLE:
+        if output is OutputFormat.TABLE:
             print_row(format_message_row(message))
             for part in format_payload(message["payload"]):
                 print(part, flush=True)
@@ -109,11 +109,13 @@ def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
 
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
-    code, decision = str(message["code"] or message["decision"]), message["decision"]
-    label = message["event"] or message["request"] or UNKNOWN
+    code, next_action = str(message["code"] or message["decision"]), message["decision"]
+    label = message["event"] or message["request"] or UNKNOWN_PLACEHOLDER
     notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
     notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
-    notes += [{"retry": "will be retried", "dead": "dead letter"}[decision]] if decision in ("retry", "dead") else []
+    notes += (
+        [{"retry": "will be retried", "dead": "dead letter"}[next_action]] if next_action in ("retry", "dead") else []
+    )
     return [
         Cell(format_local_time(message["at"])),
         Cell(sanitize_line(code).rjust(3), "green" if code < "4" else "red"),
@@ -131,14 +133,16 @@ def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
         return
     if payload["query"]:
         yield f"  > ?{sanitize_line(payload['query'])}"
-    for mark, part in ((">", payload["request"]), ("<", payload["response"])):
+    for direction_marker, part in ((">", payload["request"]), ("<", payload["response"])):
         if part is None:
             continue
-        yield from (f"  {mark} {sanitize_line(name)}: {sanitize_line(value)}" for name, value in part["headers"])
+        yield from (
+            f"  {direction_marker} {sanitize_line(name)}: {sanitize_line(value)}" for name, value in part["headers"]
+        )
         if part["body"] is not None:
-            yield from (f"  {mark}   {text}" for text in sanitize_text(part["body"]).splitlines())
+            yield from (f"  {direction_marker}   {text}" for text in sanitize_text(part["body"]).splitlines())
         elif part["size"]:
-            yield f"  {mark}   ({part['size']:,} bytes not shown: too large, compressed or binary)"
+            yield f"  {direction_marker}   ({part['size']:,} bytes not shown: too large, compressed or binary)"
 
 
 TRACE_TIMEOUT_SECONDS = 60.0
@@ -154,8 +158,8 @@ def trace(
             help="Message ID, from a Meshq-Message-Id header, the `id` of a 202 response, or `meshq dead list`.",
         ),
     ],
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Show the path and current state of one message.
 
@@ -167,7 +171,7 @@ def trace(
         result = request_json(
             client, build_request("GET", f"/v1/trace/{quote_segment(message_id)}"), TRACE_TIMEOUT_SECONDS
         )
-    if output is not Format.TABLE:
+    if output is not OutputFormat.TABLE:
         write_output(result, steps_table, output)
         return
     label = " ".join(filter(None, (result["request"], result["topic"] and f"to {result['topic']}")))

@@ -20,29 +20,31 @@ if TYPE_CHECKING:
     from meshq.kube.inject import InjectionResult
     from meshq.kube.pod import SidecarDefaults
 
-Namespace = Annotated[
+NamespaceOption = Annotated[
     str, typer.Option("-n", "--namespace", metavar="NAME", help="Namespace of meshq's own components.")
 ]
-ValuesFiles = Annotated[
+ValuesFilesOption = Annotated[
     list[str] | None,
     typer.Option(
         "-f", "--values", metavar="FILE", help="YAML file with chart values, or - for stdin. Can be repeated."
     ),
 ]
-SetValues = Annotated[
+SetValuesOption = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="Set a chart value, such as webhook.replicas=3. Can be repeated."),
 ]
-File = Annotated[str, typer.Argument(metavar="FILE", help="YAML or JSON manifests, or - for stdin.")]
-Image = Annotated[
+FileArgument = Annotated[str, typer.Argument(metavar="FILE", help="YAML or JSON manifests, or - for stdin.")]
+ImageOption = Annotated[
     str | None, typer.Option(metavar="IMAGE", help="Sidecar image. The cluster's nodes must be able to pull it.")
 ]
-Classic = Annotated[
+ClassicOption = Annotated[
     bool, typer.Option("--classic", help="Use a regular container instead of a native sidecar (Kubernetes < 1.29).")
 ]
 
 
-def install(namespace: Namespace = "meshq", files: ValuesFiles = None, settings: SetValues = None) -> None:
+def install(
+    namespace: NamespaceOption = "meshq", files: ValuesFilesOption = None, settings: SetValuesOption = None
+) -> None:
     """Print the Kubernetes manifests that install meshq.
 
     The manifests deploy the control API, the autoscaling service, the sidecar injection webhook and, if enabled in the
@@ -52,7 +54,9 @@ def install(namespace: Namespace = "meshq", files: ValuesFiles = None, settings:
     typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n---\n{manifests_yaml}", nl=False)
 
 
-def uninstall(namespace: Namespace = "meshq", files: ValuesFiles = None, settings: SetValues = None) -> None:
+def uninstall(
+    namespace: NamespaceOption = "meshq", files: ValuesFilesOption = None, settings: SetValuesOption = None
+) -> None:
     """Print the Kubernetes resources to delete to remove meshq.
 
     Pass the same values as to `meshq install`, and pipe the output to `kubectl delete --ignore-not-found -f -`.
@@ -94,8 +98,8 @@ def _render_manifests(
 
 def _parse_set_option(setting: str) -> dict[str, Any]:
     """Parse NAME=VALUE into nested values, as Helm's --set does."""
-    path, equals, text = setting.partition("=")
-    if not path or not equals:
+    path, separator, text = setting.partition("=")
+    if not path or not separator:
         raise typer.BadParameter(f"{setting!r} is not of the form NAME=VALUE", param_hint="--set")
     is_json_literal = re.fullmatch(r"true|false|null|0|-?[1-9]\d*", text)
     value = json.loads(text) if is_json_literal else text
@@ -107,8 +111,8 @@ def _parse_set_option(setting: str) -> dict[str, Any]:
 def webhook(
     port: Annotated[int, port_option()] = 9443,
     listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
-    sidecar_image: Image = None,
-    classic: Classic = False,
+    sidecar_image: ImageOption = None,
+    classic: ClassicOption = False,
     tls_cert: Annotated[
         Path | None, typer.Option(metavar="FILE", help="PEM certificate. Default: meshq generates and renews its own.")
     ] = None,
@@ -134,7 +138,7 @@ def webhook(
         )
 
 
-def inject(file: File, image: Image = None, classic: Classic = False) -> None:
+def inject(file: FileArgument, image: ImageOption = None, classic: ClassicOption = False) -> None:
     """Add the sidecar to every pod spec in a manifest.
 
     Prints the modified manifest, preserving comments, key order and quoting. A report of the injected and skipped
@@ -147,17 +151,17 @@ def inject(file: File, image: Image = None, classic: Classic = False) -> None:
     _transform_file(file, lambda text: inject_sidecars(text, _build_sidecar_options(image, classic)))
 
 
-def uninject(file: File) -> None:
+def uninject(file: FileArgument) -> None:
     """Remove an injected sidecar from a manifest."""
     from meshq.kube.inject import uninject as remove_sidecars
 
     _transform_file(file, remove_sidecars)
 
 
-def _build_sidecar_options(image: str | None, classic: bool) -> "SidecarDefaults":
+def _build_sidecar_options(image: str | None, use_regular_container: bool) -> "SidecarDefaults":
     from meshq.kube.pod import SidecarDefaults
 
-    options = SidecarDefaults(native=not classic)
+    options = SidecarDefaults(native=not use_regular_container)
     return options if image is None else options._replace(image=image)
 
 

@@ -8,8 +8,8 @@ from meshq.adapters.clock import SystemClock
 from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ignored
-from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlUrl, Format, FormatOption, write_summary
+from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ineffective_options
+from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, write_summary
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
@@ -19,15 +19,17 @@ MIN_POLL_TIMEOUT_SECONDS = 1.0
 """Minimum timeout for a status request of `drain --wait`, so that a request just before the deadline can succeed."""
 
 
-def _check_id(text: str) -> None:
+def _validate_instance_id(text: str) -> None:
     if not text or not text.isprintable():
         raise ValueError("expected an instance ID, as shown by `meshq instances`")
 
 
-InstanceId = Annotated[
+InstanceIdArgument = Annotated[
     str,
     typer.Argument(
-        metavar="INSTANCE", help="Instance ID, as shown by `meshq instances`.", callback=make_validator(_check_id)
+        metavar="INSTANCE",
+        help="Instance ID, as shown by `meshq instances`.",
+        callback=make_validator(_validate_instance_id),
     ),
 ]
 ServiceOption = Annotated[
@@ -36,7 +38,7 @@ ServiceOption = Annotated[
 
 
 def pause(
-    instance: InstanceId,
+    instance: InstanceIdArgument,
     duration: Annotated[
         str | None,
         duration_option(
@@ -45,8 +47,8 @@ def pause(
     ] = None,
     reason: Annotated[str | None, typer.Option(metavar="TEXT", help="Reason to show to other operators.")] = None,
     service: ServiceOption = None,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Pause message delivery to an instance.
 
@@ -56,11 +58,14 @@ def pause(
     body = {name: value for name, value in (("reason", reason), ("for", duration)) if value is not None}
     with open_client(control) as mesh_client:
         status = _send_command(mesh_client, instance, "pause", service, body)
-    write_summary(status, _format_paused(status), output)
+    write_summary(status, _format_pause_result(status), output)
 
 
 def resume(
-    instance: InstanceId, service: ServiceOption = None, output: FormatOption = Format.TABLE, control: ControlUrl = None
+    instance: InstanceIdArgument,
+    service: ServiceOption = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Resume message delivery to a paused instance.
 
@@ -68,11 +73,11 @@ def resume(
     """
     with open_client(control) as mesh_client:
         status = _send_command(mesh_client, instance, "resume", service, {})
-    write_summary(status, _format_resumed(status), output)
+    write_summary(status, _format_resume_result(status), output)
 
 
 def drain(
-    instance: InstanceId,
+    instance: InstanceIdArgument,
     service: ServiceOption = None,
     wait: Annotated[
         bool,
@@ -84,15 +89,15 @@ def drain(
     timeout: Annotated[
         str | None, duration_option(help="Time limit for --wait. Default: 60s.", check=check_positive_duration)
     ] = None,
-    output: FormatOption = Format.TABLE,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
 ) -> None:
     """Drain an instance before it is stopped.
 
     The instance finishes its in-flight messages, and receives no new ones until its process is restarted.
     """
     if not wait:
-        reject_ignored("without --wait", {"--timeout": timeout})
+        reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
         status = _send_command(mesh_client, instance, "drain", service, {})
         if wait:
@@ -113,14 +118,14 @@ def _format_instance_name(status: dict[str, Any]) -> str:
     return f"{status['service']}/{status['id']}"
 
 
-def _format_paused(status: dict[str, Any]) -> str:
+def _format_pause_result(status: dict[str, Any]) -> str:
     active_pause = status.get("pause")
     if active_pause is None:
         return f"{_format_instance_name(status)} is {status['state']}; the pause request was sent anyway"
     return f"{_format_instance_name(status)} is paused {tables.format_pause_duration(active_pause)}"
 
 
-def _format_resumed(status: dict[str, Any]) -> str:
+def _format_resume_result(status: dict[str, Any]) -> str:
     active_pause = status.get("pause")
     if active_pause is None:
         return f"{_format_instance_name(status)} is no longer paused by an operator; its state is {status['state']}"
@@ -135,14 +140,14 @@ def _wait_for_drain(
     Also returns if the instance is down or no longer registered. Exits with code 1 after `timeout` seconds.
     """
     deadline = clock.monotonic() + timeout
-    remaining = timeout
+    remaining_seconds = timeout
     path = f"/v1/instances/{quote_segment(initial_status['id'])}"
-    while remaining > 0:
+    while remaining_seconds > 0:
         try:
             status = request_json(
                 mesh_client,
                 build_request("GET", path, service=initial_status["service"]),
-                max(MIN_POLL_TIMEOUT_SECONDS, min(remaining, client.REQUEST_TIMEOUT_SECONDS)),
+                max(MIN_POLL_TIMEOUT_SECONDS, min(remaining_seconds, client.REQUEST_TIMEOUT_SECONDS)),
             )
         except client.ApiError as error:
             if error.status == 404:
@@ -154,7 +159,7 @@ def _wait_for_drain(
         ):
             return
         mesh_client.sleep(max(0.0, min(REFRESH_INTERVAL_SECONDS / 4, deadline - clock.monotonic())))
-        remaining = deadline - clock.monotonic()
+        remaining_seconds = deadline - clock.monotonic()
     exit_with_error(
         EXIT_FAILURE,
         f"{_format_instance_name(initial_status)} is not drained after {timeout:g} s: "

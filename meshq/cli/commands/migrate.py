@@ -10,7 +10,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.cli.commands.check import print_findings
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_with_error
-from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlUrl, Format, FormatOption, as_yaml, poll, show
+from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, as_yaml, poll, show
 from meshq.cli.tables import Columns, Table, build_table, format_rate
 from meshq.core.diagnostics.findings import CheckStatus
 
@@ -20,12 +20,14 @@ RATES_QUERY = "msg_rates_age=10&msg_rates_incr=5"
 
 With the default averaging period, rates are mostly 0 if the broker collects statistics every second.
 """
-Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="Queue name in the virtual host of MESHQ_BROKER_URL.")]
+QueueArgument = Annotated[
+    str, typer.Argument(metavar="QUEUE", help="Queue name in the virtual host of MESHQ_BROKER_URL.")
+]
 
 
 @app.command()
 def plan(
-    queue: Queue,
+    queue: QueueArgument,
     share: Annotated[
         int | None,
         typer.Option(
@@ -45,7 +47,7 @@ def plan(
     queue_info, *_ = _fetch_queue_details(queue)
     findings = list(migration.check_queue(queue_info))
     if share is not None:
-        findings.append(migration.check_share(queue_info, share))
+        findings.append(migration.check_sidecar_traffic_share(queue_info, share))
     print_findings(f"Queue {queue}", findings)
     if any(finding.status is CheckStatus.FAILED for finding in findings):
         raise typer.Exit(EXIT_FAILURE)
@@ -54,7 +56,7 @@ def plan(
 
 
 @app.command()
-def watch(queue: Queue, output: FormatOption = Format.TABLE, control: ControlUrl = None) -> None:
+def watch(queue: QueueArgument, output: FormatOption = OutputFormat.TABLE, control: ControlOption = None) -> None:
     """Compare a queue's old consumers with its sidecars, live.
 
     For both groups, shows the message rate, the share of the messages and the failure rate, until interrupted. To roll
@@ -64,13 +66,13 @@ def watch(queue: Queue, output: FormatOption = Format.TABLE, control: ControlUrl
 
     with open_client(control) as client:
 
-        def fetch_shares() -> list[dict[str, Any]]:
+        def fetch_consumer_shares() -> list[dict[str, Any]]:
             return migration.compute_shares(
                 *_fetch_queue_details(queue),
                 request_json(client, build_request("GET", "/v1/overview"))["overview"]["services"],
             )
 
-        show(poll(client, fetch_shares, POLL_INTERVAL_SECONDS), _shares_table, output, watch=True)
+        show(poll(client, fetch_consumer_shares, POLL_INTERVAL_SECONDS), _consumer_shares_table, output, watch=True)
 
 
 def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
@@ -97,7 +99,7 @@ def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any
         exit_with_error(EXIT_UNREACHABLE, str(error))
 
 
-def _shares_table(rows: list[dict[str, Any]]) -> Table:
+def _consumer_shares_table(rows: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "CONSUMER": "by",
         ">COUNT": "consumers",

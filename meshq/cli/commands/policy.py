@@ -17,7 +17,7 @@ from meshq.cli.exit_codes import (
     exit_with_error,
 )
 from meshq.cli.options import read_document
-from meshq.cli.output import Format, FormatOption, as_yaml, write_output
+from meshq.cli.output import FormatOption, OutputFormat, as_yaml, write_output
 from meshq.cli.tables import Table, build_table
 from meshq.control.tokens import parse_secrets
 
@@ -45,12 +45,12 @@ class RenderTarget(StrEnum):
     TOPOLOGY_OPERATOR = "topology-operator"
 
 
-File = Annotated[str, typer.Argument(metavar="FILE", help="Access policy in YAML or JSON, or - for stdin.")]
+FileArgument = Annotated[str, typer.Argument(metavar="FILE", help="Access policy in YAML or JSON, or - for stdin.")]
 
 
 @app.command()
 def render(
-    file: File,
+    file: FileArgument,
     target: Annotated[
         RenderTarget,
         typer.Option(
@@ -71,26 +71,26 @@ def render(
     """
     from meshq.kube import access_policy, topology_operator
 
-    access, passwords = _load_policy(file)
+    policy, password_deriver = _load_policy(file)
     if target is RenderTarget.RABBITMQ:
-        typer.echo(json.dumps(access_policy.build_broker_definitions(access, passwords), indent=2))
+        typer.echo(json.dumps(access_policy.build_broker_definitions(policy, password_deriver), indent=2))
     elif target is RenderTarget.REDIS:
         for user, rules in access_policy.build_redis_acls(
-            access, passwords, cluster="+cluster:" in access.registry
+            policy, password_deriver, cluster="+cluster:" in policy.registry
         ).items():
             typer.echo(" ".join(["ACL SETUSER", user, *rules]))
     elif target is RenderTarget.TOPOLOGY_OPERATOR:
         with exit_on_invalid_settings(file):
-            _print_manifests(topology_operator.build_topology_operator_resources(access, passwords))
+            _print_manifests(topology_operator.build_topology_operator_resources(policy, password_deriver))
     else:
-        missing = [name for name in ("broker", "registry") if not getattr(access, name)]
-        if missing:
+        missing_url_keys = [name for name in ("broker", "registry") if not getattr(policy, name)]
+        if missing_url_keys:
             exit_with_error(
                 EXIT_INVALID_SETTINGS,
-                *(f"{name}: set the URL that pods use, such as {EXAMPLE_URLS[name]}" for name in missing),
+                *(f"{name}: set the URL that pods use, such as {EXAMPLE_URLS[name]}" for name in missing_url_keys),
             )
-        _print_manifests(access_policy.build_cluster_resources(access, passwords, control_namespace))
-        if not access.network:
+        _print_manifests(access_policy.build_cluster_resources(policy, password_deriver, control_namespace))
+        if not policy.network:
             typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network` key", err=True)
 
 
@@ -99,7 +99,7 @@ def _print_manifests(manifests: list[dict[str, Any]]) -> None:
 
 
 @app.command()
-def diff(file: File, output: FormatOption = Format.TABLE) -> None:
+def diff(file: FileArgument, output: FormatOption = OutputFormat.TABLE) -> None:
     """Show the changes that `apply` would make.
 
     Compares the access policy with the users and permissions in RabbitMQ and Redis. Exits with 1 if there are
@@ -114,11 +114,11 @@ def diff(file: File, output: FormatOption = Format.TABLE) -> None:
 
 @app.command()
 def apply(
-    file: File,
+    file: FileArgument,
     prune: Annotated[
         bool, typer.Option("--prune", help="Remove users and permissions that are not in the file.")
     ] = False,
-    output: FormatOption = Format.TABLE,
+    output: FormatOption = OutputFormat.TABLE,
 ) -> None:
     """Apply an access policy to RabbitMQ and Redis.
 
@@ -130,11 +130,11 @@ def apply(
     """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()
-        is_volatile = not changes.apply(prune)
+        redis_users_not_persisted = not changes.apply(prune)
     write_output(rows, _changes_table, output)
     if not prune and any(row["change"] == "remove" for row in rows):
         typer.echo("meshq: some users or permissions are not in the policy file: use --prune to remove them", err=True)
-    if is_volatile:
+    if redis_users_not_persisted:
         typer.echo("meshq: Redis will lose these users when it restarts: set `aclfile` in redis.conf", err=True)
 
 
@@ -143,9 +143,9 @@ def _plan_changes(file: str) -> "Iterator[AccessChanges]":
     """Yield the changes that the policy file requires. Exit with code 69 if a server is unreachable."""
     from meshq.cli.admin import AccessChanges, ServerAdmin
 
-    access, passwords = _load_policy(file)
+    policy, password_deriver = _load_policy(file)
     try:
-        yield AccessChanges(ServerAdmin(), access, passwords)
+        yield AccessChanges(ServerAdmin(), policy, password_deriver)
     except OSError as error:
         exit_with_error(EXIT_UNREACHABLE, str(error))
 

@@ -15,7 +15,15 @@ from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, parse_json_body, quote_segment, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import make_validator, read_document
-from meshq.cli.output import ControlUrl, DryRun, Format, Watch, format_option, show_view, write_output
+from meshq.cli.output import (
+    ControlOption,
+    DryRunOption,
+    OutputFormat,
+    WatchOption,
+    format_option,
+    show_resource,
+    write_output,
+)
 from meshq.core.http import get_header
 from meshq.core.names import validate_service_name
 from meshq.core.registry.route_policy import WhenAbsent
@@ -29,7 +37,7 @@ app = typer.Typer(
 )
 
 
-Service = Annotated[
+ServiceArgument = Annotated[
     str, typer.Argument(metavar="SERVICE", help="Service name.", callback=make_validator(validate_service_name))
 ]
 
@@ -45,10 +53,10 @@ def show(
         ),
     ] = None,
     output: Annotated[
-        Format | None, format_option("Output format. Default: YAML for one policy, a table for all.")
+        OutputFormat | None, format_option("Output format. Default: YAML for one policy, a table for all.")
     ] = None,
-    watch: Watch = False,
-    control: ControlUrl = None,
+    watch: WatchOption = False,
+    control: ControlOption = None,
 ) -> None:
     """Show route policies.
 
@@ -56,14 +64,14 @@ def show(
     with --watch, an empty policy is shown instead.
     """
     if service is None:
-        show_view(control, "/v1/routes", {}, tables.policies_table, output or Format.TABLE, watch)
+        show_resource(control, "/v1/routes", {}, tables.policies_table, output or OutputFormat.TABLE, watch)
     elif watch:
-        show_view(
+        show_resource(
             control,
             "/v1/routes",
             {},
             _single_policy_table,
-            output or Format.YAML,
+            output or OutputFormat.YAML,
             watch,
             partial(_find_policy, service),
         )
@@ -72,7 +80,7 @@ def show(
             write_output(
                 request_json(mesh_client, build_request("GET", f"/v1/routes/{quote_segment(service)}")),
                 _single_policy_table,
-                output or Format.YAML,
+                output or OutputFormat.YAML,
             )
 
 
@@ -88,85 +96,85 @@ CurrentVersionOption = Annotated[
     int | None,
     typer.Option(metavar="N", min=0, help="Major version that receives all unversioned calls."),
 ]
-Weights = Annotated[
+WeightsOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="VERSION=WEIGHT",
         help="A version's share of unversioned calls, such as 1=90. Can be repeated; unlisted versions get none.",
     ),
 ]
-File = Annotated[
+FileOption = Annotated[
     Path | None,
     typer.Option(metavar="FILE", help="Replace the whole policy with this YAML or JSON file, or - for stdin."),
 ]
-Sticky = Annotated[
+StickyHeaderOption = Annotated[
     str | None,
     typer.Option(
         metavar="HEADER", help="Route calls with the same value of this header, such as X-User, to one version."
     ),
 ]
-Mirror = Annotated[
+MirrorOption = Annotated[
     str | None,
     typer.Option(
         metavar="VERSION=PERCENT",
         help="Mirror traffic: 3=5 sends a copy of 5% of the calls to version 3 and discards the responses.",
     ),
 ]
-Fallback = Annotated[
+FallbackOption = Annotated[
     list[str] | None,
     typer.Option(metavar="VERSION", help="Version to fail over to while the requested one has no ready instance."),
 ]
 WhenAbsentOption = Annotated[
     WhenAbsent | None, typer.Option(help="What to do with a call while its version has no ready instance.")
 ]
-Deprecate = Annotated[
+DeprecateOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="VERSION[=DATE]", help="Mark a version as deprecated, with an optional sunset date: 1=2027-01-31."
     ),
 ]
-Timeout = Annotated[str | None, typer.Option(metavar="DURATION", help="Default timeout for calls, such as 10s.")]
-Retries = Annotated[
+TimeoutOption = Annotated[str | None, typer.Option(metavar="DURATION", help="Default timeout for calls, such as 10s.")]
+RetryOption = Annotated[
     str | None,
     typer.Option(metavar="N:DELAYS", help="Maximum attempts of a durable call, and the retry delays: 5:1s,5s,30s,2m."),
 ]
-BacklogLimit = Annotated[
+BacklogLimitOption = Annotated[
     int | None,
     typer.Option(
         metavar="N", min=0, help="Maximum number of queued messages. Further calls are rejected with `overloaded`."
     ),
 ]
-AllowedCallers = Annotated[
+AllowedCallersOption = Annotated[
     list[str] | None,
     typer.Option(metavar="SERVICE", help="Service that may call this one. Can be repeated. Default: all services."),
 ]
-UnsetKeys = Annotated[
+UnsetKeysOption = Annotated[
     list[str] | None, typer.Option(metavar="KEY", help=f"Remove a key from the policy: {', '.join(POLICY_KEYS[1:])}.")
 ]
-PolicyFormat = Annotated[
-    Format | None, format_option("Print the new policy in this format. Default: print only the changes.")
+PolicyFormatOption = Annotated[
+    OutputFormat | None, format_option("Print the new policy in this format. Default: print only the changes.")
 ]
 
 
 @app.command("set")
 def set_policy(
-    service: Service,
+    service: ServiceArgument,
     current: CurrentVersionOption = None,
-    weight: Weights = None,
-    file: File = None,
-    sticky: Sticky = None,
-    mirror: Mirror = None,
-    fallback: Fallback = None,
+    weight: WeightsOption = None,
+    file: FileOption = None,
+    sticky: StickyHeaderOption = None,
+    mirror: MirrorOption = None,
+    fallback: FallbackOption = None,
     when_absent: WhenAbsentOption = None,
-    deprecate: Deprecate = None,
-    timeout: Timeout = None,
-    retry: Retries = None,
-    backlog_limit: BacklogLimit = None,
-    allow: AllowedCallers = None,
-    unset: UnsetKeys = None,
-    dry_run: DryRun = False,
-    output: PolicyFormat = None,
-    control: ControlUrl = None,
+    deprecate: DeprecateOption = None,
+    timeout: TimeoutOption = None,
+    retry: RetryOption = None,
+    backlog_limit: BacklogLimitOption = None,
+    allow: AllowedCallersOption = None,
+    unset: UnsetKeysOption = None,
+    dry_run: DryRunOption = False,
+    output: PolicyFormatOption = None,
+    control: ControlOption = None,
 ) -> None:
     """Create or update the route policy of a service.
 
@@ -183,16 +191,16 @@ def set_policy(
     file_policy = None if file is None else _read_policy(str(file))
     path = f"/v1/routes/{quote_segment(service)}"
     with open_client(control) as mesh_client:
-        before = _fetch_policy(mesh_client, path, service)
-        new_policy = merge_policy(before if file_policy is None else file_policy, overrides, unset or [])
+        old_policy = _fetch_policy(mesh_client, path, service)
+        new_policy = merge_policy(old_policy if file_policy is None else file_policy, overrides, unset or [])
         response = mesh_client.request(
             build_request("PUT", path, new_policy, dryRun=dry_run), client.REQUEST_TIMEOUT_SECONDS
         )
-    after = parse_json_body(response)
+    saved_policy = parse_json_body(response)
     if output is not None:
-        write_output(after, _single_policy_table, output)
+        write_output(saved_policy, _single_policy_table, output)
     else:
-        for line in format_changes(before, after) or [f"{service}: nothing changed"]:
+        for line in format_changes(old_policy, saved_policy) or [f"{service}: nothing changed"]:
             typer.echo(line)
     if warnings := get_header(response.headers, b"meshq-warnings"):
         for warning in warnings.decode("latin-1").split("; "):
@@ -200,7 +208,7 @@ def set_policy(
 
 
 @app.command()
-def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None) -> None:
+def clear(service: ServiceArgument, dry_run: DryRunOption = False, control: ControlOption = None) -> None:
     """Delete the route policy of a service.
 
     Unversioned calls then go to the current major version again, and all services are allowed to call.
@@ -227,12 +235,12 @@ def _read_policy(file: str) -> dict[str, Any]:
     return document.as_json()
 
 
-def format_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+def format_changes(old_policy: dict[str, Any], new_policy: dict[str, Any]) -> list[str]:
     """Return one `key: old -> new` line for each policy key that changed."""
     return [
-        f"{key}: {_format_value(before.get(key))} -> {_format_value(after.get(key))}"
+        f"{key}: {_format_value(old_policy.get(key))} -> {_format_value(new_policy.get(key))}"
         for key in POLICY_KEYS
-        if before.get(key) != after.get(key)
+        if old_policy.get(key) != new_policy.get(key)
     ]
 
 
@@ -252,7 +260,7 @@ def _fetch_policy(mesh_client: client.MeshClient, path: str, service: str) -> di
     return policy
 
 
-def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], unset: list[str]) -> dict[str, Any]:
+def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], keys_to_remove: list[str]) -> dict[str, Any]:
     """Return `policy` with the command-line options applied.
 
     If the fallback list changes and `whenAbsent` is not given, `whenAbsent` is removed so that its default follows the
@@ -266,12 +274,14 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], unset:
     Raises:
         typer.BadParameter: A key or an option value is invalid.
     """
-    unknown = [key for key in unset if key not in POLICY_KEYS[1:]]
-    if unknown:
-        raise typer.BadParameter(f"{unknown[0]!r} is not one of {', '.join(POLICY_KEYS[1:])}", param_hint="--unset")
-    if overrides.get("fallback") is not None or "fallback" in unset:
-        unset = [*unset, "whenAbsent"]
-    merged_policy = {key: value for key, value in policy.items() if key not in unset}
+    unknown_keys = [key for key in keys_to_remove if key not in POLICY_KEYS[1:]]
+    if unknown_keys:
+        raise typer.BadParameter(
+            f"{unknown_keys[0]!r} is not one of {', '.join(POLICY_KEYS[1:])}", param_hint="--unset"
+        )
+    if overrides.get("fallback") is not None or "fallback" in keys_to_remove:
+        keys_to_remove = [*keys_to_remove, "whenAbsent"]
+    merged_policy = {key: value for key, value in policy.items() if key not in keys_to_remove}
     for key, value in overrides.items():
         if value is not None:
             parser = _OPTION_PARSERS.get(key)
@@ -280,10 +290,10 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], unset:
 
 
 def _parse_weight(text: str) -> tuple[str, int]:
-    version, equals, share = text.partition("=")
-    if not equals or not share.strip().isdecimal():
+    version, separator, weight = text.partition("=")
+    if not separator or not weight.strip().isdecimal():
         raise typer.BadParameter(f"{text!r} is not a version and a weight, such as 1=90", param_hint="--weight")
-    return version.strip(), int(share)
+    return version.strip(), int(weight)
 
 
 def _parse_weights(options: list[str], _: Any) -> dict[str, int]:
@@ -303,9 +313,9 @@ def _parse_mirror(text: str, _: Any) -> dict[str, Any]:
         ) from error
 
 
-def _parse_deprecations(options: list[str], existing: Any) -> dict[str, Any]:
+def _parse_deprecations(options: list[str], existing_deprecations: Any) -> dict[str, Any]:
     """Add the --deprecate options to the existing deprecations. Only `--unset deprecated` removes deprecations."""
-    deprecations = dict(existing or {})
+    deprecations = dict(existing_deprecations or {})
     for option in options:
         version, _, sunset = option.partition("=")
         details = {

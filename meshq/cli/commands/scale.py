@@ -10,14 +10,14 @@ import typer
 
 from meshq.cli.connect import (
     SCALE_TIMEOUT_SECONDS,
-    ServiceAndMajor,
-    SignalsUrl,
+    ServiceVersionArgument,
+    SignalsUrlOption,
     build_request,
     fetch_scaling_decisions,
     open_signals_client,
     request_json,
 )
-from meshq.cli.output import ControlUrl, Format, FormatOption, Watch, poll, show, write_output
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, poll, show, write_output
 from meshq.cli.tables import (
     Cell,
     Columns,
@@ -43,7 +43,10 @@ app = typer.Typer(
 
 
 def status(
-    output: FormatOption = Format.TABLE, watch: Watch = False, signals: SignalsUrl = None, control: ControlUrl = None
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    signals: SignalsUrlOption = None,
+    control: ControlOption = None,
 ) -> None:
     """Show the desired replica count of every version."""
     with open_signals_client(signals, control) as client:
@@ -56,11 +59,11 @@ def status(
 
 
 def explain(
-    service: ServiceAndMajor,
-    output: FormatOption = Format.TABLE,
-    watch: Watch = False,
-    signals: SignalsUrl = None,
-    control: ControlUrl = None,
+    service: ServiceVersionArgument,
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    signals: SignalsUrlOption = None,
+    control: ControlOption = None,
 ) -> None:
     """Explain the desired replica count of a service.
 
@@ -70,13 +73,13 @@ def explain(
     with open_signals_client(signals, control) as client:
         show(
             poll(client, lambda: fetch_scaling_decisions(client, name, major), POLL_INTERVAL_SECONDS),
-            terms_table,
+            explanation_table,
             output,
             watch,
         )
 
 
-_TERM_DESCRIPTIONS = {
+_SCALING_TERM_DESCRIPTIONS = {
     "arrivalRate": "expected messages per second",
     "serviceSeconds": "mean service time per message, in seconds",
     "variation": "squared coefficient of variation of the service time",
@@ -130,14 +133,17 @@ def status_table(body: list[dict[str, Any]]) -> Table:
     return build_table(body, "no services: none has registered yet", columns)
 
 
-def terms_table(body: list[dict[str, Any]]) -> Table:
+def explanation_table(body: list[dict[str, Any]]) -> Table:
     """Return the table of `meshq scale explain`, with one row for each term of each topic."""
     return Table(
-        ("TERM", "VALUE", "DESCRIPTION"), [line for row in body for line in _build_term_rows(row)], "", frozenset({1})
+        ("TERM", "VALUE", "DESCRIPTION"),
+        [line for row in body for line in _build_explanation_rows(row)],
+        "",
+        frozenset({1}),
     )
 
 
-def _build_term_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
+def _build_explanation_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
     yield Cell("topic"), Cell(row["topic"], "bold"), Cell(f"version {row['version']}")
     yield Cell("desired"), Cell(format_value(row["desired"]), "bold"), Cell(sanitize_line(row["reason"]))
     if row["limitedBy"]:
@@ -145,7 +151,7 @@ def _build_term_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
     if row["stale"]:
         yield Cell("stale"), Cell("yes", "red"), Cell("metrics are missing or outdated, so scale-down is suspended")
     for name, value in row["terms"].items():
-        yield Cell(name), Cell(_format_number(value)), Cell(_TERM_DESCRIPTIONS.get(name, ""))
+        yield Cell(name), Cell(_format_number(value)), Cell(_SCALING_TERM_DESCRIPTIONS.get(name, ""))
     for name, value in row["policy"].items():
         yield Cell(f"policy.{name}"), Cell(format_value(value)), Cell(_POLICY_DESCRIPTIONS.get(name, ""))
     for name, description in _TIMESTAMP_DESCRIPTIONS.items():
@@ -169,7 +175,7 @@ def simulate(
         typer.Option(metavar="SETTINGS", help="Scaling policy, such as wait=10s,max=60. Default: each trace's own."),
     ] = None,
     seed: Annotated[int, typer.Option(metavar="N", help="Random seed for startup times and polling times.")] = 0,
-    output: FormatOption = Format.TABLE,
+    output: FormatOption = OutputFormat.TABLE,
 ) -> None:
     """Simulate the autoscaler on traffic traces.
 
@@ -185,13 +191,13 @@ def simulate(
     from meshq.scaling.simulate.simulation import SimulatedRun, trace_as_json
 
     results = [{**trace_as_json(trace), **SimulatedRun(trace, seed).run()} for trace in _read_traces(files, policy)]
-    rounded = [
+    rounded_results = [
         {key: round(value, 2) if isinstance(value, float) else value for key, value in row.items()} for row in results
     ]
-    write_output(rounded, _outcomes_table, output)
+    write_output(rounded_results, _simulation_results_table, output)
 
 
-def _outcomes_table(body: list[dict[str, Any]]) -> Table:
+def _simulation_results_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "TRACE": "trace",
         ">TARGET": lambda row: f"{row['wait']:g}s",
@@ -210,8 +216,8 @@ def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
 
     overrides: dict[str, Any] = {}
     for part in () if policy is None else policy.split(","):
-        key, equals, value = (text.strip() for text in part.partition("="))
-        if not equals:
+        key, separator, value = (text.strip() for text in part.partition("="))
+        if not separator:
             raise typer.BadParameter(f"{part!r} is not a setting such as wait=10s", param_hint="--policy")
         overrides[key] = value
     try:
@@ -238,35 +244,35 @@ AutoscalerOption = Annotated[
         help="keda: a ScaledObject; hpa: a HorizontalPodAutoscaler; direct: RBAC for meshq to scale the Deployment.",
     ),
 ]
-Version = Annotated[
+VersionOption = Annotated[
     str | None,
     typer.Option(metavar="MAJOR", help="Major version that the Deployment runs, if the service has several."),
 ]
-Namespace = Annotated[str, typer.Option(metavar="NAME", help="Namespace of the Deployment.")]
-Deployment = Annotated[
+NamespaceOption = Annotated[str, typer.Option(metavar="NAME", help="Namespace of the Deployment.")]
+DeploymentOption = Annotated[
     str | None, typer.Option(metavar="NAME", help="Name of the Deployment. Default: the service name.")
 ]
-MinReplicas = Annotated[
+MinReplicasOption = Annotated[
     int | None,
     typer.Option(
         "--min", metavar="N", min=0, help="Minimum replicas for KEDA or the HPA. Default: the lowest supported."
     ),
 ]
-MaxReplicas = Annotated[
+MaxReplicasOption = Annotated[
     int | None,
     typer.Option(
         "--max", metavar="N", min=1, help=f"Maximum replicas for KEDA or the HPA. Default: {DEFAULT_MAX_REPLICAS}."
     ),
 ]
-Address = Annotated[
+SignalsAddressOption = Annotated[
     str | None,
     typer.Option(metavar="HOST:PORT", help="Address of `meshq signals`. Default: meshq-signals.meshq:3591."),
 ]
-Kubernetes = Annotated[str, typer.Option(metavar="VERSION", help="Kubernetes version of the cluster.")]
-ScaleToZero = Annotated[
+KubernetesVersionOption = Annotated[str, typer.Option(metavar="VERSION", help="Kubernetes version of the cluster.")]
+ScaleToZeroOption = Annotated[
     bool, typer.Option("--scale-to-zero", help="Let the HPA scale to zero. Requires the HPAScaleToZero feature gate.")
 ]
-WithApiservice = Annotated[
+WithApiserviceOption = Annotated[
     bool,
     typer.Option(
         "--with-apiservice",
@@ -276,17 +282,17 @@ WithApiservice = Annotated[
 
 
 def manifest(
-    service: ServiceAndMajor,
+    service: ServiceVersionArgument,
     autoscaler: AutoscalerOption,
-    version: Version = None,
-    namespace: Namespace = "default",
-    deployment: Deployment = None,
-    min_replicas: MinReplicas = None,
-    max_replicas: MaxReplicas = None,
-    address: Address = None,
-    kubernetes: Kubernetes = "1.35",
-    scale_to_zero: ScaleToZero = False,
-    with_apiservice: WithApiservice = False,
+    version: VersionOption = None,
+    namespace: NamespaceOption = "default",
+    deployment: DeploymentOption = None,
+    min_replicas: MinReplicasOption = None,
+    max_replicas: MaxReplicasOption = None,
+    address: SignalsAddressOption = None,
+    kubernetes: KubernetesVersionOption = "1.35",
+    scale_to_zero: ScaleToZeroOption = False,
+    with_apiservice: WithApiserviceOption = False,
 ) -> None:
     """Print the Kubernetes manifests that autoscale a service.
 

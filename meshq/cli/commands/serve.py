@@ -60,8 +60,8 @@ def dev(
     from meshq.dev.runner import Runner
 
     with exit_on_invalid_settings():
-        code = uvloop.run(Runner(plan, file.resolve(), run_seconds, ready_timeout).run())
-    raise typer.Exit(code)
+        exit_code = uvloop.run(Runner(plan, file.resolve(), run_seconds, ready_timeout).run())
+    raise typer.Exit(exit_code)
 
 
 def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
@@ -70,11 +70,11 @@ def _load_plan(file: Path, broker: str | None, registry: str | None, control_por
     from meshq.settings import InvalidSettingsError
 
     with exit_on_invalid_settings(str(file)):
-        mesh = meshfile.read_mesh_file(file).with_servers(broker, registry)
-        plan = make_plan(mesh, file.resolve().parent, os.environ, control_port, checks.find_free_port)
-        missing = checks.check_directories_and_commands(plan)
-        if missing:
-            raise InvalidSettingsError(missing)
+        mesh_config = meshfile.read_mesh_file(file).with_servers(broker, registry)
+        plan = make_plan(mesh_config, file.resolve().parent, os.environ, control_port, checks.find_free_port)
+        errors = checks.check_directories_and_commands(plan)
+        if errors:
+            raise InvalidSettingsError(errors)
     return plan
 
 
@@ -156,14 +156,14 @@ def gateway(
         from meshq.gateway.tls import load_tls_contexts
 
     with exit_on_invalid_settings(str(config)):
-        sources = load_config(config)
-        load_tls_contexts(sources)
-        compile_config(sources, AccessGuardFactory(float))
+        loaded_config = load_config(config)
+        load_tls_contexts(loaded_config)
+        compile_config(loaded_config, AccessGuardFactory(float))
     if check:
         typer.echo(f"{config}: no errors")
         return
     try:
-        account = None if sources.config.kubernetes is None else _load_service_account()
+        service_account = None if loaded_config.config.kubernetes is None else _load_service_account()
     except KubernetesApiError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, f"{config}: kubernetes: {error}")
     with exit_on_invalid_settings():
@@ -173,7 +173,7 @@ def gateway(
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each waiting client holds a connection
     all_addresses = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
-    create_gateway = partial(Gateway, sources, (listen,) if listen else all_addresses, account=account)
+    create_gateway = partial(Gateway, loaded_config, (listen,) if listen else all_addresses, account=service_account)
     sys.exit(run(settings, create_gateway, "meshq gateway"))
 
 

@@ -5,30 +5,32 @@ from typing import Annotated
 import typer
 
 from meshq.cli import tables
-from meshq.cli.output import ControlUrl, Format, FormatOption, Watch, show_view
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, show_resource
 
 
-def services(output: FormatOption = Format.TABLE, watch: Watch = False, control: ControlUrl = None) -> None:
+def services(
+    output: FormatOption = OutputFormat.TABLE, watch: WatchOption = False, control: ControlOption = None
+) -> None:
     """List services and their versions."""
-    show_view(control, "/v1/services", {}, tables.services_table, output, watch)
+    show_resource(control, "/v1/services", {}, tables.services_table, output, watch)
 
 
 def instances(
     service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
-    output: FormatOption = Format.TABLE,
-    watch: Watch = False,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    control: ControlOption = None,
 ) -> None:
     """List instances and their states."""
-    show_view(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
+    show_resource(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
 
 
 def queues(
     service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
     include_all: Annotated[bool, typer.Option("--all", help="Also show delay and reply queues.")] = False,
-    output: FormatOption = Format.TABLE,
-    watch: Watch = False,
-    control: ControlUrl = None,
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    control: ControlOption = None,
 ) -> None:
     """List queues with their backlog and message rates."""
-    show_view(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)
+    show_resource(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)

@@ -4,10 +4,10 @@ import sys
 
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_USAGE, exit_with_error
-from meshq.cli.output import ControlUrl
+from meshq.cli.output import ControlOption
 
 
-def top(control: ControlUrl = None) -> None:
+def top(control: ControlOption = None) -> None:
     """Show a live view of services, queues and instances.
 
     Runs full-screen and requires a terminal. In scripts, use `meshq queues --watch` instead.

@@ -40,9 +40,9 @@ class Overview:
         self.connection_error = ""
 
     def apply_event(self, event: OverviewEvent) -> None:
-        kind, body = event
-        self.connection_error = body if kind == "unreachable" else ""
-        if kind == "overview":
+        event_type, body = event
+        self.connection_error = body if event_type == "unreachable" else ""
+        if event_type == "overview":
             self.records_by_kind |= {
                 record_kind: _to_records_by_name(raw_records)
                 for record_kind, raw_records in body.get("overview", {}).items()
@@ -51,12 +51,15 @@ class Overview:
             self.backlog_history = {
                 topic: deque(series.get("waiting", ()), MAX_HISTORY_POINTS) for topic, series in history.items()
             }
-        elif kind == "change":
+        elif event_type == "change":
             for record_kind, raw_records in body.get("changes", {}).items():
-                current, changed = self.records_by_kind.setdefault(record_kind, {}), _to_records_by_name(raw_records)
-                current.update(changed)
-                for name in raw_records.keys() - changed.keys():
-                    current.pop(name, None)
+                records, changed_records = (
+                    self.records_by_kind.setdefault(record_kind, {}),
+                    _to_records_by_name(raw_records),
+                )
+                records.update(changed_records)
+                for name in raw_records.keys() - changed_records.keys():
+                    records.pop(name, None)
             topics = self.get_records("topics")
             self.backlog_history = {
                 topic: self.backlog_history.get(topic, deque(maxlen=MAX_HISTORY_POINTS)) for topic in topics
@@ -85,6 +88,6 @@ def watch_overview(client: MeshClient) -> Iterator[OverviewEvent]:
                 yield from client.stream_events(OVERVIEW_PATH)
             else:
                 yield "overview", request_json(client, build_request("GET", OVERVIEW_PATH))
-        except (MeshUnreachableError, ApiError) as unreachable:
-            yield "unreachable", str(unreachable)
+        except (MeshUnreachableError, ApiError) as error:
+            yield "unreachable", str(error)
         client.sleep(POLL_INTERVAL_SECONDS)

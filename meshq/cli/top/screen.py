@@ -19,10 +19,19 @@ from textual.widgets import Footer, Input, Static
 from meshq.cli.client import ApiError, MeshClient, MeshUnreachableError
 from meshq.cli.connect import build_request, quote_segment, request_json
 from meshq.cli.output import render_table
-from meshq.cli.tables import UNKNOWN, format_instance_note, sanitize_line
+from meshq.cli.tables import UNKNOWN_PLACEHOLDER, format_instance_note, sanitize_line
 from meshq.cli.top import views
 from meshq.cli.top.feed import POLL_INTERVAL_SECONDS, Overview, OverviewEvent, Record, to_records, watch_overview
-from meshq.cli.top.views import INSTANCES, PROBLEMS, QUEUES, SERVICES, TOPICS, VIEWS, View, ViewOptions
+from meshq.cli.top.views import (
+    INSTANCES_VIEW,
+    PROBLEMS_VIEW,
+    QUEUES_VIEW,
+    SERVICES_VIEW,
+    TOPICS_VIEW,
+    VIEWS,
+    View,
+    ViewOptions,
+)
 from meshq.core.http import HttpRequest
 from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.protocol.topology import LOST_QUEUE
@@ -39,28 +48,32 @@ class OverviewUpdate(Message):
         self.event = event
 
 
-class Rows(Widget):
+class RowsWidget(Widget):
     """A table that draws only its visible rows."""
 
     can_focus = True
 
     def __init__(self) -> None:
         super().__init__()
-        self.view: View = SERVICES
+        self.view: View = SERVICES_VIEW
         self.rows: list[Record] = []
         self.empty_message = ""
         """The message to display when there are no rows."""
         self.sort_column = 0
         self.selected_index = 0
         """The index of the selected row."""
-        self._first_visible = 0
+        self._first_visible_index = 0
 
-    def show(self, view: View, rows: list[Record], sort: int, empty_message: str) -> None:
+    def show(self, view: View, rows: list[Record], sort_column: int, empty_message: str) -> None:
         """Replace the displayed rows. The selection follows the selected record if its position changes."""
-        selected = self.selected_row if view is self.view else None
-        self.view, self.rows, self.sort_column, self.empty_message = view, rows, sort, empty_message
-        indexes = [number for number, row in enumerate(rows) if selected is not None and row["key"] == selected["key"]]
-        self.select_row(indexes[0] if indexes else min(self.selected_index, len(rows) - 1) if selected else 0)
+        previous_selection = self.selected_row if view is self.view else None
+        self.view, self.rows, self.sort_column, self.empty_message = view, rows, sort_column, empty_message
+        indexes = [
+            number
+            for number, row in enumerate(rows)
+            if previous_selection is not None and row["key"] == previous_selection["key"]
+        ]
+        self.select_row(indexes[0] if indexes else min(self.selected_index, len(rows) - 1) if previous_selection else 0)
 
     @property
     def selected_row(self) -> Record | None:
@@ -68,25 +81,25 @@ class Rows(Widget):
 
     def select_row(self, index: int) -> None:
         self.selected_index = max(0, min(index, len(self.rows) - 1))
-        visible_rows = max(1, self.size.height - 1)
-        self._first_visible = max(
+        visible_row_count = max(1, self.size.height - 1)
+        self._first_visible_index = max(
             0,
             min(
-                max(self._first_visible, self.selected_index - visible_rows + 1),
+                max(self._first_visible_index, self.selected_index - visible_row_count + 1),
                 self.selected_index,
-                len(self.rows) - visible_rows,
+                len(self.rows) - visible_row_count,
             ),
         )
         self.refresh()
 
     def render(self) -> Text:
-        visible = self.rows[self._first_visible : self._first_visible + max(1, self.size.height - 1)]
-        if not visible:
+        visible_rows = self.rows[self._first_visible_index : self._first_visible_index + max(1, self.size.height - 1)]
+        if not visible_rows:
             return Text(self.empty_message)
-        heading, *lines = render_table(views.as_table(self.view, visible, self.sort_column), " ").split(
+        heading, *lines = render_table(views.as_table(self.view, visible_rows, self.sort_column), " ").split(
             "\n", allow_blank=True
         )
-        for number, line in enumerate(lines, self._first_visible):
+        for number, line in enumerate(lines, self._first_visible_index):
             line.truncate(self.size.width, pad=True)
             if number == self.selected_index:
                 line.stylize("reverse")
@@ -97,7 +110,7 @@ class Rows(Widget):
 
     def on_click(self, event: events.Click) -> None:
         if event.y:
-            self.select_row(self._first_visible + event.y - 1)
+            self.select_row(self._first_visible_index + event.y - 1)
 
 
 class Confirmation(ModalScreen[bool]):
@@ -155,18 +168,18 @@ class TopApp(App[None]):
         self.theme = "ansi-dark"
         self._client = client
         self._overview = Overview()
-        self._view = SERVICES
+        self._view = SERVICES_VIEW
         self._view_options = ViewOptions()
 
     def compose(self) -> ComposeResult:
         yield Static(id="head")
-        yield Rows()
+        yield RowsWidget()
         yield Static(id="detail")
         yield Input(placeholder="show only rows with this text", compact=True)
         yield Footer(compact=True)
 
     def on_mount(self) -> None:
-        self.query_one(Rows).focus()
+        self.query_one(RowsWidget).focus()
         # Use a daemon thread, because it blocks until the next event. The event loop's executor would wait for it at
         # exit.
         threading.Thread(target=self._watch_overview, daemon=True).start()
@@ -181,11 +194,11 @@ class TopApp(App[None]):
         self._draw()
 
     def _draw(self) -> None:
-        if not self.query(Rows):
+        if not self.query(RowsWidget):
             return  # the app is closing, and its widgets have already been removed
         rows = views.select_rows(self._view, self._overview, self._view_options)
         empty_message = views.get_empty_message(self._view, self._overview, self._view_options)
-        self.query_one(Rows).show(self._view, rows, self._view_options.sort_column, empty_message)
+        self.query_one(RowsWidget).show(self._view, rows, self._view_options.sort_column, empty_message)
         self.query_one("#head", Static).update(self._render_header(len(rows)))
         self.query_one("#detail", Static).update(self._render_detail())
         self.refresh_bindings()
@@ -193,29 +206,29 @@ class TopApp(App[None]):
     def _render_header(self, row_count: int) -> Text:
         mesh = self._overview.get_records("mesh").get("mesh", Record())
         problems = self._overview.get_records("problems")
-        head = Text(no_wrap=True, overflow="ellipsis")
-        head.append(f"mesh {sanitize_line(str(mesh['name'] or UNKNOWN))}  ", "bold")
+        header = Text(no_wrap=True, overflow="ellipsis")
+        header.append(f"mesh {sanitize_line(str(mesh['name'] or UNKNOWN_PLACEHOLDER))}  ", "bold")
         if self._overview.connection_error:
-            head.append(f"stale data: {sanitize_line(self._overview.connection_error)}", "red")
+            header.append(f"stale data: {sanitize_line(self._overview.connection_error)}", "red")
         elif problems:
             has_errors = any(problem["severity"] == "bad" for problem in problems.values())
-            head.append(f"{pluralize(len(problems), 'problem')} (press 4)", "red" if has_errors else "yellow")
+            header.append(f"{pluralize(len(problems), 'problem')} (press 4)", "red" if has_errors else "yellow")
         else:
-            head.append("no problems" if mesh else "loading")
-        head.append("\n")
+            header.append("no problems" if mesh else "loading")
+        header.append("\n")
         for number, view in enumerate(VIEWS, 1):
-            head.append(f"{number} {view.name}", "bold reverse" if view is self._view else "")
-            head.append("  ")
+            header.append(f"{number} {view.name}", "bold reverse" if view is self._view else "")
+            header.append("  ")
         scope_note = f" of {self._view_options.scope}" if self._view_options.scope else ""
-        filtered = f" matching {self._view_options.filter!r}" if self._view_options.filter else ""
-        head.append(f"{pluralize(row_count, 'row')}{scope_note}{filtered}", "dim")
-        return head
+        filter_note = f" matching {self._view_options.filter!r}" if self._view_options.filter else ""
+        header.append(f"{pluralize(row_count, 'row')}{scope_note}{filter_note}", "dim")
+        return header
 
     def _render_detail(self) -> Text:
-        row = self.query_one(Rows).selected_row
-        if row is not None and self._view is INSTANCES:
+        row = self.query_one(RowsWidget).selected_row
+        if row is not None and self._view is INSTANCES_VIEW:
             return Text(format_instance_note(row, datetime.now(UTC)))
-        if row is not None and self._view is PROBLEMS:
+        if row is not None and self._view is PROBLEMS_VIEW:
             return Text(sanitize_line(" ".join(filter(None, (row["detail"], row["remedy"])))))
         return Text()
 
@@ -227,7 +240,7 @@ class TopApp(App[None]):
         with self.prevent(Input.Changed):
             filter_input.value = ""
         filter_input.remove_class("shown")
-        self.query_one(Rows).focus()
+        self.query_one(RowsWidget).focus()
         self._overview.records_by_kind.pop("instances", None)  # the cached instances may belong to another service
         self._poll_instances()
         self._draw()
@@ -236,26 +249,30 @@ class TopApp(App[None]):
         self._switch_view(VIEWS[number])
 
     def action_open(self) -> None:
-        row = self.query_one(Rows).selected_row
+        row = self.query_one(RowsWidget).selected_row
         if row is None:
             return
-        if self._view is SERVICES:
-            self._switch_view(INSTANCES, row["of"])
-        elif self._view is TOPICS:
-            self._switch_view(QUEUES, row["of"])
-        elif self._view is PROBLEMS:
-            self._switch_view(*((INSTANCES, row["service"]) if row["service"] else (TOPICS, row["topic"] or "")))
+        if self._view is SERVICES_VIEW:
+            self._switch_view(INSTANCES_VIEW, row["of"])
+        elif self._view is TOPICS_VIEW:
+            self._switch_view(QUEUES_VIEW, row["of"])
+        elif self._view is PROBLEMS_VIEW:
+            self._switch_view(
+                *((INSTANCES_VIEW, row["service"]) if row["service"] else (TOPICS_VIEW, row["topic"] or ""))
+            )
 
     def action_leave(self) -> None:
-        self._switch_view({QUEUES.name: TOPICS, INSTANCES.name: SERVICES}.get(self._view.name, self._view))
+        self._switch_view(
+            {QUEUES_VIEW.name: TOPICS_VIEW, INSTANCES_VIEW.name: SERVICES_VIEW}.get(self._view.name, self._view)
+        )
 
     def action_move(self, step: int) -> None:
-        rows = self.query_one(Rows)
+        rows = self.query_one(RowsWidget)
         rows.select_row(rows.selected_index + step)
         self.query_one("#detail", Static).update(self._render_detail())
 
     def action_page(self, step: int) -> None:
-        self.action_move(step * max(1, self.query_one(Rows).size.height - 2))
+        self.action_move(step * max(1, self.query_one(RowsWidget).size.height - 2))
 
     def action_sort(self, step: int) -> None:
         self._view_options = self._view_options._replace(
@@ -274,7 +291,7 @@ class TopApp(App[None]):
 
     def on_input_submitted(self) -> None:
         self.query_one(Input).remove_class("shown")
-        self.query_one(Rows).focus()
+        self.query_one(RowsWidget).focus()
 
     @work(exclusive=True, group="instances")
     async def _poll_instances(self) -> None:
@@ -282,7 +299,7 @@ class TopApp(App[None]):
 
         After a slow response the interval is longer, to limit the load on a large mesh.
         """
-        while self._view is INSTANCES:
+        while self._view is INSTANCES_VIEW:
             started_at = time.monotonic()
             await self._fetch_instances(self._view_options.scope)
             await asyncio.sleep(max(POLL_INTERVAL_SECONDS, time.monotonic() - started_at))
@@ -305,14 +322,14 @@ class TopApp(App[None]):
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
         """Return whether a key binding applies to the current view. Textual hides the other bindings."""
         return {
-            "instance_command": self._view is INSTANCES,
-            "replay": self._view is TOPICS,
-            "open": self._view in (SERVICES, TOPICS, PROBLEMS),
+            "instance_command": self._view is INSTANCES_VIEW,
+            "replay": self._view is TOPICS_VIEW,
+            "open": self._view in (SERVICES_VIEW, TOPICS_VIEW, PROBLEMS_VIEW),
             "leave": bool(self._view_options.scope or self._view_options.filter),
         }.get(action, True)
 
     def action_instance_command(self, command: str) -> None:
-        row = self.query_one(Rows).selected_row
+        row = self.query_one(RowsWidget).selected_row
         if row is None:
             return
         explanation = {
@@ -329,7 +346,7 @@ class TopApp(App[None]):
         )
 
     def action_replay(self) -> None:
-        row = self.query_one(Rows).selected_row
+        row = self.query_one(RowsWidget).selected_row
         if row is None or not row["dead"]:
             self.notify("this topic has no dead letters")
             return
@@ -343,9 +360,9 @@ class TopApp(App[None]):
 
     @work
     async def _confirm_and_send(
-        self, question: str, command_request: HttpRequest, format_result: Callable[[Any], str]
+        self, prompt: str, command_request: HttpRequest, format_result: Callable[[Any], str]
     ) -> None:
-        if not await self.push_screen_wait(Confirmation(question)):
+        if not await self.push_screen_wait(Confirmation(prompt)):
             return
         try:
             result = await asyncio.to_thread(request_json, self._client, command_request, COMMAND_TIMEOUT_SECONDS)

@@ -48,15 +48,17 @@ def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Re
     rows = [row for row in view.rows(overview) if options.scope in ("", row.get("of"))]
     if terms := options.filter.lower().split():
         rows = [row for row in rows if all(term in _get_search_text(view, row) for term in terms)]
-    value = list(view.columns.values())[options.sort_column].value
+    get_sort_value = list(view.columns.values())[options.sort_column].value
     rows.sort(key=lambda row: row["key"])
-    rows_with_value = [row for row in rows if value(row) is not None]
-    rows_with_value.sort(key=value, reverse=any(isinstance(value(row), int | float) for row in rows_with_value[:1]))
-    return rows_with_value + [row for row in rows if value(row) is None]
+    rows_with_value = [row for row in rows if get_sort_value(row) is not None]
+    rows_with_value.sort(
+        key=get_sort_value, reverse=any(isinstance(get_sort_value(row), int | float) for row in rows_with_value[:1])
+    )
+    return rows_with_value + [row for row in rows if get_sort_value(row) is None]
 
 
 def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
-    if not overview.records_by_kind or (view is INSTANCES and "instances" not in overview.records_by_kind):
+    if not overview.records_by_kind or (view is INSTANCES_VIEW and "instances" not in overview.records_by_kind):
         return "loading"
     return f"no rows match {options.filter!r}" if options.filter else view.empty_message
 
@@ -65,8 +67,8 @@ def _get_search_text(view: View, row: Record) -> str:
     return " ".join(str(column.value(row)) for column in view.columns.values()).lower()
 
 
-def as_table(view: View, rows: Sequence[Record], sort: int) -> Table:
-    headings = [f"{name}{'▾' if number == sort else ''}" for number, name in enumerate(view.columns)]
+def as_table(view: View, rows: Sequence[Record], sort_column: int) -> Table:
+    headings = [f"{name}{'▾' if number == sort_column else ''}" for number, name in enumerate(view.columns)]
     columns = {
         f"{'>' if column.align_right else ''}{heading}": partial(_format_cell, column)
         for heading, column in zip(headings, view.columns.values(), strict=True)
@@ -93,18 +95,18 @@ def _error_count_cell(value: int | None) -> Cell:
     return Cell(format_value(value), "red" if value else "")
 
 
-def _severity_cell(text: str, health: CheckStatus) -> Cell:
+def _severity_cell(text: str, status: CheckStatus) -> Cell:
     """Return a cell with a status symbol, so that the severity is visible without colour."""
-    return Cell(f"{health.value} {text}", "red" if health is CheckStatus.FAILED else "yellow")
+    return Cell(f"{status.value} {text}", "red" if status is CheckStatus.FAILED else "yellow")
 
 
 def format_sparkline(values: Sequence[int | None]) -> str:
     """Return a sparkline of the last `SPARKLINE_WIDTH` values. An unknown value is drawn as a space."""
-    recent = list(values)[-SPARKLINE_WIDTH:]
-    peak = max((value for value in recent if value), default=0)
+    recent_values = list(values)[-SPARKLINE_WIDTH:]
+    peak = max((value for value in recent_values if value), default=0)
     bars = [
         " " if value is None else SPARKLINE_BARS[round(value / peak * (len(SPARKLINE_BARS) - 1)) if peak else 0]
-        for value in recent
+        for value in recent_values
     ]
     return "".join(bars).rjust(SPARKLINE_WIDTH)
 
@@ -115,10 +117,10 @@ def format_sparkline(values: Sequence[int | None]) -> str:
 def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
-            rate, failed = version["rate"], version["failedRate"]
-            share = failed / rate if rate and failed is not None else None
-            waiting = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
-            yield Record(version, key=f"{name} {version['version']}", of=name, failed=share, waiting=waiting)
+            rate, failed_rate = version["rate"], version["failedRate"]
+            failure_ratio = failed_rate / rate if rate and failed_rate is not None else None
+            backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
+            yield Record(version, key=f"{name} {version['version']}", of=name, failed=failure_ratio, waiting=backlog)
 
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
@@ -148,7 +150,7 @@ _TRAFFIC_COLUMNS = {
     "OLDEST": number_column("oldestAgeSeconds", format_duration),
     "IN FLIGHT": number_column("inFlight"),
 }
-SERVICES = View(
+SERVICES_VIEW = View(
     "services",
     _version_rows,
     {
@@ -159,15 +161,16 @@ SERVICES = View(
         "WAITING": number_column("waiting"),
         "CALLS/S": number_column("rate", format_rate),
         "FAILED": number_column(
-            "failed", lambda ratio: Cell(tables.UNKNOWN if ratio is None else f"{ratio:.0%}", "red" if ratio else "")
+            "failed",
+            lambda ratio: Cell(tables.UNKNOWN_PLACEHOLDER if ratio is None else f"{ratio:.0%}", "red" if ratio else ""),
         ),
         "LATENCY": number_column(
-            "seconds", lambda seconds: tables.UNKNOWN if seconds is None else tables.format_latency(seconds)
+            "seconds", lambda seconds: tables.UNKNOWN_PLACEHOLDER if seconds is None else tables.format_latency(seconds)
         ),
     },
     "no services: none has registered yet",
 )
-TOPICS = View(
+TOPICS_VIEW = View(
     "queues",
     _topic_rows,
     {
@@ -180,7 +183,7 @@ TOPICS = View(
     },
     "no queues: no service has declared one yet",
 )
-QUEUES = View(
+QUEUES_VIEW = View(
     "topic queues",
     _queue_rows,
     {
@@ -192,7 +195,7 @@ QUEUES = View(
     },
     "this topic has no queues",
 )
-INSTANCES = View(
+INSTANCES_VIEW = View(
     "instances",
     lambda overview: overview.get_records("instances").values(),
     {
@@ -210,7 +213,7 @@ INSTANCES = View(
     },
     "no instances",
 )
-PROBLEMS = View(
+PROBLEMS_VIEW = View(
     "problems",
     _problem_rows,
     {
@@ -225,5 +228,5 @@ PROBLEMS = View(
     },
     "no problems",
 )
-VIEWS = (SERVICES, TOPICS, INSTANCES, PROBLEMS)
+VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW)
 """The views that the user selects with the keyboard keys 1 to 4."""

@@ -74,18 +74,18 @@ async def _handle_unmatched_route(request: Request, error: HTTPException) -> Res
     routes = iter_route_contexts(request.app.routes)
     permissions = {get_auth_dependency(route) for route in routes if route.path_regex.match(request.scope["path"])}
     try:
-        if auth.change in permissions and request.method != "GET":
-            await auth.change(request)
-        elif auth.operate in permissions:
-            await auth.operate(request)
-        elif permissions.isdisjoint({allow_anonymous, auth.register}):
-            await auth.read(request)
+        if auth.change_permission in permissions and request.method != "GET":
+            await auth.change_permission(request)
+        elif auth.operator_permission in permissions:
+            await auth.operator_permission(request)
+        elif permissions.isdisjoint({allow_anonymous, auth.registration_permission}):
+            await auth.read_permission(request)
     except ProblemError as problem_error:
         return to_response(problem_error.problem.as_response())
     return await handle_http_error(request, error)
 
 
-@routers.public.get("/openapi.json", include_in_schema=False)
+@routers.public_router.get("/openapi.json", include_in_schema=False)
 async def get_openapi() -> Response:
     return Response(_build_openapi_document(), media_type="application/json")
 
@@ -99,7 +99,7 @@ def _build_openapi_document() -> bytes:
     del schemas["HTTPValidationError"], schemas["ValidationError"]
     for operation in (operation for path in document["paths"].values() for operation in path.values()):
         operation["responses"].pop("422", None)  # invalid requests get 400
-        if operation["security"] != [{auth.register.scheme_name: []}]:
+        if operation["security"] != [{auth.registration_permission.scheme_name: []}]:
             operation["security"].append({})  # the token is required only if one is configured
         if "application/yaml" in (content := operation.get("requestBody", {}).get("content", {})):
             content["application/yaml"] = content["application/json"]
@@ -123,7 +123,13 @@ def build_app() -> FastAPI:
             **dict.fromkeys(_ERROR_RESPONSES, _handle_mesh_error),
         },
     )
-    for router in (routers.readers, routers.changes, routers.operators, routers.registrations, routers.public):
+    for router in (
+        routers.read_router,
+        routers.change_router,
+        routers.operator_router,
+        routers.registration_router,
+        routers.public_router,
+    ):
         application.include_router(router)
     return application
 
@@ -163,7 +169,7 @@ class ControlApplication:
             await send(message)
 
         try:
-            self._context.access.check_host(request)
+            self._context.access_rules.check_host(request)
         except ProblemError as problem_error:
             await to_response(problem_error.problem.as_response())(scope, receive, send)
             return
@@ -182,12 +188,12 @@ class ControlApplication:
             "headers": [(name.lower(), value) for name, value in request.headers],
             RAW_REQUEST_KEY: request,
         }
-        received: asyncio.Queue[Message] = asyncio.Queue()
-        sent: asyncio.Queue[Message] = asyncio.Queue()
-        received.put_nowait({"type": "http.request", "body": request.body or b""})
-        await self(scope, received.get, sent.put)
-        start, body = sent.get_nowait(), sent.get_nowait()
-        return HttpResponse(start["status"], start["headers"], body["body"])
+        request_messages: asyncio.Queue[Message] = asyncio.Queue()
+        response_messages: asyncio.Queue[Message] = asyncio.Queue()
+        request_messages.put_nowait({"type": "http.request", "body": request.body or b""})
+        await self(scope, request_messages.get, response_messages.put)
+        start_message, body_message = response_messages.get_nowait(), response_messages.get_nowait()
+        return HttpResponse(start_message["status"], start_message["headers"], body_message["body"])
 
 
 def _write_audit_log(request: HttpRequest, status_code: int) -> None:

@@ -26,26 +26,30 @@ class Permission(APIKeyHeader):
         self._check(request)
 
 
-def _check_read(request: HTTPConnection) -> None:
-    get_context(request).access.check_reader(get_raw_request(request))
+def _check_read_permission(request: HTTPConnection) -> None:
+    get_context(request).access_rules.check_reader(get_raw_request(request))
 
 
-def _check_operate(request: HTTPConnection) -> None:
-    get_context(request).access.check_operator(get_raw_request(request))
+def _check_operator_permission(request: HTTPConnection) -> None:
+    get_context(request).access_rules.check_operator(get_raw_request(request))
 
 
-def _check_change(request: HTTPConnection) -> None:
-    get_context(request).access.check_change(get_raw_request(request))
+def _check_change_permission(request: HTTPConnection) -> None:
+    get_context(request).access_rules.check_change(get_raw_request(request))
     request.state.is_audited = True
 
 
-def _check_register(request: HTTPConnection) -> None:
+def _check_registration_permission(request: HTTPConnection) -> None:
     context = get_context(request)
     service = check_service_name(request.path_params["service"])
-    context.access.check_registration(get_raw_request(request), context.tokens, service)
+    context.access_rules.check_registration(get_raw_request(request), context.registration_tokens, service)
 
 
-read = Permission("reader", "MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN. Required if the former is set.", _check_read)
-operate = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_operate)
-change = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_change)
-register = Permission("service", "The output of `meshq control token SERVICE`.", _check_register)
+read_permission = Permission(
+    "reader", "MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN. Required if the former is set.", _check_read_permission
+)
+operator_permission = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_operator_permission)
+change_permission = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_change_permission)
+registration_permission = Permission(
+    "service", "The output of `meshq control token SERVICE`.", _check_registration_permission
+)

@@ -33,16 +33,16 @@ async def _get_snapshot(
     else:
         timeout = min((DEFAULT_WAIT_MS if wait is None else wait) / 1000, MAX_BLOCKING_WAIT_SECONDS)
         # The number of blocking queries is limited, so a client that disconnects must release its slot.
-        changed = asyncio.ensure_future(mesh.registry_cache.wait_for_change(index, timeout))
-        disconnected = asyncio.ensure_future(_wait_for_disconnect(request))
+        change_task = asyncio.ensure_future(mesh.registry_cache.wait_for_change(index, timeout))
+        disconnect_task = asyncio.ensure_future(_wait_for_disconnect(request))
         try:
-            done, _ = await asyncio.wait([changed, disconnected], return_when=asyncio.FIRST_COMPLETED)
+            done_tasks, _ = await asyncio.wait([change_task, disconnect_task], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            changed.cancel()
-            disconnected.cancel()
-        if changed not in done:
+            change_task.cancel()
+            disconnect_task.cancel()
+        if change_task not in done_tasks:
             raise ClientDisconnect
-        snapshot = changed.result()
+        snapshot = change_task.result()
     response.headers["Meshq-Index"] = str(snapshot.revision)
     response.headers["Meshq-Stale"] = "true" if snapshot.stale else "false"
     return snapshot

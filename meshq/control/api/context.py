@@ -19,8 +19,8 @@ class Context:
     """The objects that all endpoints of one `ControlApplication` share."""
 
     mesh: ControlledMesh
-    access: ApiAccessRules
-    tokens: RegistrationTokens
+    access_rules: ApiAccessRules
+    registration_tokens: RegistrationTokens
     overview: LiveOverview
     get_extra_status: Callable[[], dict[str, Any]]
     """Returns additional fields for `/v1/status`."""

@@ -16,10 +16,10 @@ from meshq.control.api.parameters import (
     integer_param,
     string_param,
 )
-from meshq.control.api.routers import changes, error_responses, operators
+from meshq.control.api.routers import change_router, error_responses, operator_router
 from meshq.control.dead_letters.manager import ChangeResult
 from meshq.control.dead_letters.replay_plan import is_external_queue
-from meshq.control.dead_letters.views import DeadLetterFilter, parse_since, short_id_hint
+from meshq.control.dead_letters.views import DeadLetterFilter, format_short_id_hint, parse_since
 from meshq.control.mesh import ControlledMesh
 from meshq.core import names
 from meshq.core.errors import Code, as_problem_error, problem_error
@@ -29,8 +29,8 @@ from meshq.formats.model import StrictModel
 from meshq.formats.types import integer
 from meshq.web import to_response
 
-MAX_IDS = 1000
-MAX_LIMIT = 10**8 - 1
+MAX_SELECTED_IDS = 1000
+MAX_LIMIT_PARAMETER = 10**8 - 1
 
 
 class _DeadLetterIdConvertor(StringConvertor):
@@ -51,9 +51,9 @@ def _check_external_queue(name: str) -> str:
     return name
 
 
-_TOPIC = string_param(rf"{names.EVENT_PATTERN}\.v{MAJOR_PATTERN}|lost", examples=["orders.v1"])
-Topic = Annotated[str, _TOPIC]
-Since = Annotated[
+_TOPIC_PARAM = string_param(rf"{names.EVENT_PATTERN}\.v{MAJOR_PATTERN}|lost", examples=["orders.v1"])
+Topic = Annotated[str, _TOPIC_PARAM]
+SinceParam = Annotated[
     str,
     WithJsonSchema(
         {
@@ -75,8 +75,8 @@ class DeadLetterQuery(StrictModel):
     id: list[str] = Field(default_factory=list)
     """Only the dead letter with this id or id prefix. The parameter may be repeated."""
     reason: str = ""
-    since: Since | None = None
-    limit: Annotated[int, integer_param(1, MAX_LIMIT)] = 100
+    since: SinceParam | None = None
+    limit: Annotated[int, integer_param(1, MAX_LIMIT_PARAMETER)] = 100
     """The maximum number of dead letters to return, oldest first."""
     full: Flag = False
     """Include each message's headers and body in the response."""
@@ -87,7 +87,7 @@ class DeadLetterQuery(StrictModel):
 class DeadLetterQueryWithTopic(DeadLetterQuery):
     """Filters and options for listing dead letters. Without `topic`, all topics are listed."""
 
-    topic: Annotated[str | None, _TOPIC] = None
+    topic: Annotated[str | None, _TOPIC_PARAM] = None
 
 
 class Selection(StrictModel):
@@ -107,10 +107,10 @@ class Selection(StrictModel):
         }
     )
 
-    ids: Annotated[list[str], Field(max_length=MAX_IDS)] | None = None
+    ids: Annotated[list[str], Field(max_length=MAX_SELECTED_IDS)] | None = None
     reason: str | None = None
-    since: Since | None = None
-    limit: Annotated[int, integer(1, MAX_LIMIT)] | None = None
+    since: SinceParam | None = None
+    limit: Annotated[int, integer(1, MAX_LIMIT_PARAMETER)] | None = None
     all: StrictBool | None = None
     dry_run: StrictBool | None = None
 
@@ -141,13 +141,13 @@ class Return(Selection):
     """The destination queue. Default: the external queue that each message came from."""
 
 
-@operators.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
+@operator_router.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters(query: Annotated[DeadLetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
     """List dead letters. The `Meshq-Remaining` header is the number of further dead letters that may also match."""
     return await _list_dead_letters(query.topic, query, mesh, response)
 
 
-@operators.get("/v1/dead/{topic}", response_model=list[models.DeadLetter], responses=error_responses(404))
+@operator_router.get("/v1/dead/{topic}", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters_of_topic(
     topic: Topic, query: Annotated[DeadLetterQuery, Query()], mesh: Mesh, response: Response
 ) -> Any:
@@ -169,7 +169,7 @@ async def _list_dead_letters(
     return listing.rows
 
 
-@operators.get(
+@operator_router.get(
     "/v1/dead/{topic}/{letter:dead_letter_id}", response_model=models.DeadLetter, responses=error_responses(404)
 )
 async def get_dead_letter(
@@ -185,21 +185,21 @@ async def get_dead_letter(
     listing = await mesh.dead_letters.list_details(topic, DeadLetterFilter(frozenset([letter])), full_body)
     if not listing.rows:
         unread_note = f"; {listing.remaining} more dead letters were not searched" if listing.remaining else ""
-        detail = f"{topic} has no dead letter {letter[:80]!r}{short_id_hint([letter])}{unread_note}"
+        detail = f"{topic} has no dead letter {letter[:80]!r}{format_short_id_hint([letter])}{unread_note}"
         return to_response(problem_response(404, "No such dead letter", detail))
     return {**listing.rows[0], "copies": len(listing.rows)}
 
 
-@changes.post("/v1/dead/{topic}/replay", response_model=models.DeadLetterChange, responses=error_responses(404))
+@change_router.post("/v1/dead/{topic}/replay", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def replay_dead_letters(topic: Topic, body: Replay, mesh: Mesh) -> Any:
-    to, selection_filter = None if body.to is None else parse_call_address(body.to), body.to_filter(mesh)
+    target_address, selection_filter = None if body.to is None else parse_call_address(body.to), body.to_filter(mesh)
     result = await mesh.dead_letters.replay(
-        topic, selection_filter, to, dry_run=bool(body.dry_run), force=bool(body.force)
+        topic, selection_filter, target_address, dry_run=bool(body.dry_run), force=bool(body.force)
     )
     return _summarize_change(result, body)
 
 
-@changes.post("/v1/dead/{topic}/return", response_model=models.DeadLetterChange, responses=error_responses(404))
+@change_router.post("/v1/dead/{topic}/return", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def return_dead_letters(topic: Topic, body: Return, mesh: Mesh) -> Any:
     """Send dead-lettered native AMQP messages back to a queue outside the mesh."""
     result = await mesh.dead_letters.return_to_queue(
@@ -208,7 +208,7 @@ async def return_dead_letters(topic: Topic, body: Return, mesh: Mesh) -> Any:
     return _summarize_change(result, body)
 
 
-@changes.post("/v1/dead/{topic}/drop", response_model=models.DeadLetterChange, responses=error_responses(404))
+@change_router.post("/v1/dead/{topic}/drop", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def drop_dead_letters(topic: Topic, body: Selection, mesh: Mesh) -> Any:
     return _summarize_change(
         await mesh.dead_letters.drop(topic, body.to_filter(mesh), dry_run=bool(body.dry_run)), body

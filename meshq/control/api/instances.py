@@ -11,8 +11,8 @@ from pydantic import AfterValidator, Field
 from meshq.control.api import models
 from meshq.control.api.blocking import WatchedSnapshot
 from meshq.control.api.context import Mesh
-from meshq.control.api.parameters import YEAR_MS, Paging, ServiceFilter, seconds_or_duration
-from meshq.control.api.routers import changes, error_responses, readers
+from meshq.control.api.parameters import YEAR_MS, Paging, ServiceFilter, seconds_or_duration_field
+from meshq.control.api.routers import change_router, error_responses, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.core.diagnostics.findings import abbreviate_list
@@ -44,81 +44,87 @@ class PauseOptions(StrictModel):
 
     reason: Annotated[str, Field(max_length=MAX_REASON_LENGTH), AfterValidator(_check_reason)] | None = None
     """The reason for the pause, as one line of printable text."""
-    for_ms: Annotated[int, seconds_or_duration(1, YEAR_MS, "1ms and 366d")] | None = Field(None, alias="for")
+    for_ms: Annotated[int, seconds_or_duration_field(1, YEAR_MS, "1ms and 366d")] | None = Field(None, alias="for")
     """The duration of the pause. Default: until the instance is resumed."""
 
 
-@readers.get("/v1/services", response_model=list[models.Service], responses=error_responses(429))
+@read_router.get("/v1/services", response_model=list[models.Service], responses=error_responses(429))
 async def list_services(snapshot: WatchedSnapshot, paging: Paging) -> Any:
     return paging.paginate(views.services_as_json(snapshot), "name")
 
 
-@readers.get("/v1/services/{service}", response_model=models.ServiceWithInstances, responses=error_responses(404, 429))
+@read_router.get(
+    "/v1/services/{service}", response_model=models.ServiceWithInstances, responses=error_responses(404, 429)
+)
 async def get_service(service: str, snapshot: WatchedSnapshot, mesh: Mesh) -> Any:
-    view = views.service_detail_as_json(snapshot, service)
-    await _add_not_ready_reasons(mesh, view["instances"])
-    return view
+    service_json = views.service_detail_as_json(snapshot, service)
+    await _add_not_ready_reasons(mesh, service_json["instances"])
+    return service_json
 
 
-@readers.get(
+@read_router.get(
     "/v1/services/{service}/instances", response_model=list[models.Instance], responses=error_responses(404, 429)
 )
 async def list_service_instances(service: str, snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh) -> Any:
     return paging.paginate((await get_service(service, snapshot, mesh))["instances"], "service", "id")
 
 
-@readers.get(
+@read_router.get(
     "/v1/services/{service}/instances/{instance}", response_model=models.Instance, responses=error_responses(404)
 )
 async def get_service_instance(service: str, instance: str, mesh: Mesh) -> Any:
     return await get_instance(instance, mesh, service)
 
 
-@readers.get("/v1/instances", response_model=list[models.Instance], responses=error_responses(429))
+@read_router.get("/v1/instances", response_model=list[models.Instance], responses=error_responses(429))
 async def list_instances(snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh, service: ServiceFilter = None) -> Any:
     return paging.paginate(
         await _add_not_ready_reasons(mesh, views.instances_as_json(snapshot, service)), "service", "id"
     )
 
 
-@readers.get("/v1/instances/{instance}", response_model=models.Instance, responses=error_responses(404))
+@read_router.get("/v1/instances/{instance}", response_model=models.Instance, responses=error_responses(404))
 async def get_instance(instance: str, mesh: Mesh, service: ServiceFilter = None) -> Any:
     return (
         await _add_not_ready_reasons(mesh, [views.instance_as_json(await _find_instance(mesh, instance, service))])
     )[0]
 
 
-@changes.post("/v1/instances/{instance}/pause", response_model=models.Instance, responses=error_responses(404))
+@change_router.post("/v1/instances/{instance}/pause", response_model=models.Instance, responses=error_responses(404))
 async def pause_instance(
     instance: str, mesh: Mesh, service: ServiceFilter = None, options: PauseOptions | None = None
 ) -> Any:
-    target, options = await _find_instance(mesh, instance, service), options or PauseOptions.model_validate({})
-    exists = await mesh.registry_cache.registry.pause(
-        target.service, target.id, options.reason or "", options.for_ms, None
+    target_instance, options = await _find_instance(mesh, instance, service), options or PauseOptions.model_validate({})
+    is_registered = await mesh.registry_cache.registry.pause(
+        target_instance.service, target_instance.id, options.reason or "", options.for_ms, None
     )
-    return await _get_updated_view(mesh, target, exists)
+    return await _fetch_updated_instance_json(mesh, target_instance, is_registered)
 
 
-@changes.post("/v1/instances/{instance}/resume", response_model=models.Instance, responses=error_responses(404))
+@change_router.post("/v1/instances/{instance}/resume", response_model=models.Instance, responses=error_responses(404))
 async def resume_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
     """Resume an instance that an operator has paused."""
-    target = await _find_instance(mesh, instance, service)
-    return await _get_updated_view(
-        mesh, target, await mesh.registry_cache.registry.resume(target.service, target.id, None)
+    target_instance = await _find_instance(mesh, instance, service)
+    return await _fetch_updated_instance_json(
+        mesh,
+        target_instance,
+        await mesh.registry_cache.registry.resume(target_instance.service, target_instance.id, None),
     )
 
 
-@changes.post("/v1/instances/{instance}/drain", response_model=models.Instance, responses=error_responses(404))
+@change_router.post("/v1/instances/{instance}/drain", response_model=models.Instance, responses=error_responses(404))
 async def drain_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
     """Drain the instance: it finishes its in-flight messages and accepts no new ones."""
-    target = await _find_instance(mesh, instance, service)
-    return await _get_updated_view(
-        mesh, target, await mesh.registry_cache.registry.request_drain(target.service, target.id)
+    target_instance = await _find_instance(mesh, instance, service)
+    return await _fetch_updated_instance_json(
+        mesh,
+        target_instance,
+        await mesh.registry_cache.registry.request_drain(target_instance.service, target_instance.id),
     )
 
 
-async def _get_updated_view(mesh: ControlledMesh, instance: Instance, exists: bool) -> dict[str, Any]:
-    if not exists:
+async def _fetch_updated_instance_json(mesh: ControlledMesh, instance: Instance, is_registered: bool) -> dict[str, Any]:
+    if not is_registered:
         raise NotFoundError(f"{instance.service}/{instance.id} is no longer registered")
     return views.instance_as_json(await _find_instance(mesh, instance.id, instance.service))
 

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field
 from meshq.control.api import models
 from meshq.control.api.context import Mesh, get_raw_request
 from meshq.control.api.parameters import ADDRESS_PATTERN, EVENT_PATTERN, DurationMs, Flag, string_param
-from meshq.control.api.routers import error_responses, operators
+from meshq.control.api.routers import error_responses, operator_router
 from meshq.core.protocol.call import split_path
 from meshq.web import to_response
 
@@ -25,14 +25,16 @@ def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
 
 async def call(request: Request, mesh: Mesh) -> Response:
     """Call a service with the operator's identity, in the same way as through a sidecar. Any method is allowed."""
-    raw = get_raw_request(request)
-    return to_response(await mesh.call(raw, *split_path(raw.target)), is_head=raw.method == b"HEAD")
+    raw_request = get_raw_request(request)
+    return to_response(
+        await mesh.call(raw_request, *split_path(raw_request.target)), is_head=raw_request.method == b"HEAD"
+    )
 
 
 # An empty list matches every method, which OpenAPI cannot express, so the routes after it only document this one.
-operators.add_api_route("/v1/call/{target:path}", call, methods=[], operation_id="call", include_in_schema=False)
+operator_router.add_api_route("/v1/call/{target:path}", call, methods=[], operation_id="call", include_in_schema=False)
 for _method in ("get", "post", "put", "patch", "delete"):
-    operators.add_api_route(
+    operator_router.add_api_route(
         "/v1/call/{to}/{path}",
         call,
         methods=[_method],
@@ -45,7 +47,7 @@ for _method in ("get", "post", "put", "patch", "delete"):
     )
 
 
-@operators.post(
+@operator_router.post(
     "/v1/publish/{event:path}",
     status_code=202,
     response_model=models.PublishResponse,
@@ -60,10 +62,10 @@ async def publish(request: Request, mesh: Mesh) -> Response:
     return to_response(await mesh.publish(get_raw_request(request)))
 
 
-@operators.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
+@operator_router.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
 async def trace_message(message: Annotated[str, string_param(_ID_PATTERN)], mesh: Mesh) -> Any:
     """Return the history of one message, built from the recent records that each sidecar keeps in memory."""
-    return await mesh.traces.get_trace(message)
+    return await mesh.trace_collector.get_trace(message)
 
 
 class TapQuery(BaseModel):
@@ -81,10 +83,10 @@ class TapQuery(BaseModel):
     payload: Flag = Field(False, description="Include headers and bodies, with credentials redacted.")
 
 
-@operators.get("/v1/tap", response_model=models.TappedMessages)
+@operator_router.get("/v1/tap", response_model=models.TappedMessages)
 async def poll_tap(_: Annotated[TapQuery, Query()], request: Request, mesh: Mesh) -> Any:
     """Return the messages that the sidecars have observed since the last request with the same `tap` name.
 
     A tap expires when the client stops polling it.
     """
-    return await mesh.taps.poll(request.query_params)  # the sidecars parse the same query
+    return await mesh.tap_collector.poll(request.query_params)  # the sidecars parse the same query

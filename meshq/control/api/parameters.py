@@ -19,7 +19,7 @@ MAX_PAGE_SIZE = 10_000
 YEAR_MS = 366 * 86_400_000
 
 # Patterns for the OpenAPI document.
-MAJOR_PATTERN = number_range_pattern(names.MAX_MAJOR)
+MAJOR_PATTERN = number_range_pattern(names.MAX_MAJOR_VERSION)
 SERVICE_PATTERN = f"(?!({'|'.join(sorted(names.RESERVED_NAMES))})(@|$)){names.SERVICE_PATTERN}"
 EVENT_PATTERN = f"{names.EVENT_PATTERN}(@{MAJOR_PATTERN})?"
 SEMVER_PATTERN = names.SEMVER_PATTERN.replace(r"\d", "[0-9]")  # in some validators, \d matches any Unicode digit
@@ -30,7 +30,7 @@ ADDRESS_PATTERN = (
 DURATION_SCHEMA = {"type": "string", "pattern": rf"^\s*{duration_pattern('366d')}\s*$", "examples": ["30s", "5m"]}
 
 
-def parsed_with(parse: Callable[[Any], Any], **schema: Any) -> GetPydanticSchema:
+def validated_with(parse: Callable[[Any], Any], **schema: Any) -> GetPydanticSchema:
     """Return a pydantic annotation that validates with `parse` and is documented by the JSON Schema in `schema`."""
     return GetPydanticSchema(PlainValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
 
@@ -40,7 +40,7 @@ def string_param(pattern: str, parse: Callable[[str], Any] = str, **schema: Any)
 
     `pattern` appears in the OpenAPI document, but is not enforced.
     """
-    return parsed_with(parse, type="string", pattern=f"^(?:{pattern})$", **schema)
+    return validated_with(parse, type="string", pattern=f"^(?:{pattern})$", **schema)
 
 
 def integer_param(minimum: int, maximum: int) -> GetPydanticSchema:
@@ -54,28 +54,28 @@ def integer_param(minimum: int, maximum: int) -> GetPydanticSchema:
             raise ValueError(f"{str(value)[:40]!r} is not a number from {minimum} to {maximum}")
         return int(value)
 
-    return parsed_with(parse, type="integer", minimum=minimum, maximum=maximum)
+    return validated_with(parse, type="integer", minimum=minimum, maximum=maximum)
 
 
-def seconds_or_duration(min_ms: int, max_ms: int, bounds: str) -> GetPydanticSchema:
+def seconds_or_duration_field(min_ms: int, max_ms: int, bounds_text: str) -> GetPydanticSchema:
     """Return the annotation for a body field such as `"5m"` or `300` (seconds), converted to milliseconds.
 
     Args:
         min_ms: The minimum, inclusive.
         max_ms: The maximum, inclusive.
-        bounds: The two limits as text for errors and the schema, such as `1s and 10m`.
+        bounds_text: The two limits as text for errors and the schema, such as `1s and 10m`.
     """
 
     def parse(value: Any) -> int:
         milliseconds = coerce_duration_ms(value)
         exact_ms = milliseconds if isinstance(value, str) else 1000 * value
         if not min_ms <= exact_ms <= max_ms:
-            raise ValueError(f"{value} is not between {bounds}")
+            raise ValueError(f"{value} is not between {bounds_text}")
         return milliseconds
 
     seconds_schema = {"type": "number", "minimum": min_ms / 1000, "maximum": max_ms / 1000}
-    return parsed_with(
-        parse, anyOf=[DURATION_SCHEMA, seconds_schema], description=f"A duration or seconds, between {bounds}."
+    return validated_with(
+        parse, anyOf=[DURATION_SCHEMA, seconds_schema], description=f"A duration or seconds, between {bounds_text}."
     )
 
 
@@ -95,8 +95,8 @@ def _parse_flag(value: Any) -> bool:
     return bool(value == "true")
 
 
-Flag = Annotated[bool, parsed_with(_parse_flag, type="boolean")]
-DurationMs = Annotated[int | None, parsed_with(coerce_duration_ms, **DURATION_SCHEMA)]
+Flag = Annotated[bool, validated_with(_parse_flag, type="boolean")]
+DurationMs = Annotated[int | None, validated_with(coerce_duration_ms, **DURATION_SCHEMA)]
 ServiceName = Annotated[str, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])]
 ServiceFilter = Annotated[
     str | None,
@@ -115,7 +115,7 @@ class Paginator:
     request: Request
     response: Response
     limit: int | None
-    after: str
+    after_key: str
 
     def paginate(self, rows: Sequence[dict[str, Any]], *key_fields: str) -> Sequence[dict[str, Any]]:
         """Return one page of `rows` and set the `Link` header (RFC 8288). If `limit` is None, return all rows."""
@@ -125,11 +125,11 @@ class Paginator:
         def key(row: dict[str, Any]) -> str:
             return " ".join("~" if row[field] is None else row[field] for field in key_fields)  # null sorts last
 
-        remaining = sorted((row for row in rows if key(row) > self.after), key=key)
-        if len(remaining) > self.limit:
-            query = urlencode({**self.request.query_params, "after": key(remaining[self.limit - 1])})
+        remaining_rows = sorted((row for row in rows if key(row) > self.after_key), key=key)
+        if len(remaining_rows) > self.limit:
+            query = urlencode({**self.request.query_params, "after": key(remaining_rows[self.limit - 1])})
             self.response.headers["Link"] = f'<?{query}>; rel="next"'
-        return remaining[: self.limit]
+        return remaining_rows[: self.limit]
 
 
 async def _get_paginator(

@@ -7,7 +7,7 @@ from fastapi import Query, Response
 from meshq.control.api.blocking import WatchedSnapshot
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import Flag, Paging, ServiceName
-from meshq.control.api.routers import YAML_BODY, changes, error_responses, readers
+from meshq.control.api.routers import YAML_BODY, change_router, error_responses, read_router
 from meshq.control.errors import NotFoundError
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.registry.route_policy_codec import policy_as_json
@@ -18,12 +18,14 @@ POLICY_PATH = "/v1/routes/{service}"
 _POLICY_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"model": RoutePolicy}}
 
 
-@readers.get("/v1/routes", response_model=None, responses={200: {"model": list[RoutePolicy]}, **error_responses(429)})
+@read_router.get(
+    "/v1/routes", response_model=None, responses={200: {"model": list[RoutePolicy]}, **error_responses(429)}
+)
 async def list_route_policies(snapshot: WatchedSnapshot, paging: Paging) -> Any:
     return paging.paginate([policy_as_json(policy) for _, policy in sorted(snapshot.policies.items())], "service")
 
 
-@readers.get(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(404))
+@read_router.get(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(404))
 async def get_route_policy(service: ServiceName, mesh: Mesh) -> Any:
     policy = (await mesh.registry_cache.fetch()).policies.get(service)
     if policy is None:
@@ -31,7 +33,7 @@ async def get_route_policy(service: ServiceName, mesh: Mesh) -> Any:
     return policy_as_json(policy)
 
 
-@changes.put(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES, openapi_extra=YAML_BODY)
+@change_router.put(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES, openapi_extra=YAML_BODY)
 async def set_route_policy(
     service: ServiceName,
     body: RoutePolicy,
@@ -42,7 +44,7 @@ async def set_route_policy(
     """Replace the policy, and return its normalised form. The `Meshq-Warnings` header lists likely mistakes."""
     snapshot = await mesh.registry_cache.fetch()
     with as_problem_error(Code.BAD_REQUEST):
-        policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous=snapshot.policies.get(service))
+        policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous_policy=snapshot.policies.get(service))
     if not dry_run:
         await mesh.registry_cache.registry.put_policy(service, policy)
     record = snapshot.services.get(service)
@@ -51,7 +53,7 @@ async def set_route_policy(
     return policy_as_json(policy)
 
 
-@changes.delete(POLICY_PATH, status_code=204, response_class=Response, responses=error_responses(404))
+@change_router.delete(POLICY_PATH, status_code=204, response_class=Response, responses=error_responses(404))
 async def delete_route_policy(service: ServiceName, mesh: Mesh) -> None:
     existed = service in (await mesh.registry_cache.fetch()).policies
     # delete it regardless, because the snapshot may be stale

@@ -17,10 +17,10 @@ from meshq.control.api.parameters import (
     Flag,
     Paging,
     ServiceFilter,
-    seconds_or_duration,
+    seconds_or_duration_field,
     string_param,
 )
-from meshq.control.api.routers import changes, error_responses, readers
+from meshq.control.api.routers import change_router, error_responses, read_router
 from meshq.control.mesh import ControlledMesh
 from meshq.control.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
 from meshq.core.errors import Code, as_problem_error, problem_error
@@ -33,7 +33,7 @@ from meshq.web import to_response
 SUBSCRIPTION_PATH = "/v1/subscriptions/{service}/{subscription}"
 
 
-@readers.get("/v1/queues", response_model=list[models.Queue])
+@read_router.get("/v1/queues", response_model=list[models.Queue])
 async def list_queues(
     mesh: Mesh,
     paging: Paging,
@@ -52,30 +52,30 @@ async def list_queues(
     return paging.paginate(rows, "topic", "queue")
 
 
-@readers.get("/v1/subscriptions", response_model=list[models.Subscription])
+@read_router.get("/v1/subscriptions", response_model=list[models.Subscription])
 async def list_subscriptions(mesh: Mesh, paging: Paging, response: Response, service: ServiceFilter = None) -> Any:
-    rows = await mesh.subscriptions.list_rows(service)
+    rows = await mesh.subscription_admin.list_rows(service)
     _mark_incomplete(mesh, response)
     return paging.paginate(rows, "event", "topic", "name")
 
 
 def _mark_incomplete(mesh: ControlledMesh, response: Response) -> None:
-    if reason := mesh.listing_warning:
+    if reason := mesh.queue_listing_warning:
         response.headers["Meshq-Incomplete"] = " ".join(reason.split()).encode("ascii", "replace").decode()
 
 
-@readers.get(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
+@read_router.get(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
 async def preview_subscription_removal(service: str, subscription: str, mesh: Mesh) -> Any:
-    return await mesh.subscriptions.preview_removal(service, subscription)
+    return await mesh.subscription_admin.preview_removal(service, subscription)
 
 
-@changes.delete(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
+@change_router.delete(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
 async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> Any:
     """Remove a subscription that no instance uses, and delete its queued events."""
-    return await mesh.subscriptions.remove(service, subscription)
+    return await mesh.subscription_admin.remove(service, subscription)
 
 
-@changes.put(
+@change_router.put(
     "/v1/logs/{event}",
     response_model=models.EventLog,
     responses={201: {"model": models.EventLog, "description": "The log is new."}, **error_responses(409)},
@@ -101,17 +101,17 @@ class QueueNames(StrictModel):
     """Queue names from `GET /v1/gc`. Only these are deleted, so that a client never deletes a queue it has not seen."""
 
 
-Force = Annotated[Flag, Query(description="Include subscriptions, whose service may just be scaled to zero.")]
+ForceFlag = Annotated[Flag, Query(description="Include subscriptions, whose service may just be scaled to zero.")]
 
 
-@readers.get("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
-async def list_orphaned_queues(mesh: Mesh, force: Force = False) -> Any:
+@read_router.get("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
+async def list_orphaned_queues(mesh: Mesh, force: ForceFlag = False) -> Any:
     """List the queues of versions that are no longer registered, and whether each would be deleted."""
     return await gc.find_orphans(mesh.retirer, force=force)
 
 
-@changes.post("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
-async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: Force = False) -> Any:
+@change_router.post("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
+async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: ForceFlag = False) -> Any:
     """Delete the named queues if they are orphaned and empty, and have no consumer."""
     return await gc.delete_orphans(mesh.retirer, body.queues, force=force)
 
@@ -119,7 +119,7 @@ async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: Force = Fa
 class RetireOptions(StrictModel):
     """Options for retiring a major version."""
 
-    idle_for: Annotated[int, seconds_or_duration(0, YEAR_MS, "0s and 366d")] | None = None
+    idle_for: Annotated[int, seconds_or_duration_field(0, YEAR_MS, "0s and 366d")] | None = None
     """How long the version must have received no calls before it can be retired. Default: 1h."""
     force: StrictBool | None = None
     """Retire the version despite any obstacles that are marked `forcible`."""
@@ -138,7 +138,7 @@ def _parse_major_version(text: str) -> ServiceMajor:
 MajorVersion = Annotated[str, string_param(f"{SERVICE_PATTERN}@{MAJOR_PATTERN}", examples=["orders@1"])]
 
 
-@readers.get("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404))
+@read_router.get("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404))
 async def preview_retirement(
     address: MajorVersion,
     mesh: Mesh,
@@ -151,7 +151,7 @@ async def preview_retirement(
     return _retirement_as_json(await mesh.retirer.preview(version, DEFAULT_IDLE_MS if idle_ms is None else idle_ms))
 
 
-@changes.post("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404, 409))
+@change_router.post("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404, 409))
 async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptions | None = None) -> Any:
     """Retire a major version that is no longer used.
 

@@ -9,8 +9,14 @@ from pydantic import AfterValidator, Field
 from meshq.control import registration
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
-from meshq.control.api.parameters import SEMVER_PATTERN, ServiceName, parsed_with, seconds_or_duration, string_param
-from meshq.control.api.routers import error_responses, registrations
+from meshq.control.api.parameters import (
+    SEMVER_PATTERN,
+    ServiceName,
+    seconds_or_duration_field,
+    string_param,
+    validated_with,
+)
+from meshq.control.api.routers import error_responses, registration_router
 from meshq.core import names
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES, merge_metadata
@@ -23,7 +29,7 @@ HEARTBEATS_PER_TTL = 3
 """The number of heartbeats that an instance sends per lease TTL. With three, the lease survives one lost heartbeat."""
 MAX_ENDPOINTS = 16
 MAX_ENDPOINT_LENGTH = 300
-MAX_LOAD = 1_000_000
+MAX_REPORTED_LOAD = 1_000_000
 
 _PROTOCOL_PATTERN = "[a-z][a-z0-9-]{0,14}"  # like a service name in an SRV record (RFC 6335 section 5.1)
 _HOST_PATTERN = r"(?:\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+)"
@@ -45,15 +51,15 @@ def _split_endpoint(endpoint: Any) -> tuple[str, str]:
 
 def _parse_endpoints(value: Any) -> dict[str, str]:
     if isinstance(value, dict):
-        pairs = list(value.items())
+        named_endpoints = list(value.items())
     elif isinstance(value, list | str):
-        pairs = [(_split_endpoint(url)[0], url) for url in ([value] if isinstance(value, str) else value)]
+        named_endpoints = [(_split_endpoint(url)[0], url) for url in ([value] if isinstance(value, str) else value)]
     else:
         raise ValueError('expected a map such as {"http": "10.0.0.7:8080"}, or a list of URLs')  # noqa: TRY004
-    if len(pairs) > MAX_ENDPOINTS:
+    if len(named_endpoints) > MAX_ENDPOINTS:
         raise ValueError(f"at most {MAX_ENDPOINTS} endpoints are allowed")
     endpoints: dict[str, str] = {}
-    for name, endpoint in pairs:
+    for name, endpoint in named_endpoints:
         if not re.fullmatch(_PROTOCOL_PATTERN, name):
             raise ValueError(f"{name[:40]!r} is not a protocol name: up to 15 lower-case letters, digits and hyphens")
         if name in endpoints:
@@ -72,7 +78,7 @@ def _check_metadata(metadata: dict[str, str]) -> dict[str, str]:
 
 Endpoints = Annotated[
     dict[str, str],
-    parsed_with(
+    validated_with(
         _parse_endpoints,
         anyOf=[
             {
@@ -107,17 +113,17 @@ class Registration(StrictModel):
     An example map is `{"http": "10.0.0.7:8080"}`. In a list, each URL's scheme is its protocol name. Every endpoint
     needs a scheme or a port.
     """
-    ttl: Annotated[int, seconds_or_duration(1000, 600_000, "1s and 10m")] | None = None
+    ttl: Annotated[int, seconds_or_duration_field(1000, 600_000, "1s and 10m")] | None = None
     """The time without a heartbeat after which the instance becomes `suspect`. Default: 15s."""
     metadata: Annotated[dict[str, str], AfterValidator(_check_metadata)] | None = Field(
         None, description=f"At most {MAX_METADATA_ENTRIES} printable names, and {MAX_METADATA_BYTES} bytes in total."
     )
-    capacity: Annotated[int, integer(0, MAX_LOAD)] | None = None
-    in_flight: Annotated[int, integer(0, MAX_LOAD)] | None = None
+    capacity: Annotated[int, integer(0, MAX_REPORTED_LOAD)] | None = None
+    in_flight: Annotated[int, integer(0, MAX_REPORTED_LOAD)] | None = None
     state: Literal["ready", "starting", "unhealthy", "paused", "draining"] | None = None
 
 
-@registrations.put(
+@registration_router.put(
     INSTANCE_PATH,
     response_model=models.RegistrationResponse,
     responses={
@@ -133,7 +139,7 @@ async def register_instance(
     The token may also be sent as `Authorization: Bearer`.
     """
     endpoints, ttl_ms = body.endpoints or {}, body.ttl or LEASE_TTL_MS
-    requested = Instance(
+    requested_instance = Instance(
         service,
         instance,
         body.version,
@@ -145,24 +151,26 @@ async def register_instance(
         endpoints=endpoints,
         ttl_ms=ttl_ms,
     )
-    registered, now_ms, is_new = await registration.register(mesh.registry_cache, requested)
+    registered_instance, now_ms, is_new = await registration.register(mesh.registry_cache, requested_instance)
     response.status_code = 201 if is_new else 200
-    pause = registered.commands.pause
+    pause = registered_instance.commands.pause
     return {
         "id": instance,
         "service": service,
-        "version": str(registered.version),
-        "state": registered.state,
+        "version": str(registered_instance.version),
+        "state": registered_instance.state,
         "ttl": _to_seconds(ttl_ms),
         "renewWithin": _to_seconds(ttl_ms / HEARTBEATS_PER_TTL),
         "commands": {
             "pause": views.pause_as_json(pause) if pause and pause.is_active(now_ms) else None,
-            "drain": registered.commands.drain,
+            "drain": registered_instance.commands.drain,
         },
     }
 
 
-@registrations.delete(INSTANCE_PATH, status_code=204, response_class=Response, responses=error_responses(404, 409))
+@registration_router.delete(
+    INSTANCE_PATH, status_code=204, response_class=Response, responses=error_responses(404, 409)
+)
 async def deregister_instance(service: ServiceName, instance: str, mesh: Mesh) -> None:
     await registration.deregister(mesh.registry_cache, service, instance)
 

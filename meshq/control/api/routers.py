@@ -53,18 +53,22 @@ class _DecodingRoute(APIRoute):
     """A route that decodes path parameters and accepts YAML, and JSON with any content type (as from `curl -d`)."""
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
-        handle = super().get_route_handler()
+        default_handler = super().get_route_handler()
 
         async def handle_decoded(request: Request) -> Response:
             request.scope["path_params"] = {name: unquote(value) for name, value in request.path_params.items()}
-            raw = get_raw_request(request)
+            raw_request = get_raw_request(request)
             if self.body_field is None:
-                return await handle(request)
+                return await default_handler(request)
             # Authorise first: FastAPI parses the body before it runs dependencies, and YAML parsing is too expensive to
             # allow for unauthorised clients.
             await (get_auth_dependency(self) or deny_by_default)(request)
-            document = bodies.parse_json_or_yaml(raw) if self.openapi_extra == YAML_BODY else bodies.parse_json(raw)
-            return await handle(_ParsedRequest(request, document))
+            document = (
+                bodies.parse_json_or_yaml(raw_request)
+                if self.openapi_extra == YAML_BODY
+                else bodies.parse_json(raw_request)
+            )
+            return await default_handler(_ParsedRequest(request, document))
 
         return handle_decoded
 
@@ -74,9 +78,9 @@ def _build_router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
     return APIRouter(dependencies=[Depends(permission)], responses=responses, route_class=_DecodingRoute)
 
 
-public = _build_router(allow_anonymous)
-readers = _build_router(auth.read, 503)
-operators = _build_router(auth.operate, 503)
+public_router = _build_router(allow_anonymous)
+read_router = _build_router(auth.read_permission, 503)
+operator_router = _build_router(auth.operator_permission, 503)
 """The router for endpoints that send or read messages, which need the operator's permission."""
-changes = _build_router(auth.change, 503)
-registrations = _build_router(auth.register, 503)
+change_router = _build_router(auth.change_permission, 503)
+registration_router = _build_router(auth.registration_permission, 503)

@@ -10,26 +10,26 @@ from meshq.control import dashboard
 from meshq.control.api import models
 from meshq.control.api.context import Mesh, get_context, get_raw_request
 from meshq.control.api.parameters import Paging
-from meshq.control.api.routers import error_responses, public, readers
+from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
 
-EVENT_STREAM = "text/event-stream"
+EVENT_STREAM_CONTENT_TYPE = "text/event-stream"
 
 
-@readers.get("/v1/status", response_model=models.Status)
+@read_router.get("/v1/status", response_model=models.Status)
 async def get_status(request: Request, mesh: Mesh) -> Any:
     """Return the state of the connections to the broker and the registry."""
     return {**get_context(request).get_extra_status(), **mesh.get_status()}
 
 
-@readers.get("/v1/scale", response_model=list[ScaleStatus])
+@read_router.get("/v1/scale", response_model=list[ScaleStatus])
 async def list_scaling_decisions(mesh: Mesh, paging: Paging) -> Any:
     return paging.paginate(await _get_scaling_decisions(mesh, None), "topic")
 
 
-@readers.get("/v1/scale/{service}", response_model=list[ScaleExplanation], responses=error_responses(404))
+@read_router.get("/v1/scale/{service}", response_model=list[ScaleExplanation], responses=error_responses(404))
 async def explain_scaling_decisions(service: str, mesh: Mesh, paging: Paging) -> Any:
     rows = await _get_scaling_decisions(mesh, service)
     if not rows:
@@ -48,18 +48,18 @@ async def _get_scaling_decisions(mesh: ControlledMesh, service: str | None) -> l
 
 async def _subscribe_to_overview(request: Request) -> AsyncIterator[AsyncIterator[bytes] | None]:
     """Subscribe to the overview for the duration of the response, if the client accepts server-sent events."""
-    context, raw = get_context(request), get_raw_request(request)
-    if raw.method != b"GET" or EVENT_STREAM not in request.headers.get("accept", ""):
+    context, raw_request = get_context(request), get_raw_request(request)
+    if raw_request.method != b"GET" or EVENT_STREAM_CONTENT_TYPE not in request.headers.get("accept", ""):
         yield None
         return
-    async with context.overview.watch(is_operator=context.access.is_operator(raw)) as events:
+    async with context.overview.watch(is_operator=context.access_rules.is_operator(raw_request)) as events:
         yield events
 
 
-@readers.get(
+@read_router.get(
     "/v1/overview",
     response_model=models.Overview,
-    responses={200: {"content": {EVENT_STREAM: {}}}, **error_responses(429)},
+    responses={200: {"content": {EVENT_STREAM_CONTENT_TYPE: {}}}, **error_responses(429)},
 )
 async def get_overview(request: Request, events: Annotated[Any, Depends(_subscribe_to_overview)]) -> Any:
     """Return all data that the dashboard shows.
@@ -70,7 +70,7 @@ async def get_overview(request: Request, events: Annotated[Any, Depends(_subscri
     if events is None:
         return await get_context(request).overview.get()
     headers = {
-        "Content-Type": EVENT_STREAM,
+        "Content-Type": EVENT_STREAM_CONTENT_TYPE,
         "Cache-Control": "no-store",
         "X-Accel-Buffering": "no",
         "Connection": "close",
@@ -78,8 +78,8 @@ async def get_overview(request: Request, events: Annotated[Any, Depends(_subscri
     return StreamingResponse(events, headers=headers)
 
 
-@public.get("/", include_in_schema=False)
-@public.get("/dashboard/{name}", include_in_schema=False)
+@public_router.get("/", include_in_schema=False)
+@public_router.get("/dashboard/{name}", include_in_schema=False)
 async def get_dashboard_file(request: Request) -> Response:
     file = dashboard.load_files().get(request.path_params.get("name", "index.html"))
     if file is None:

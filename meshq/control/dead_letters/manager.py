@@ -107,33 +107,35 @@ class DeadLetterManager:
         self._lock = asyncio.Lock()
 
     async def list_summaries(self, topic: str | None, selection: DeadLetterFilter) -> DeadLetterListing:
-        return await self._read(topic, selection, summary_row)
+        return await self._list_dead_letters(topic, selection, summary_row)
 
     async def list_details(self, topic: str | None, selection: DeadLetterFilter, full_body: bool) -> DeadLetterListing:
-        return await self._read(topic, selection, lambda dead_letter: detail_row(dead_letter, full_body))
+        return await self._list_dead_letters(topic, selection, lambda dead_letter: detail_row(dead_letter, full_body))
 
-    async def _read(self, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder) -> DeadLetterListing:
+    async def _list_dead_letters(
+        self, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
+    ) -> DeadLetterListing:
         rows: list[dict[str, Any]] = []
-        remaining = 0
+        remaining_count = 0
         async with self._exclusive_access(READ_TIMEOUT_SECONDS):
             budget_deadline = self._clock.monotonic() + READ_BUDGET_SECONDS
             queues = await self._resolve_queues(topic)
             for start in range(0, len(queues.names), MAX_CONCURRENT_QUEUES):
-                group = queues.names[start : start + MAX_CONCURRENT_QUEUES]
+                queue_batch = queues.names[start : start + MAX_CONCURRENT_QUEUES]
                 queue_selection = (
                     selection if self._clock.monotonic() < budget_deadline else selection._replace(limit=0)
                 )
                 for listing in await _gather_listings(
-                    self._read_queue(queue, topic, queue_selection, to_row) for queue in group
+                    self._read_queue(queue, topic, queue_selection, to_row) for queue in queue_batch
                 ):
                     rows += listing.rows
-                    remaining += listing.remaining
+                    remaining_count += listing.remaining
             if queues.unknown_topic and not rows:
                 raise await self._unknown_topic_error(queues.unknown_topic)
         _check_unambiguous_ids(selection, [entry["id"] for entry in rows])
         rows.sort(key=lambda entry: entry["at"] or "")
         page = rows[: selection.limit]
-        return DeadLetterListing(page, remaining + len(rows) - len(page))
+        return DeadLetterListing(page, remaining_count + len(rows) - len(page))
 
     async def _read_queue(
         self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
@@ -161,36 +163,36 @@ class DeadLetterManager:
             if selection.matches_all
             else MAX_FETCHED_MESSAGES
         )
-        browsed = await self._broker.browse(queue, max_messages)
+        browse_result = await self._broker.browse(queue, max_messages)
         try:
-            rows, deliveries, unread = [], [], browsed.remaining + len(browsed.deliveries)
-            for delivery in browsed.deliveries:
-                unread -= 1
+            rows, deliveries, unread_count = [], [], browse_result.remaining + len(browse_result.deliveries)
+            for delivery in browse_result.deliveries:
+                unread_count -= 1
                 dead_letter = decode_delivery(delivery)
                 if matches_topic(dead_letter, topic) and selection.matches(dead_letter):
                     rows.append(to_row(dead_letter))
                     deliveries.append(delivery)
                     if len(rows) == selection.limit:
                         break
-            yield DeadLetterListing(rows, unread), deliveries
+            yield DeadLetterListing(rows, unread_count), deliveries
         finally:
             with suppress(BrokerUnavailableError):  # the broker has requeued them already
-                await browsed.release()
+                await browse_result.release()
 
     async def replay(
         self,
         topic: str | None,
         selection: DeadLetterFilter,
-        to: Address | None,
+        target_address: Address | None,
         *,
         dry_run: bool = False,
         force: bool = False,
     ) -> ChangeResult:
-        """Replay the selected dead letters to their original queues, or to the address `to` if it is given.
+        """Replay the selected dead letters to their original queues, or to the address `target_address` if it is given.
 
         See `plan_replay` for the meaning of `force`.
         """
-        target_route = None if to is None else await self._resolve_route(to)
+        target_route = None if target_address is None else await self._resolve_route(target_address)
         return await self._republish(
             topic,
             selection,
@@ -208,11 +210,11 @@ class DeadLetterManager:
         self,
         topic: str | None,
         selection: DeadLetterFilter,
-        decide: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped],
+        plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped],
         dry_run: bool,
     ) -> ChangeResult:
-        replay = DeadLetterReplayer(self._broker, self._clock, self._publish, self._list_queues, decide, dry_run)
-        return await self._apply_change(topic, selection, replay.replay)
+        replayer = DeadLetterReplayer(self._broker, self._clock, self._publish, self._list_queues, plan_action, dry_run)
+        return await self._apply_change(topic, selection, replayer.replay)
 
     async def drop(self, topic: str | None, selection: DeadLetterFilter, *, dry_run: bool = False) -> ChangeResult:
         async def drop(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
@@ -223,7 +225,7 @@ class DeadLetterManager:
     async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ChangeAction) -> ChangeResult:
         """Apply `action` to the selected dead letters. If the broker fails midway, return the partial result."""
         outcomes: list[dict[str, Any]] = []
-        remaining, error = 0, ""
+        remaining_count, error = 0, ""
         async with self._exclusive_access(CHANGE_TIMEOUT_SECONDS):
             queues = await self._resolve_queues(topic)
             for queue in queues.names:
@@ -234,15 +236,17 @@ class DeadLetterManager:
                     async with self._browse(queue, topic, queue_selection, summary_row) as (listing, deliveries):
                         _check_unambiguous_ids(selection, [entry["id"] for entry in (*outcomes, *listing.rows)])
                         outcomes += await action(deliveries)
-                except BrokerUnavailableError as unavailable:
+                except BrokerUnavailableError as broker_error:
                     if not outcomes:
                         raise
-                    error = str(unavailable)
+                    error = str(broker_error)
                     break
-                remaining += listing.remaining
+                remaining_count += listing.remaining
             if queues.unknown_topic and not outcomes:
                 raise await self._unknown_topic_error(queues.unknown_topic)
-        return ChangeResult(outcomes, remaining, selection.find_missing_ids(entry["id"] for entry in outcomes), error)
+        return ChangeResult(
+            outcomes, remaining_count, selection.find_missing_ids(entry["id"] for entry in outcomes), error
+        )
 
     async def _resolve_queues(self, topic: str | None) -> TopicQueues:
         """Return the queues to search for `topic`, or for all topics if it is None.
@@ -252,12 +256,12 @@ class DeadLetterManager:
         """
         if topic is None:
             # Only queues that have messages, or whose length is unknown.
-            non_empty = [
+            non_empty_queues = [
                 stats.queue
                 for stats in await self._broker.stats(await self._list_dead_letter_queues())
                 if stats.ready != 0
             ]
-            return TopicQueues([*non_empty, topology.LOST_QUEUE])
+            return TopicQueues([*non_empty_queues, topology.LOST_QUEUE])
         if topic == LOST_TOPIC:
             return TopicQueues([topology.LOST_QUEUE])
         try:
@@ -279,18 +283,18 @@ class DeadLetterManager:
         return problem_error(Code.UNKNOWN_SERVICE, f"{topic} has no dead-letter queue; known topics: {known_topics}")
 
     async def _list_dead_letter_queues(self) -> list[str]:
-        listed = {
+        listed_queues = {
             stats.queue
             for stats in await self._list_queues()
             if (name := parse_queue_name(stats.queue)) and name.kind == "dead"
         }
         services = (await self._get_snapshot_or_empty()).services.values()
         topics = [names.topic_name(service.name, major) for service in services for major in service.majors]
-        return sorted(listed.union(map(topology.dead_letter_queue, topics)))
+        return sorted(listed_queues.union(map(topology.dead_letter_queue, topics)))
 
-    async def _resolve_route(self, to: Address) -> Route:
+    async def _resolve_route(self, target_address: Address) -> Route:
         # An address with a major version resolves even without a registry snapshot.
-        result = resolve_route(to, await self._get_snapshot_or_empty())
+        result = resolve_route(target_address, await self._get_snapshot_or_empty())
         if isinstance(result, Problem):
             raise ProblemError(result)
         return result
@@ -308,8 +312,8 @@ class DeadLetterManager:
         try:
             async with asyncio.timeout(timeout), self._lock:
                 yield
-        except BrokerUnavailableError as unavailable:
-            raise UnavailableError(str(unavailable)) from unavailable
+        except BrokerUnavailableError as broker_error:
+            raise UnavailableError(str(broker_error)) from broker_error
         except TimeoutError as timeout_error:
             raise UnavailableError(
                 f"the broker did not respond within {timeout:g} s; try a smaller --limit"
@@ -329,10 +333,10 @@ async def _gather_listings(reads: Iterable[Awaitable[DeadLetterListing]]) -> lis
 
 
 def _check_unambiguous_ids(selection: DeadLetterFilter, matched_ids: Iterable[str]) -> None:
-    if ambiguous := selection.find_ambiguous_ids(matched_ids):
+    if ambiguous_prefixes := selection.find_ambiguous_ids(matched_ids):
         raise problem_error(
             Code.BAD_REQUEST,
-            f"the id prefix {ambiguous[0]} matches several dead letters: use a longer prefix "
+            f"the id prefix {ambiguous_prefixes[0]} matches several dead letters: use a longer prefix "
             "(`dead list -o json` shows full ids)",
         )
 

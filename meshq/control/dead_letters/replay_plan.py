@@ -56,13 +56,13 @@ class ReplaySkipped(NamedTuple):
 
 
 def plan_replay(
-    dead_letter: DeadLetterEntry, to: Route | None, now_ms: int, force: bool
+    dead_letter: DeadLetterEntry, target_route: Route | None, now_ms: int, force: bool
 ) -> ReplayMessage | ReplaySkipped:
     """Decide how to replay a dead letter.
 
     Args:
         dead_letter: The dead letter to replay.
-        to: The route to another address, or None for the message's original queue.
+        target_route: The route to another address, or None for the message's original queue.
         now_ms: The current mesh time, in Unix milliseconds.
         force: Replay even if the message has reached `MAX_REPLAYS` or names a queue of another topic.
     """
@@ -70,38 +70,41 @@ def plan_replay(
         return ReplaySkipped(
             "cannot replay: the message was too large for the broker and was truncated. You can show or drop it"
         )
-    if (native := dead_letter.native) is not None and native.error:
+    if (native_message := dead_letter.native) is not None and native_message.error:
         return ReplaySkipped(
             "cannot replay: its AMQP properties cannot be decoded. `meshq dead return` sends it back to its queue",
             UNDECODABLE,
         )
     requests = [record for record in dead_letter.records if isinstance(record, Request)]
     if requests and len(requests) == len(dead_letter.records):
-        return _plan_request_replay(dead_letter, requests, to, now_ms, force)
+        return _plan_request_replay(dead_letter, requests, target_route, now_ms, force)
     replies = [record for record in dead_letter.records if isinstance(record, Response | ErrorReply)]
     if not replies or len(replies) < len(dead_letter.records):
         return ReplaySkipped(
             "cannot replay: this version of meshq cannot decode the message. You can show or drop it", UNDECODABLE
         )
-    if to is not None:
+    if target_route is not None:
         return ReplaySkipped("the message is a reply, which can only go to the service that made the call: omit --to")
     return _plan_reply_replay(dead_letter, replies, force)
 
 
 def _plan_request_replay(
-    dead_letter: DeadLetterEntry, requests: list[Request], to: Route | None, now_ms: int, force: bool
+    dead_letter: DeadLetterEntry, requests: list[Request], target_route: Route | None, now_ms: int, force: bool
 ) -> ReplayMessage | ReplaySkipped:
     replay_count = max(request.replays for request in requests)
     if replay_count >= MAX_REPLAYS and not force:
         return ReplaySkipped(f"already replayed {replay_count} times: use --force to replay it again", REPLAY_LOOP)
-    destination = _find_destination(dead_letter, force) if to is None else _work_destination(to.topic)
+    destination = (
+        _find_destination(dead_letter, force) if target_route is None else _work_destination(target_route.topic)
+    )
     if isinstance(destination, ReplaySkipped):
         return destination
     exchange, routing_key, queue = destination
     sender = dead_letter.sender if _has_same_owner(dead_letter.stored_in, queue) else ""
-    reset_requests = [_reset_request(request, to, now_ms, sender) for request in requests]
+    reset_requests = [_reset_request(request, target_route, now_ms, sender) for request in requests]
     notes = dict.fromkeys(
-        _describe_deadline_change(request, reset) for request, reset in zip(requests, reset_requests, strict=True)
+        _describe_deadline_change(request, reset_request)
+        for request, reset_request in zip(requests, reset_requests, strict=True)
     )
     body = b"".join([encode_request(request) for request in reset_requests])
     return ReplayMessage(
@@ -126,7 +129,7 @@ def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
     return source.kind == "dead" and dead_letter_queue.split(".")[1] == queue.split(".")[1]
 
 
-def _reset_request(request: Request, to: Route | None, now_ms: int, sender: str) -> Request:
+def _reset_request(request: Request, target_route: Route | None, now_ms: int, sender: str) -> Request:
     """Return the request as it was when first accepted, with its replay count incremented.
 
     The caller is no longer waiting, so a request-reply call becomes a durable call, and an expired deadline is removed.
@@ -134,7 +137,7 @@ def _reset_request(request: Request, to: Route | None, now_ms: int, sender: str)
     deadline_ms = request.deadline_ms
     if deadline_ms is not None and deadline_ms <= now_ms:
         deadline_ms = None
-    reset = request._replace(
+    reset_request = request._replace(
         attempt=1,
         crash_count=0,
         selector_misses=0,
@@ -146,13 +149,13 @@ def _reset_request(request: Request, to: Route | None, now_ms: int, sender: str)
         remaining_ms=None if deadline_ms is None else deadline_ms - now_ms,
     )
     # Clear `event`: only a subscription can map an event to a path, and a work queue has none.
-    return reset if to is None else reset._replace(selector=to.selector, event="")
+    return reset_request if target_route is None else reset_request._replace(selector=target_route.selector, event="")
 
 
-def _describe_deadline_change(before: Request, after: Request) -> str:
-    if before.deadline_ms is None or after.deadline_ms is not None:
+def _describe_deadline_change(original_request: Request, reset_request: Request) -> str:
+    if original_request.deadline_ms is None or reset_request.deadline_ms is not None:
         return ""
-    return f"its deadline, {format_unix_ms(before.deadline_ms)}, had passed and was removed"
+    return f"its deadline, {format_unix_ms(original_request.deadline_ms)}, had passed and was removed"
 
 
 def _get_reply_to(dead_letter: DeadLetterEntry, request: Request) -> str:
@@ -173,31 +176,39 @@ def _work_destination(topic: str) -> _Destination:
 
 def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination | ReplaySkipped:
     event = dead_letter.queue.removeprefix("event.") if dead_letter.queue.startswith("event.") else None
-    name = parse_queue_name(dead_letter.queue)
-    if event is None and (name is None or name.kind not in ("call", "work", "key", "event")):
+    parsed_queue = parse_queue_name(dead_letter.queue)
+    if event is None and (parsed_queue is None or parsed_queue.kind not in ("call", "work", "key", "event")):
         return ReplaySkipped(
             f"its queue ({dead_letter.queue or 'unknown'}) is not a valid replay target: specify an address with --to"
         )
-    if name is not None and name.kind == "event":  # a subscription belongs to all major versions
+    if parsed_queue is not None and parsed_queue.kind == "event":  # a subscription belongs to all major versions
         is_same_owner = _has_same_owner(dead_letter.stored_in, dead_letter.queue)
     else:
-        is_same_owner = name is not None and name.topic == dead_letter.topic
+        is_same_owner = parsed_queue is not None and parsed_queue.topic == dead_letter.topic
     if not (is_same_owner or force or dead_letter.stored_in == topology.LOST_QUEUE):
         return _skip_foreign_queue(dead_letter)
     if event is not None:
         return topology.EVENTS_EXCHANGE, event, dead_letter.queue
-    assert name is not None
-    if name.kind == "event":
-        parsed = topology.parse_subscription_queue(dead_letter.queue)
-        queue = dead_letter.queue if parsed is None or parsed.major is None else parsed.base
+    assert parsed_queue is not None
+    if parsed_queue.kind == "event":
+        subscription_queue = topology.parse_subscription_queue(dead_letter.queue)
+        queue = (
+            dead_letter.queue
+            if subscription_queue is None or subscription_queue.major is None
+            else subscription_queue.base_name
+        )
         # Only the delay queues can route to a single subscription. The delay must not be zero: if the subscription's
         # queue is deleted just now, only the x-death header of the last delay queue records the intended destination.
         return topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), queue
-    assert name.topic is not None
+    assert parsed_queue.topic is not None
     partition_index = parse_partition(dead_letter.queue)
     if partition_index is not None:
-        return topology.CALLS_EXCHANGE, topology.partition_routing_key(name.topic, partition_index), dead_letter.queue
-    return _work_destination(name.topic)
+        return (
+            topology.CALLS_EXCHANGE,
+            topology.partition_routing_key(parsed_queue.topic, partition_index),
+            dead_letter.queue,
+        )
+    return _work_destination(parsed_queue.topic)
 
 
 def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
@@ -229,12 +240,12 @@ def _plan_reply_replay(
 
 def plan_return(dead_letter: DeadLetterEntry, queue: str) -> ReplayMessage | ReplaySkipped:
     """Decide how to return a native AMQP message to `queue`, or to its original queue if `queue` is empty."""
-    native = dead_letter.native
+    native_message = dead_letter.native
     if dead_letter.truncated:
         return ReplaySkipped("cannot return: the message was too large for the broker and was truncated")
-    if native is None:
+    if native_message is None:
         return ReplaySkipped("the message is not from an external AMQP client: use `meshq dead replay`")
-    queue = queue or native.queue
+    queue = queue or native_message.queue
     if not queue:
         return ReplaySkipped(
             "it came from an exchange, a stream or a mesh queue, not from an external queue: name one with --queue"
@@ -244,15 +255,15 @@ def plan_return(dead_letter: DeadLetterEntry, queue: str) -> ReplayMessage | Rep
     if not is_external_queue(queue):
         return ReplaySkipped(f"it names {queue}, which is not an external queue: name one with --queue")
     try:
-        properties = AmqpProperties(native.properties)
+        properties = AmqpProperties(native_message.properties)
         properties.remove("user_id")  # the broker rejects a user_id other than the publisher's
         properties.edit_headers(DELIVERY_HEADERS)
-        encoded = properties.encode()
+        encoded_properties = properties.encode()
     except ValueError as error:
         return ReplaySkipped(f"cannot return: {error}")
     # The default exchange would also deliver it to every queue that CC names. A fanout exchange ignores routing keys.
     exchange = _fanout_exchange(queue) if properties.header_names() & ROUTING_HEADERS else ""
-    return ReplayMessage(exchange, queue, native.body or b"", KIND_RETURN, "", queue, "", encoded)
+    return ReplayMessage(exchange, queue, native_message.body or b"", KIND_RETURN, "", queue, "", encoded_properties)
 
 
 def is_external_queue(name: str) -> bool:

@@ -18,7 +18,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
 from meshq.interfaces import Broker, Clock, Delivery, Publication, QueueStats
-from meshq.messaging.durable_publisher import AcceptOutcome, OutcomeCallback
+from meshq.messaging.durable_publisher import DurablePublishOutcome, OutcomeCallback
 from meshq.tasks import resolve_future
 
 MAX_UNCONFIRMED_REPLAYS = 200
@@ -27,7 +27,7 @@ REPLAY_BUDGET_SECONDS = 60.0
 """The time limit for replaying one queue's dead letters. Any that remain after it are skipped."""
 
 
-class _Plan(NamedTuple):
+class _ReplayPlan(NamedTuple):
     dead_letter: DeadLetterEntry
     delivery: Delivery
     action: ReplayMessage | ReplaySkipped
@@ -40,7 +40,7 @@ class DeadLetterReplayer:
     Attributes:
         publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
         list_queues: Returns all queues of the broker.
-        decide: `plan_replay` or `plan_return`, bound to the request's options.
+        plan_action: `plan_replay` or `plan_return`, bound to the request's options.
         dry_run: Report the expected outcomes without publishing or deleting anything.
     """
 
@@ -48,7 +48,7 @@ class DeadLetterReplayer:
     clock: Clock
     publish: Callable[[Publication, OutcomeCallback], None]
     list_queues: Callable[[], Awaitable[list[QueueStats]]]
-    decide: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
+    plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
     dry_run: bool
 
     async def replay(self, deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
@@ -60,14 +60,14 @@ class DeadLetterReplayer:
         rows: list[dict[str, Any]] = []
         stop_reason = ""
         for start in range(0, len(deliveries), MAX_UNCONFIRMED_REPLAYS):
-            group = deliveries[start : start + MAX_UNCONFIRMED_REPLAYS]
+            delivery_batch = deliveries[start : start + MAX_UNCONFIRMED_REPLAYS]
             if stop_reason:
                 rows += [
                     outcome_row(decode_delivery(delivery), "skipped", f"not attempted: {stop_reason}")
-                    for delivery in group
+                    for delivery in delivery_batch
                 ]
                 continue
-            plans = await self._build_plans(group)
+            plans = await self._build_plans(delivery_batch)
             async with self._bind_fanout_exchanges(plans):
                 confirms = [self._publish(plan) for plan in plans]
                 for plan, confirm in zip(plans, confirms, strict=True):
@@ -80,25 +80,25 @@ class DeadLetterReplayer:
         return rows
 
     @asynccontextmanager
-    async def _bind_fanout_exchanges(self, plans: Sequence[_Plan]) -> AsyncIterator[None]:
-        returns = [
+    async def _bind_fanout_exchanges(self, plans: Sequence[_ReplayPlan]) -> AsyncIterator[None]:
+        return_messages = [
             plan.action for plan in plans if isinstance(plan.action, ReplayMessage) and plan.action.kind == KIND_RETURN
         ]
-        bindings = tuple({Binding(action.exchange, action.queue, "") for action in returns if action.exchange})
+        bindings = tuple({Binding(action.exchange, action.queue, "") for action in return_messages if action.exchange})
         if self.dry_run or not bindings:
             yield
             return
-        fanout = Topology(tuple(ExchangeSpec(binding.source, "fanout") for binding in bindings), (), bindings)
+        fanout_topology = Topology(tuple(ExchangeSpec(binding.source, "fanout") for binding in bindings), (), bindings)
         try:
-            await self.broker.declare(fanout)
+            await self.broker.declare(fanout_topology)
             yield
         finally:
-            await self.broker.undeclare(fanout)
+            await self.broker.undeclare(fanout_topology)
 
-    async def _build_plans(self, deliveries: Sequence[Delivery]) -> list[_Plan]:
+    async def _build_plans(self, deliveries: Sequence[Delivery]) -> list[_ReplayPlan]:
         dead_letters = [decode_delivery(delivery) for delivery in deliveries]
         plans = [
-            _Plan(dead_letter, delivery, self.decide(dead_letter))
+            _ReplayPlan(dead_letter, delivery, self.plan_action(dead_letter))
             for dead_letter, delivery in zip(dead_letters, deliveries, strict=True)
         ]
         # The broker confirms a delayed message even if its target queue does not exist, and the message would then be
@@ -108,12 +108,12 @@ class DeadLetterReplayer:
             for p in plans
             if isinstance(p.action, ReplayMessage) and p.action.exchange == topology.DELAY_EXCHANGE
         }
-        missing = (
+        missing_queues = (
             delayed_targets - await self._find_existing_queues(delayed_targets) if delayed_targets else delayed_targets
         )
         return [
             plan._replace(action=ReplaySkipped(f"{plan.action.queue} does not exist: specify an address with --to"))
-            if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing
+            if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing_queues
             else plan
             for plan in plans
         ]
@@ -125,12 +125,12 @@ class DeadLetterReplayer:
         """
         return {stats.queue for stats in [*await self.broker.stats(sorted(queues)), *await self.list_queues()]}
 
-    def _publish(self, plan: _Plan) -> "asyncio.Future[AcceptOutcome | Problem] | None":
+    def _publish(self, plan: _ReplayPlan) -> "asyncio.Future[DurablePublishOutcome | Problem] | None":
         """Publish the planned message and return a future for its confirm, or None if nothing is published."""
         action = plan.action
         if self.dry_run or isinstance(action, ReplaySkipped):
             return None
-        confirm: asyncio.Future[AcceptOutcome | Problem] = asyncio.get_running_loop().create_future()
+        confirm: asyncio.Future[DurablePublishOutcome | Problem] = asyncio.get_running_loop().create_future()
         publication = Publication(
             action.exchange, action.routing_key, action.body, plan.dead_letter.id, action.kind, action.reply_to
         )
@@ -154,7 +154,7 @@ def outcome_row(
     return {**summary_row(dead_letter), "outcome": outcome, "queue": queue, "detail": detail}
 
 
-def _settle_replay(plan: _Plan, publish_outcome: AcceptOutcome | Problem | None) -> dict[str, Any]:
+def _settle_replay(plan: _ReplayPlan, publish_outcome: DurablePublishOutcome | Problem | None) -> dict[str, Any]:
     """Acknowledge the dead letter if its replay was confirmed, and return its outcome row.
 
     `publish_outcome` is None if nothing was published.
@@ -168,7 +168,7 @@ def _settle_replay(plan: _Plan, publish_outcome: AcceptOutcome | Problem | None)
     match publish_outcome:
         case Problem():
             return outcome_row(dead_letter, "skipped", publish_outcome.detail, action.queue)
-        case AcceptOutcome.UNROUTABLE:
+        case DurablePublishOutcome.UNROUTABLE:
             return outcome_row(dead_letter, "skipped", f"its queue {action.queue} does not exist", action.queue)
         case None:
             return outcome_row(dead_letter, outcome, action.note, action.queue)

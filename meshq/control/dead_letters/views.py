@@ -88,7 +88,7 @@ def shorten_id(message_id: str) -> str:
     return message_id[:SHORT_ID_LENGTH] if _GENERATED_ID.fullmatch(message_id) else message_id
 
 
-def short_id_hint(ids: Iterable[str]) -> str:
+def format_short_id_hint(ids: Iterable[str]) -> str:
     """Return a suffix for an error message if any of `ids` is too short to match as a prefix, else ""."""
     return (
         f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
@@ -121,8 +121,8 @@ def parse_since(text: str, now_ms: int) -> int:
     except ValueError:
         pass
     try:
-        time = datetime.fromisoformat(text.strip().upper())
-        return int((time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000)
+        timestamp = datetime.fromisoformat(text.strip().upper())
+        return int((timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)).timestamp() * 1000)
     except (ValueError, OverflowError):
         raise ValueError(
             f"{text[:40]!r} is neither an age (30m, 2h, 1d) nor a timestamp such as 2026-11-01T10:00:00Z"

@@ -66,14 +66,14 @@ class LiveOverview:
         self._tasks = BackgroundTasks()
         self._is_refreshing = False
         self._last_request_at = 0.0
-        self._refreshed = asyncio.Event()
-        self._viewers = 0
+        self._refresh_done_event = asyncio.Event()
+        self._viewer_count = 0
         self._revision = 0
-        self._updated = asyncio.Event()
+        self._update_signal = asyncio.Event()
         self._change_event = b""
         """The encoded server-sent `change` event, which updates the previous overview to the current one."""
-        self._rates = RateTracker()
-        self._callers: dict[str, set[str]] = {}
+        self._rate_tracker = RateTracker()
+        self._callers_by_service: dict[str, set[str]] = {}
         """Maps each service to its callers, as strings of the form `<calling service>><called topic>`."""
         self._problem_started_ms: dict[str, int] = {}
         """Maps each problem's name to the mesh time at which it was first detected."""
@@ -96,7 +96,7 @@ class LiveOverview:
         while True:
             if not self._is_refreshing:
                 with suppress(UnavailableError):
-                    self._rates.on_reports(await self._mesh.get_reports())
+                    self._rate_tracker.on_reports(await self._mesh.get_reports())
             await asyncio.sleep(IDLE_REPORT_INTERVAL_SECONDS)
 
     async def get(self) -> dict[str, Any]:
@@ -111,16 +111,16 @@ class LiveOverview:
             ProblemError: Too many clients are subscribed, or the overview could not be built.
         """
         await self._ensure_available()
-        message = f"{self._viewers} clients are already subscribed to the overview"
-        if self._viewers >= MAX_VIEWERS:
+        message = f"{self._viewer_count} clients are already subscribed to the overview"
+        if self._viewer_count >= MAX_VIEWERS:
             raise problem_error(Code.OVERLOADED, message)
-        if self._viewers >= MAX_VIEWERS - RESERVED_OPERATOR_VIEWERS and not is_operator:
+        if self._viewer_count >= MAX_VIEWERS - RESERVED_OPERATOR_VIEWERS and not is_operator:
             raise problem_error(Code.DENIED, f"{message}: send the operator token (MESHQ_API_TOKEN) in Meshq-Token")
-        self._viewers += 1
+        self._viewer_count += 1
         try:
             yield self._stream_events()
         finally:
-            self._viewers -= 1
+            self._viewer_count -= 1
 
     async def _stream_events(self) -> AsyncIterator[bytes]:
         """Yield the encoded events for one client.
@@ -130,15 +130,15 @@ class LiveOverview:
         sent_revision: int | None = None
         while self._overview:
             if sent_revision == self._revision:
-                if not await wait_for_event(self._updated, KEEP_ALIVE_SECONDS):
+                if not await wait_for_event(self._update_signal, KEEP_ALIVE_SECONDS):
                     yield format_sse_event(comment="ping")
                 continue
-            has_previous, sent_revision = sent_revision == self._revision - 1, self._revision
-            if has_previous:
+            has_previous_revision, sent_revision = sent_revision == self._revision - 1, self._revision
+            if has_previous_revision:
                 yield self._change_event
             else:
                 self._overview_event = self._overview_event or _encode_event(
-                    "overview", self._build_payload(), retry=2000
+                    "overview", self._build_payload(), retry_ms=2000
                 )
                 yield self._overview_event
 
@@ -162,23 +162,23 @@ class LiveOverview:
         self._last_request_at = asyncio.get_running_loop().time()
         if not self._is_refreshing:
             self._is_refreshing = True
-            self._refreshed.clear()
+            self._refresh_done_event.clear()
             self._tasks.start(self._refresh_loop(), "refresh the overview")
-        await self._refreshed.wait()
+        await self._refresh_done_event.wait()
         if not self._overview:
             raise problem_error(Code.UNAVAILABLE, "failed to build the overview; see the control API's log")
 
     async def _refresh_loop(self) -> None:
         clock = asyncio.get_running_loop().time
         try:
-            while self._viewers or clock() - self._last_request_at < RETENTION_SECONDS:
+            while self._viewer_count or clock() - self._last_request_at < RETENTION_SECONDS:
                 try:
                     self._publish(await self._build_overview())
                 except Exception:
                     logger.exception("failed to build the overview; retrying in %g s", self._refresh_interval)
                     self.end_streams()
-                self._refreshed.set()
-                if self._viewers:
+                self._refresh_done_event.set()
+                if self._viewer_count:
                     self._last_request_at = clock()
                 await asyncio.sleep(self._refresh_interval)
         finally:
@@ -192,13 +192,13 @@ class LiveOverview:
     def _notify(self) -> None:
         self._revision += 1
         self._overview_event = b""
-        self._updated.set()
-        self._updated = asyncio.Event()
+        self._update_signal.set()
+        self._update_signal = asyncio.Event()
 
     async def _build_overview(self) -> Overview:
         mesh, rows, registry_error = self._mesh, [], ""
         try:
-            self._rates.on_reports(await self._mesh.get_reports())
+            self._rate_tracker.on_reports(await self._mesh.get_reports())
         except UnavailableError as error:
             registry_error = str(error)
         try:
@@ -218,39 +218,42 @@ class LiveOverview:
             "registry": {"stale": bool(registry_error) or status["registry"]["stale"], "error": registry_error},
             "queueStats": status["queueStats"],
         }
-        callers = (caller for service_callers in self._callers.values() for caller in service_callers)
-        overview = state.build_overview(mesh_info, mesh.registry_cache.snapshot, rows, self._rates, callers)
+        callers = (caller for service_callers in self._callers_by_service.values() for caller in service_callers)
+        overview = state.build_overview(mesh_info, mesh.registry_cache.snapshot, rows, self._rate_tracker, callers)
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:
-        """Read the callers of the next batch of services from the registry. Services take turns, in `_callers` order.
+        """Read the callers of the next batch of services from the registry. Services take turns, in `_callers_by_service` order.
 
         Raises:
             UnavailableError: The registry is unavailable.
         """
         services = self._mesh.registry_cache.snapshot.services
-        self._callers = {service: callers for service, callers in self._callers.items() if service in services}
-        batch = [*(service for service in services if service not in self._callers), *self._callers][
-            :MAX_CALLER_QUERIES_PER_REFRESH
-        ]
+        self._callers_by_service = {
+            service: callers for service, callers in self._callers_by_service.items() if service in services
+        }
+        batch = [
+            *(service for service in services if service not in self._callers_by_service),
+            *self._callers_by_service,
+        ][:MAX_CALLER_QUERIES_PER_REFRESH]
         since_ms = self._mesh.clock.mesh_ms() - CALLER_TTL_MS
         with translate_registry_errors():
             results = await asyncio.gather(*map(self._mesh.registry_cache.registry.get_callers, batch))
         for service, callers in zip(batch, results, strict=True):
-            self._callers.pop(service, None)
-            self._callers[service] = {
+            self._callers_by_service.pop(service, None)
+            self._callers_by_service[service] = {
                 f"{caller}>{names.topic_name(service, major)}"
                 for (major, caller), called_at_ms in callers.items()
                 if called_at_ms >= since_ms
             }
 
     def _track_problems(self, overview: Overview) -> Records:
-        now, detected = self._mesh.clock.mesh_ms(), problems.find_problems(overview)
+        now, detected_problems = self._mesh.clock.mesh_ms(), problems.find_problems(overview)
         self._problem_started_ms = {
-            problem.name: self._problem_started_ms.get(problem.name, now) for problem in detected
+            problem.name: self._problem_started_ms.get(problem.name, now) for problem in detected_problems
         }
         records = {}
-        for problem in detected:
+        for problem in detected_problems:
             if now - self._problem_started_ms[problem.name] >= 1000 * problem.after:
                 record = {key: value for key, value in problem._asdict().items() if key not in ("name", "after")}
                 records[problem.name] = {**record, "since": format_unix_ms(self._problem_started_ms[problem.name])}
@@ -261,10 +264,10 @@ class LiveOverview:
         self._overview, self._updated_at_ms = overview, self._mesh.clock.mesh_ms()
         sample = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
         self._history.append((self._updated_at_ms, sample))
-        if self._viewers:
+        if self._viewer_count:
             self._change_event = _encode_event("change", {"at": self._updated_at_ms, "changes": changes})
         self._notify()
 
 
-def _encode_event(name: str, data: Any, retry: int | None = None) -> bytes:
-    return format_sse_event(event=name, data_str=json.dumps(data, ensure_ascii=False), retry=retry)
+def _encode_event(name: str, data: Any, retry_ms: int | None = None) -> bytes:
+    return format_sse_event(event=name, data_str=json.dumps(data, ensure_ascii=False), retry=retry_ms)

@@ -91,11 +91,13 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
     for name, topic in overview["topics"].items():
-        unconsumed: dict[object, list[Mapping[str, Any]]] = {}
+        unconsumed_queues: dict[object, list[Mapping[str, Any]]] = {}
         for queue in topic["queues"]:
             if queue["kind"] in WORK_QUEUE_KINDS and queue["ready"] and queue["consumers"] == 0:
-                unconsumed.setdefault(parse_subscription_name(queue["queue"]) or queue["queue"], []).append(queue)
-        for queues in unconsumed.values():
+                unconsumed_queues.setdefault(parse_subscription_name(queue["queue"]) or queue["queue"], []).append(
+                    queue
+                )
+        for queues in unconsumed_queues.values():
             yield _no_consumer_problem(name, queues, overview)
         if topic["consumers"] and topic["waiting"] and (topic["oldestAgeSeconds"] or 0) > MAX_BACKLOG_AGE_SECONDS:
             yield MeshProblem(
@@ -112,26 +114,26 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
             yield _dead_letter_problem(name, topic["dead"])
 
 
-def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
+def _no_consumer_problem(topic_name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
     """Return the problem for queued messages that have no consumer.
 
     `queues` holds either a single queue or all queues of one subscription.
     """
-    count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
+    message_count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
     age = max((item["oldestAgeSeconds"] for item in queues if item["oldestAgeSeconds"] is not None), default=None)
     subscription = parse_subscription_name(queues[0]["queue"])
     # A subscription's queue has no topic if its service is not registered.
-    service = parse_topic(name)[0] if subscription is None else subscription[0]
+    service = parse_topic(topic_name)[0] if subscription is None else subscription[0]
     record = overview["services"].get(service)
-    versions = [] if record is None else [version for version in record["versions"] if version["topic"] == name]
-    oldest = "" if age is None else f"The oldest has been waiting for {_format_duration(age)}."
-    detail = f"{oldest} {_describe_not_ready(versions)}".strip()
+    versions = [] if record is None else [version for version in record["versions"] if version["topic"] == topic_name]
+    oldest_age_text = "" if age is None else f"The oldest has been waiting for {_format_duration(age)}."
+    detail = f"{oldest_age_text} {_describe_not_ready(versions)}".strip()
     if subscription is not None:
         default_remedy = (
             "Start an instance with this subscription, or remove it: "
             f"`meshq subscriptions remove {service} {subscription[1]}`."
         )
-        if record is not None and any(item["topic"] != name and item["states"] for item in record["versions"]):
+        if record is not None and any(item["topic"] != topic_name and item["states"] for item in record["versions"]):
             default_remedy = (
                 f"If another version subscribes, route the events to it with `meshq route set {service}`. "
                 f"{default_remedy}"
@@ -140,20 +142,20 @@ def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: O
         return MeshProblem(
             problem_name,
             WARNING if remedy is default_remedy else CRITICAL,
-            f"{_format_waiting(count, 'event')} for the subscription {subscription[1]} of "
-            f"{_format_topic(name) if versions else service}, which no instance "
+            f"{_format_waiting(message_count, 'event')} for the subscription {subscription[1]} of "
+            f"{_format_topic(topic_name) if versions else service}, which no instance "
             f"{'uses' if remedy is default_remedy else 'can consume now'}.",
             detail,
             remedy,
-            topic=name,
+            topic=topic_name,
         )
     return MeshProblem(
         problem_name,
         CRITICAL,
-        f"{_format_waiting(count, 'message')} for {_format_topic(name)}, which has no consumer.",
+        f"{_format_waiting(message_count, 'message')} for {_format_topic(topic_name)}, which has no consumer.",
         detail,
-        _choose_remedy(versions, f"Start an instance of {service} {parse_topic(name)[1]}.x."),
-        topic=name,
+        _choose_remedy(versions, f"Start an instance of {service} {parse_topic(topic_name)[1]}.x."),
+        topic=topic_name,
     )
 
 
@@ -163,9 +165,9 @@ def _describe_not_ready(versions: Iterable[Mapping[str, Any]]) -> str:
     return _as_sentence(f"Not ready: {'; '.join(reasons)}") if reasons else ""
 
 
-def _choose_remedy(versions: Iterable[Mapping[str, Any]], default: str) -> str:
+def _choose_remedy(versions: Iterable[Mapping[str, Any]], default_remedy: str) -> str:
     states = {state for version in versions for state in version["states"]}
-    return next((remedy for state, remedy in _REMEDIES.items() if state in states), default)
+    return next((remedy for state, remedy in _REMEDIES.items() if state in states), default_remedy)
 
 
 _REMEDIES = {
@@ -177,23 +179,23 @@ _REMEDIES = {
 """The suggested action for each state of a not-ready instance. If several states apply, the first is used."""
 
 
-def _dead_letter_problem(name: str, count: int) -> MeshProblem:
-    if name == LOST_QUEUE:
+def _dead_letter_problem(topic_name: str, count: int) -> MeshProblem:
+    if topic_name == LOST_QUEUE:
         return MeshProblem(
-            f"dead:{name}",
+            f"dead:{topic_name}",
             WARNING,
             f"{pluralize(count, 'message')} could not be routed.",
             "A queue was deleted while messages were in transit to it.",
             "Inspect their intended destination, then replay them to another address, or drop them.",
-            topic=name,
+            topic=topic_name,
         )
     return MeshProblem(
-        f"dead:{name}",
+        f"dead:{topic_name}",
         WARNING,
-        f"{_format_topic(name)} has {pluralize(count, 'dead letter')}.",
+        f"{_format_topic(topic_name)} has {pluralize(count, 'dead letter')}.",
         "Each one ran out of attempts or was rejected by the app.",
-        f"Inspect the app's responses (`meshq dead show {name}`), fix the cause, and replay them.",
-        topic=name,
+        f"Inspect the app's responses (`meshq dead show {topic_name}`), fix the cause, and replay them.",
+        topic=topic_name,
     )
 
 
@@ -206,8 +208,8 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
         yield from _find_slow_version(name, service)
 
 
-def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    label = f"{name} {version['version']}"
+def _find_version_problems(service_name: str, version: Mapping[str, Any]) -> Iterator[MeshProblem]:
+    label = f"{service_name} {version['version']}"
     states = {state: count for state, count in version["states"].items() if state not in ("suspect", "down")}
     blocking_state = next((state for state in _REMEDIES if state in states), "")
     if version["topic"] and blocking_state not in ("", "draining") and "ready" not in states:
@@ -221,15 +223,24 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
             summary,
             detail,
             _REMEDIES[blocking_state],
-            name,
+            service_name,
             version["topic"],
             grace_seconds,
         )
-    elif unhealthy := states.get("unhealthy"):
-        summary = f"{pluralize(unhealthy, 'instance')} of {label} {'is' if unhealthy == 1 else 'are'} unhealthy."
+    elif unhealthy_count := states.get("unhealthy"):
+        summary = (
+            f"{pluralize(unhealthy_count, 'instance')} of {label} {'is' if unhealthy_count == 1 else 'are'} unhealthy."
+        )
         remedy = _REMEDIES["unhealthy"]
         yield MeshProblem(
-            f"unhealthy:{label}", WARNING, summary, _describe_not_ready([version]), remedy, name, version["topic"], 5.0
+            f"unhealthy:{label}",
+            WARNING,
+            summary,
+            _describe_not_ready([version]),
+            remedy,
+            service_name,
+            version["topic"],
+            5.0,
         )
     failure_ratio = _ratio(version["failedRate"], version["rate"])
     if failure_ratio >= WARNING_FAILURE_RATIO:
@@ -239,7 +250,7 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
             CRITICAL if failure_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
             f"{label} is failing {_format_percent(failure_ratio)} of its messages.",
             f"{last_failure}Durable calls are retried, and dead-lettered once every attempt has failed.",
-            f"Run `meshq tap {name} --status 5xx --payload` to see the failing requests, and check the app's log.",
+            f"Run `meshq tap {service_name} --status 5xx --payload` to see the failing requests, and check the app's log.",
             topic=version["topic"],
         )
 
@@ -255,14 +266,14 @@ def _find_reported_errors(name: str, service: Mapping[str, Any]) -> Iterator[Mes
 
 
 def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    unresponsive = sum(
+    unresponsive_count = sum(
         version["states"].get(state, 0) for version in service["versions"] for state in ("suspect", "down")
     )
-    if unresponsive:
+    if unresponsive_count:
         yield MeshProblem(
             f"heartbeats:{name}",
             WARNING,
-            f"{pluralize(unresponsive, 'instance')} of {name} stopped sending heartbeats.",
+            f"{pluralize(unresponsive_count, 'instance')} of {name} stopped sending heartbeats.",
             "The registry has received no heartbeat for more than 15 s.",
             "If you stopped the instance, its entry expires after 10 min. Otherwise check its log and its node.",
             service=name,
@@ -271,23 +282,26 @@ def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[M
 
 def _find_slow_version(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
     """Yield a problem if the service's slowest version is much slower than its fastest."""
-    measured = [version for version in service["versions"] if version["seconds"] and version["rate"]]
-    if len(measured) < 2:
+    measured_versions = [version for version in service["versions"] if version["seconds"] and version["rate"]]
+    if len(measured_versions) < 2:
         return
-    slowest, fastest = max(measured, key=lambda v: v["seconds"]), min(measured, key=lambda v: v["seconds"])
+    slowest_version, fastest_version = (
+        max(measured_versions, key=lambda v: v["seconds"]),
+        min(measured_versions, key=lambda v: v["seconds"]),
+    )
     if (
-        slowest["seconds"] >= SLOW_VERSION_MIN_SECONDS
-        and slowest["seconds"] >= SLOW_VERSION_FACTOR * fastest["seconds"]
+        slowest_version["seconds"] >= SLOW_VERSION_MIN_SECONDS
+        and slowest_version["seconds"] >= SLOW_VERSION_FACTOR * fastest_version["seconds"]
     ):
         yield MeshProblem(
             f"slow:{name}",
             WARNING,
-            f"{name} {slowest['version']} is much slower than {fastest['version']}.",
-            f"A message takes {_format_duration(slowest['seconds'])}, "
-            f"compared with {_format_duration(fastest['seconds'])} on {fastest['version']}.",
+            f"{name} {slowest_version['version']} is much slower than {fastest_version['version']}.",
+            f"A message takes {_format_duration(slowest_version['seconds'])}, "
+            f"compared with {_format_duration(fastest_version['seconds'])} on {fastest_version['version']}.",
             f"Investigate the app, or send fewer calls to it: `meshq route set {name} --weight …`.",
             service=name,
-            topic=slowest["topic"],
+            topic=slowest_version["topic"],
         )
 
 

@@ -32,17 +32,17 @@ class _ReportWindow(NamedTuple):
     last: InstanceReport
 
     @property
-    def seconds(self) -> float:
+    def duration_seconds(self) -> float:
         return (self.last.at_ms - self.first.at_ms) / 1000
 
-    def per_second(self, before: object, after: object, *counters: str) -> list[float | None]:
-        """Return the per-second rate of each named counter, from its values in `before` and `after`.
+    def compute_rates(self, earlier_stats: object, later_stats: object, *counters: str) -> list[float | None]:
+        """Return the per-second rate of each named counter, from its values in `earlier_stats` and `later_stats`.
 
         All rates are None if the window has only one report, or if a counter decreased because the process restarted.
         """
-        deltas = [getattr(after, counter) - getattr(before, counter) for counter in counters]
-        is_valid = self.seconds > 0 and min(deltas) >= 0
-        return [delta / self.seconds if is_valid else None for delta in deltas]
+        deltas = [getattr(later_stats, counter) - getattr(earlier_stats, counter) for counter in counters]
+        is_valid = self.duration_seconds > 0 and min(deltas) >= 0
+        return [delta / self.duration_seconds if is_valid else None for delta in deltas]
 
 
 class CallRates(NamedTuple):
@@ -63,7 +63,7 @@ class Throughput(NamedTuple):
     """Messages per second."""
     failed_rate: float | None = None
     """Messages per second that were retried or dead-lettered, got no response, or got a status of 500 or above."""
-    busy: float | None = None
+    busy_seconds_per_second: float | None = None
     """The processing time in seconds per elapsed second, summed over all instances (the mean concurrency)."""
     failures: frozenset[str] = frozenset()
     """The latest failure (`InboundStats.last_failure`) of each instance that had failures in the window."""
@@ -71,7 +71,9 @@ class Throughput(NamedTuple):
     @property
     def mean_seconds(self) -> float | None:
         """The mean service time per message, or None if it is unknown."""
-        return self.busy / self.rate if self.busy is not None and self.rate else None
+        return (
+            self.busy_seconds_per_second / self.rate if self.busy_seconds_per_second is not None and self.rate else None
+        )
 
 
 class RateTracker:
@@ -81,9 +83,9 @@ class RateTracker:
         self._windows: dict[tuple[str, str], _ReportWindow] = {}
 
     def on_reports(self, reports: Iterable[InstanceReport]) -> None:
-        previous, self._windows = self._windows, {}
+        previous_windows, self._windows = self._windows, {}
         for report in reports:
-            window = previous.get((report.service, report.instance))
+            window = previous_windows.get((report.service, report.instance))
             self._windows[report.service, report.instance] = (
                 _ReportWindow(report, report, report) if window is None else _advance_window(window, report)
             )
@@ -92,14 +94,14 @@ class RateTracker:
         """Return the call statistics, keyed by calling service and topic."""
         rates: dict[tuple[str, str], CallRates] = {}
         for window in self._windows.values():
-            for topic, latest in window.last.report.outbound.items():
-                before = window.first.report.outbound.get(topic, OutboundStats())
-                sent, timed_out = window.per_second(before, latest, "sent", "expired")
-                total = rates.get((window.last.service, topic), CallRates())
+            for topic, latest_stats in window.last.report.outbound_stats.items():
+                earlier_stats = window.first.report.outbound_stats.get(topic, OutboundStats())
+                sent_rate, timeout_rate = window.compute_rates(earlier_stats, latest_stats, "sent", "expired")
+                total_rates = rates.get((window.last.service, topic), CallRates())
                 rates[window.last.service, topic] = CallRates(
-                    _add_optional(total.rate, sent),
-                    _add_optional(total.timeout_rate, timed_out),
-                    total.in_flight + latest.pending,
+                    _add_optional(total_rates.rate, sent_rate),
+                    _add_optional(total_rates.timeout_rate, timeout_rate),
+                    total_rates.in_flight + latest_stats.pending_calls,
                 )
         return rates
 
@@ -111,19 +113,23 @@ class RateTracker:
             if window is None:
                 continue
             # An instance reports a topic only after its first message of that topic.
-            served = {names.topic_name(instance.service, major): InboundStats() for major in instance.majors}
+            empty_stats_by_topic = {
+                names.topic_name(instance.service, major): InboundStats() for major in instance.majors
+            }
             version = str(instance.version)
-            for topic, latest in {**served, **window.last.report.inbound}.items():
-                before = window.first.report.inbound.get(topic, InboundStats())
-                handled, failed, errors, busy = window.per_second(before, latest, "handled", "failed", "errors", "busy")
-                failed = _add_optional(failed, errors)
-                total = throughputs.get((topic, version), Throughput())
-                failures = {latest.last_failure} if failed and latest.last_failure else set()
+            for topic, latest_stats in {**empty_stats_by_topic, **window.last.report.inbound_stats}.items():
+                earlier_stats = window.first.report.inbound_stats.get(topic, InboundStats())
+                handled_rate, failed_rate, error_rate, busy_seconds_per_second = window.compute_rates(
+                    earlier_stats, latest_stats, "handled", "failed", "errors", "busy_seconds"
+                )
+                failed_rate = _add_optional(failed_rate, error_rate)
+                total_throughput = throughputs.get((topic, version), Throughput())
+                failures = {latest_stats.last_failure} if failed_rate and latest_stats.last_failure else set()
                 throughputs[topic, version] = Throughput(
-                    _add_optional(total.rate, handled),
-                    _add_optional(total.failed_rate, failed),
-                    _add_optional(total.busy, busy),
-                    total.failures | failures,
+                    _add_optional(total_throughput.rate, handled_rate),
+                    _add_optional(total_throughput.failed_rate, failed_rate),
+                    _add_optional(total_throughput.busy_seconds_per_second, busy_seconds_per_second),
+                    total_throughput.failures | failures,
                 )
         return throughputs
 
@@ -132,17 +138,17 @@ class RateTracker:
         reasons_by_version: defaultdict[str, set[str]] = defaultdict(set)
         for instance in service.instances:
             window = self._windows.get((instance.service, instance.id)) if instance.state in NOT_READY_STATES else None
-            if window is not None and window.last.report.unready is not None:
-                reasons_by_version[str(instance.version)].add(window.last.report.unready.reason_line)
+            if window is not None and window.last.report.not_ready_status is not None:
+                reasons_by_version[str(instance.version)].add(window.last.report.not_ready_status.reason_line)
         return {version: sorted(reasons)[:MAX_ERRORS_PER_VERSION] for version, reasons in reasons_by_version.items()}
 
 
-def _advance_window(window: _ReportWindow, latest: InstanceReport) -> _ReportWindow:
-    if latest.at_ms == window.last.at_ms:
+def _advance_window(window: _ReportWindow, latest_report: InstanceReport) -> _ReportWindow:
+    if latest_report.at_ms == window.last.at_ms:
         return window
-    if latest.at_ms - window.middle.at_ms >= HALF_WINDOW_MS:
-        return _ReportWindow(window.middle, latest, latest)
-    return window._replace(last=latest)
+    if latest_report.at_ms - window.middle.at_ms >= HALF_WINDOW_MS:
+        return _ReportWindow(window.middle, latest_report, latest_report)
+    return window._replace(last=latest_report)
 
 
 def _add_optional(a: float | None, b: float | None) -> float | None:

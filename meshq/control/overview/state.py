@@ -25,44 +25,46 @@ _BACKLOG_QUEUE_KINDS = (*WORK_QUEUE_KINDS, "results", "log")
 
 
 def build_overview(
-    mesh: dict[str, Any],
+    mesh_info: dict[str, Any],
     snapshot: Snapshot,
     queue_rows: Iterable[dict[str, Any]],
-    rates: RateTracker,
+    rate_tracker: RateTracker,
     callers: Iterable[str],
 ) -> Overview:
     """Build the overview, except for its `problems`.
 
     Args:
-        mesh: The mesh's name and the status of its broker and registry.
+        mesh_info: The mesh's name and the status of its broker and registry.
         snapshot: The registry snapshot.
         queue_rows: The JSON rows of `meshq queues`.
         rates: The aggregated load reports.
         callers: Every known caller, as `caller>topic`.
     """
-    throughputs = rates.get_throughputs(snapshot)
+    throughputs = rate_tracker.get_throughputs(snapshot)
     return {
-        "mesh": {"mesh": mesh},
+        "mesh": {"mesh": mesh_info},
         "services": {
-            name: _service_record(record, snapshot.policies.get(name), throughputs, rates.get_not_ready_reasons(record))
+            name: _service_record(
+                record, snapshot.policies.get(name), throughputs, rate_tracker.get_not_ready_reasons(record)
+            )
             for name, record in snapshot.services.items()
         },
         "topics": build_topic_records(snapshot, queue_rows),
-        "calls": build_call_records(rates.get_call_rates(), callers),
+        "calls": build_call_records(rate_tracker.get_call_rates(), callers),
     }
 
 
-def diff_overviews(before: Overview, after: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:
+def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:
     """Return the new and changed records by kind and name, with None for each removed record."""
     changes: dict[str, dict[str, dict[str, Any] | None]] = {}
-    for kind, records in after.items():
-        previous = before.get(kind, {})
-        changed: dict[str, dict[str, Any] | None] = {
-            name: record for name, record in records.items() if previous.get(name) != record
+    for kind, records in new_overview.items():
+        old_records = old_overview.get(kind, {})
+        changed_records: dict[str, dict[str, Any] | None] = {
+            name: record for name, record in records.items() if old_records.get(name) != record
         }
-        changed.update(dict.fromkeys(previous.keys() - records.keys()))
-        if changed:
-            changes[kind] = changed
+        changed_records.update(dict.fromkeys(old_records.keys() - records.keys()))
+        if changed_records:
+            changes[kind] = changed_records
     return changes
 
 
@@ -72,8 +74,8 @@ def _service_record(
     throughputs: Mapping[tuple[str, str], Throughput],
     not_ready_reasons: Mapping[str, list[str]],
 ) -> dict[str, Any]:
-    view = views.service_as_json(service, policy)
-    for version in view["versions"]:
+    service_json = views.service_as_json(service, policy)
+    for version in service_json["versions"]:
         throughput = throughputs.get((version["topic"] or "", version["version"]), Throughput())
         version["rate"] = round_finite(throughput.rate, 2)
         version["failedRate"] = round_finite(throughput.failed_rate, 2)
@@ -82,13 +84,13 @@ def _service_record(
             version["failures"] = sorted(throughput.failures)[:MAX_ERRORS_PER_VERSION]
         if version["version"] in not_ready_reasons:
             version["notReadyReasons"] = not_ready_reasons[version["version"]]
-    if reported := sorted(
+    if reported_errors := sorted(
         {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     ):
-        view["errors"] = reported
+        service_json["errors"] = reported_errors
     if policy is not None and policy.weights:
-        view["weights"] = {str(major): weight for major, weight in policy.weights.items()}
-    return view
+        service_json["weights"] = {str(major): weight for major, weight in policy.weights.items()}
+    return service_json
 
 
 def build_topic_records(snapshot: Snapshot, rows: Iterable[dict[str, Any]]) -> Records:
@@ -133,8 +135,8 @@ def _sum_if_all_known(rows: Sequence[dict[str, Any]], field: str) -> int | None:
 def _count_dead_letters(rows: Sequence[dict[str, Any]]) -> int | None:
     """Count the dead letters, including those in flight because an operator is reading them."""
     dead_letter_queues = [row for row in rows if row["kind"] in ("dead", "lost")]
-    ready = _sum_if_all_known(dead_letter_queues, "ready")
-    return None if ready is None else ready + sum(row["inFlight"] or 0 for row in dead_letter_queues)
+    ready_count = _sum_if_all_known(dead_letter_queues, "ready")
+    return None if ready_count is None else ready_count + sum(row["inFlight"] or 0 for row in dead_letter_queues)
 
 
 def _sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:

@@ -98,12 +98,17 @@ def user_definition(name: str, password: str, *tags: str) -> dict[str, Any]:
     The password salt is derived from the password, so that the output is reproducible.
     """
     salt = sha256(f"meshq salt\0{password}".encode()).digest()[:4]
-    hashed = b64encode(salt + sha256(salt + password.encode()).digest()).decode()
+    password_hash = b64encode(salt + sha256(salt + password.encode()).digest()).decode()
     algorithm = "rabbit_password_hashing_sha256"
-    return {"name": name, "password_hash": hashed, "hashing_algorithm": algorithm, "tags": [MESHQ_USER_TAG, *tags]}
+    return {
+        "name": name,
+        "password_hash": password_hash,
+        "hashing_algorithm": algorithm,
+        "tags": [MESHQ_USER_TAG, *tags],
+    }
 
 
-class Difference(NamedTuple):
+class DefinitionChange(NamedTuple):
     """One change needed to bring the broker to the desired state."""
 
     change: Literal["add", "change", "remove"]
@@ -113,24 +118,26 @@ class Difference(NamedTuple):
     """The desired definition of the object. For a removal, this is the existing definition instead."""
 
 
-def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Difference]:
+def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[DefinitionChange]:
     """Yield the changes that turn the broker's whole state, `actual`, into `desired`.
 
     The only removals reported are obsolete permissions of meshq's own users in the desired virtual host.
     """
     (vhost,) = (entry["name"] for entry in desired["vhosts"])
-    for kind, identity in IDENTITY_KEYS.items():
-        unmatched = {tuple(item.get(name) for name in identity): item for item in actual.get(kind, ())}
+    for kind, identity_keys in IDENTITY_KEYS.items():
+        unmatched_items = {tuple(item.get(name) for name in identity_keys): item for item in actual.get(kind, ())}
         for item in desired[kind]:
-            existing = unmatched.pop(tuple(item[name] for name in identity), None)
-            if existing is None:
-                yield Difference("add", kind, item)
-            elif not _is_up_to_date(item, existing):
-                yield Difference("change", kind, item)
+            existing_item = unmatched_items.pop(tuple(item[name] for name in identity_keys), None)
+            if existing_item is None:
+                yield DefinitionChange("add", kind, item)
+            elif not _is_up_to_date(item, existing_item):
+                yield DefinitionChange("change", kind, item)
         if kind == "permissions":  # removing these is enough: topic permissions alone allow nothing
             managed_users = {entry["name"] for entry in actual.get("users", ()) if MESHQ_USER_TAG in _get_tags(entry)}
-            obsolete = (item for item in unmatched.values() if item["vhost"] == vhost and item["user"] in managed_users)
-            yield from (Difference("remove", kind, item) for item in obsolete)
+            obsolete_permissions = (
+                item for item in unmatched_items.values() if item["vhost"] == vhost and item["user"] in managed_users
+            )
+            yield from (DefinitionChange("remove", kind, item) for item in obsolete_permissions)
 
 
 def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:

@@ -38,14 +38,14 @@ from meshq.core.protocol.topology import (
 )
 from meshq.core.subscriptions.model import ExternalSource
 
-MATCH_NOTHING = "(?!)"
+MATCH_NOTHING_REGEX = "(?!)"
 """A regular expression that matches nothing, not even an empty routing key."""
 
-_SERVICE = "[a-z][a-z0-9-]*"
-_LABEL = "[a-z0-9-]+"
-_MAJOR = "v[0-9]+"
-_WORK_SUFFIX = r"(work|key\.[0-9]+)"
-_REPLY_SUFFIX = rf"({_LABEL}\.{_LABEL}|results)"
+_SERVICE_REGEX = "[a-z][a-z0-9-]*"
+_LABEL_REGEX = "[a-z0-9-]+"
+_MAJOR_VERSION_REGEX = "v[0-9]+"
+_DURABLE_KEY_SUFFIX_REGEX = r"(work|key\.[0-9]+)"
+_REPLY_KEY_SUFFIX_REGEX = rf"({_LABEL_REGEX}\.{_LABEL_REGEX}|results)"
 
 
 class TopicPermissions(NamedTuple):
@@ -79,7 +79,7 @@ def build_permissions(
     called_by: Sequence[str] | None = None,
     may_publish: Sequence[str] | None = None,
     may_subscribe: Sequence[str] | None = None,
-    logs: Sequence[str] = (),
+    logged_events: Sequence[str] = (),
     external_sources: Sequence[ExternalSource] = (),
     external_destinations: Sequence[ExternalSource] = (),
     replies_externally: bool = False,
@@ -94,7 +94,7 @@ def build_permissions(
         may_publish: Event names or patterns (`payments.*`, `payments.#`) that it may publish. None allows all.
         may_subscribe: Event names or patterns that it may subscribe to, and whose event logs it may read. A
             subscription must not be wider than its pattern here. None allows all.
-        logs: Events whose event log it maintains (MESHQ_LOG_EVENTS).
+        logged_events: Events whose event log it maintains (MESHQ_LOG_EVENTS).
         external_sources: Queues, exchanges and streams of external AMQP clients that it may subscribe to.
         external_destinations: External exchanges, each with a routing key pattern, and external queues that it may
             publish to. RabbitMQ cannot restrict publishing to particular queues, so listing one queue allows all.
@@ -105,48 +105,68 @@ def build_permissions(
         InvalidNameError: A service name or event pattern is invalid.
     """
     service_name = validate_service_name(service)
-    callees, callers = _services_regex(service_name, may_call), _services_regex(service_name, called_by)
-    published = _events_regex(may_publish, _LABEL, _LABEL)
-    subscribed = _events_regex(may_subscribe, r"([a-z0-9-]+|\*)", "[a-z0-9*#-]+")
-    logged = _events_regex(logs, _LABEL, _LABEL)
-    bound = f"({subscribed}|{logged})" if logs else subscribed
+    callee_regex, caller_regex = _services_regex(service_name, may_call), _services_regex(service_name, called_by)
+    publish_regex = _events_regex(may_publish, _LABEL_REGEX, _LABEL_REGEX)
+    subscribe_regex = _events_regex(may_subscribe, r"([a-z0-9-]+|\*)", "[a-z0-9*#-]+")
+    logged_event_regex = _events_regex(logged_events, _LABEL_REGEX, _LABEL_REGEX)
+    bind_regex = f"({subscribe_regex}|{logged_event_regex})" if logged_events else subscribe_regex
 
-    own_queue = rf"meshq\.{service_name}\."
-    log = rf"meshq\.log\.{logged}\.{_MAJOR}$" if logs else ""
-    read_log = rf"meshq\.log\.{_events_regex(may_subscribe, _LABEL, _LABEL)}\.{_MAJOR}$"
-    exchanges = r"meshq\.(calls|events|replies|dead|{})$"
-    bits = rf"([01]\.){{{DELAY_LEVELS}}}"
-    stars = rf"(\*\.){{{DELAY_LEVELS}}}"
-    external_reads = _escape_names(
-        external.queue or external.exchange or external.stream for external in external_sources
+    own_queue_regex = rf"meshq\.{service_name}\."
+    event_log_regex = rf"meshq\.log\.{logged_event_regex}\.{_MAJOR_VERSION_REGEX}$" if logged_events else ""
+    readable_log_regex = (
+        rf"meshq\.log\.{_events_regex(may_subscribe, _LABEL_REGEX, _LABEL_REGEX)}\.{_MAJOR_VERSION_REGEX}$"
     )
-    external_writes = _escape_names(external.exchange or "amq.default" for external in external_destinations)
-    dead_letter_key = rf"^meshq\.{service_name}\.{_MAJOR}\.dead$"
+    exchange_regex_template = r"meshq\.(calls|events|replies|dead|{})$"
+    delay_bits_regex = rf"([01]\.){{{DELAY_LEVELS}}}"
+    delay_wildcards_regex = rf"(\*\.){{{DELAY_LEVELS}}}"
+    external_read_regexes = _escape_names(
+        resource.queue or resource.exchange or resource.stream for resource in external_sources
+    )
+    external_write_regexes = _escape_names(resource.exchange or "amq.default" for resource in external_destinations)
+    dead_letter_key_regex = rf"^meshq\.{service_name}\.{_MAJOR_VERSION_REGEX}\.dead$"
     return UserPermissions(
         service_name,
-        _match_prefix(own_queue, log),
-        _match_prefix(
-            own_queue, log, exchanges.format("delay"), r"amq\.default$" if replies_externally else "", *external_writes
+        _prefix_match_regex(own_queue_regex, event_log_regex),
+        _prefix_match_regex(
+            own_queue_regex,
+            event_log_regex,
+            exchange_regex_template.format("delay"),
+            r"amq\.default$" if replies_externally else "",
+            *external_write_regexes,
         ),
-        _match_prefix(own_queue, log, read_log, exchanges.format("return"), *external_reads),
+        _prefix_match_regex(
+            own_queue_regex,
+            event_log_regex,
+            readable_log_regex,
+            exchange_regex_template.format("return"),
+            *external_read_regexes,
+        ),
         (
             TopicPermissions(
                 CALLS_EXCHANGE,
-                rf"^{callees}\.{_MAJOR}\.(call|{_WORK_SUFFIX})$",
-                rf"^{service_name}\.{_MAJOR}\.(call|{_WORK_SUFFIX})$",
+                rf"^{callee_regex}\.{_MAJOR_VERSION_REGEX}\.(call|{_DURABLE_KEY_SUFFIX_REGEX})$",
+                rf"^{service_name}\.{_MAJOR_VERSION_REGEX}\.(call|{_DURABLE_KEY_SUFFIX_REGEX})$",
             ),
             TopicPermissions(
-                EVENTS_EXCHANGE, rf"^{published}\.{_MAJOR}\.[0-9]+$", rf"^{bound}\.{_MAJOR}\.(\*|[0-9]+)$"
+                EVENTS_EXCHANGE,
+                rf"^{publish_regex}\.{_MAJOR_VERSION_REGEX}\.[0-9]+$",
+                rf"^{bind_regex}\.{_MAJOR_VERSION_REGEX}\.(\*|[0-9]+)$",
             ),
-            TopicPermissions(REPLIES_EXCHANGE, rf"^{callers}\.{_REPLY_SUFFIX}$", rf"^{service_name}\.{_REPLY_SUFFIX}$"),
-            TopicPermissions(DEAD_LETTER_EXCHANGE, dead_letter_key, dead_letter_key),
+            TopicPermissions(
+                REPLIES_EXCHANGE,
+                rf"^{caller_regex}\.{_REPLY_KEY_SUFFIX_REGEX}$",
+                rf"^{service_name}\.{_REPLY_KEY_SUFFIX_REGEX}$",
+            ),
+            TopicPermissions(DEAD_LETTER_EXCHANGE, dead_letter_key_regex, dead_letter_key_regex),
             TopicPermissions(
                 DELAY_EXCHANGE,
-                rf"^{bits}({own_queue}.+|meshq\.{callees}\.{_MAJOR}\.{_WORK_SUFFIX}|event\.{published}\.{_MAJOR}\.[0-9]+)$",
-                MATCH_NOTHING,
+                rf"^{delay_bits_regex}({own_queue_regex}.+|meshq\.{callee_regex}\.{_MAJOR_VERSION_REGEX}\.{_DURABLE_KEY_SUFFIX_REGEX}|event\.{publish_regex}\.{_MAJOR_VERSION_REGEX}\.[0-9]+)$",
+                MATCH_NOTHING_REGEX,
             ),
             TopicPermissions(
-                RETURN_EXCHANGE, MATCH_NOTHING, rf"^{stars}({own_queue}.+|event\.{bound}\.{_MAJOR}\.(\*|[0-9]+))$"
+                RETURN_EXCHANGE,
+                MATCH_NOTHING_REGEX,
+                rf"^{delay_wildcards_regex}({own_queue_regex}.+|event\.{bind_regex}\.{_MAJOR_VERSION_REGEX}\.(\*|[0-9]+))$",
             ),
             *_external_topic_permissions(external_sources, external_destinations),
         ),
@@ -161,33 +181,33 @@ def _external_topic_permissions(
     Read permission on a queue also allows binding to an exchange of the same name, so each queue gets an entry that
     denies all bindings.
     """
-    names = [external.queue or external.exchange or external.stream for external in sources]
-    names += [external.exchange for external in destinations if external.exchange]
+    names = [resource.queue or resource.exchange or resource.stream for resource in sources]
+    names += [resource.exchange for resource in destinations if resource.exchange]
     for name in dict.fromkeys(names):
-        published = [
-            _labels_regex(external.key.split("."), "[^.]*", "[^.]*")
-            for external in destinations
-            if external.exchange == name
+        publish_regexes = [
+            _labels_regex(resource.key.split("."), "[^.]*", "[^.]*")
+            for resource in destinations
+            if resource.exchange == name
         ]
-        bound = [re.escape(external.key) for external in sources if external.exchange == name]
-        yield TopicPermissions(name, _match_whole(published), _match_whole(bound))
+        bind_regexes = [re.escape(resource.key) for resource in sources if resource.exchange == name]
+        yield TopicPermissions(name, _whole_match_regex(publish_regexes), _whole_match_regex(bind_regexes))
 
 
-def _match_whole(expressions: Sequence[str]) -> str:
-    return f"^({'|'.join(expressions)})$" if expressions else MATCH_NOTHING
+def _whole_match_regex(expressions: Sequence[str]) -> str:
+    return f"^({'|'.join(expressions)})$" if expressions else MATCH_NOTHING_REGEX
 
 
 def _escape_names(names: Iterable[str]) -> list[str]:
     return [f"{re.escape(name)}$" for name in dict.fromkeys(names)]
 
 
-def _match_prefix(*expressions: str) -> str:
+def _prefix_match_regex(*expressions: str) -> str:
     return f"^({'|'.join(filter(None, expressions))})"
 
 
 def _services_regex(own_service: str, names: Sequence[str] | None) -> str:
     if names is None:
-        return _SERVICE
+        return _SERVICE_REGEX
     return f"({'|'.join(sorted({own_service, *map(validate_service_name, names)}))})"
 
 
@@ -204,7 +224,7 @@ def _events_regex(patterns: Sequence[str] | None, star_regex: str, hash_regex: s
     return (
         f"({'|'.join(_event_regex(pattern, star_regex, hash_regex) for pattern in sorted(set(patterns)))})"
         if patterns
-        else MATCH_NOTHING
+        else MATCH_NOTHING_REGEX
     )
 
 
@@ -273,21 +293,21 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
     Raises:
         InvalidNameError: The service name is invalid.
     """
-    service_name, store = validate_service_name(service), f"~meshq:{mesh}"
+    service_name, store_key_prefix = validate_service_name(service), f"~meshq:{mesh}"
     return _acl_rules(
         cluster,
         f"~mq:{{{mesh}:{service_name}}}:*",
         f"%R~mq:{{{mesh}:*",  # the instances and policies of all services
         f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
         f"({' '.join(f'+{command}' for command in SHARED_KEY_COMMANDS)} ~mq:{{{mesh}}}:*)",
-        *(f"{store}:{kind}:{{{service_name}}}:*" for kind in ("once", "req", "result", "spent")),
-        f"{store}:claim:*",  # of all services, to cancel calls; the key contains the call id
-        f"{store}:{{room}}:*",  # storage quota usage
+        *(f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("once", "req", "result", "spent")),
+        f"{store_key_prefix}:claim:*",  # of all services, to cancel calls; the key contains the call id
+        f"{store_key_prefix}:{{room}}:*",  # storage quota usage
         *(
-            f"{store}:{kind}:meshq.{service_name}.*"
+            f"{store_key_prefix}:{kind}:meshq.{service_name}.*"
             for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay")
         ),
-        f"{store}:offset:{{attempts:meshq.{service_name}.*",
+        f"{store_key_prefix}:offset:{{attempts:meshq.{service_name}.*",
     )
 
 

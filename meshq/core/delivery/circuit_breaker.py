@@ -38,22 +38,22 @@ class CircuitBreaker:
 
     def __init__(self) -> None:
         self.state = CircuitState.CLOSED
-        self._failures = 0
+        self._consecutive_failures = 0
         self._open_seconds = INITIAL_OPEN_SECONDS
 
     def record_success(self) -> bool:
         """Reset the failure count, and return whether this closed the circuit."""
-        if not self._failures:
+        if not self._consecutive_failures:
             return False
-        self._failures, self._open_seconds = 0, INITIAL_OPEN_SECONDS
-        closed, self.state = self.state is not CircuitState.CLOSED, CircuitState.CLOSED
-        return closed
+        self._consecutive_failures, self._open_seconds = 0, INITIAL_OPEN_SECONDS
+        did_close, self.state = self.state is not CircuitState.CLOSED, CircuitState.CLOSED
+        return did_close
 
     def record_failure(self) -> float | None:
         """Count a failure. If it opens the circuit, return how many seconds to stay open; otherwise return None."""
-        self._failures += 1
+        self._consecutive_failures += 1
         if self.state is CircuitState.OPEN or (
-            self.state is CircuitState.CLOSED and self._failures < BREAKER_FAILURE_THRESHOLD
+            self.state is CircuitState.CLOSED and self._consecutive_failures < BREAKER_FAILURE_THRESHOLD
         ):
             return None
         self.state = CircuitState.OPEN

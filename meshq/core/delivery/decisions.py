@@ -1,6 +1,6 @@
 """Decides what happens to a message before and after each attempt to deliver it to the app.
 
-`decide_before_call` and `decide_after_call` handle request-reply calls. `decide_before_work` and `decide_after_work`
+`decide_before_call` and `decide_after_call` handle request-reply calls. `decide_before_durable` and `decide_after_durable`
 handle durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
 or the copy before it acknowledges the original. docs/architecture.md describes the whole path of a call.
 
@@ -18,7 +18,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure, get_header
 from meshq.core.names import Version
 from meshq.core.protocol import dead_letters
-from meshq.core.protocol.message import MAX_EXCERPT_BYTES, Request, is_valid_retry_state
+from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_retry_state
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Selector
@@ -70,7 +70,7 @@ class RetryAfterDelay(NamedTuple):
     """Decision: republish the message so that it returns to its queue after `delay` seconds."""
 
     request: Request
-    delay: int
+    delay_seconds: int
 
 
 class Requeue(NamedTuple):
@@ -96,7 +96,7 @@ class SendToDeadLetters(NamedTuple):
 
     @property
     def excerpt(self) -> bytes:
-        return b"" if self.response is None else self.response.body[:MAX_EXCERPT_BYTES]
+        return b"" if self.response is None else self.response.body[:MAX_RESPONSE_EXCERPT_BYTES]
 
 
 def is_safe_to_retry(request: Request) -> bool:
@@ -111,7 +111,7 @@ def is_expired(remaining_ms: int | None) -> bool:
     return remaining_ms is not None and remaining_ms <= 0
 
 
-def get_remaining_ms(request: Request, mesh_ms: int, synchronised: bool, local_wait_ms: int) -> int | None:
+def get_remaining_ms(request: Request, mesh_ms: int, is_clock_synchronised: bool, local_wait_ms: int) -> int | None:
     """Return the milliseconds until the request's deadline, or None if it has none.
 
     The result is the time that remained when the request was sent, minus the wait in this instance. (The AMQP
@@ -121,13 +121,13 @@ def get_remaining_ms(request: Request, mesh_ms: int, synchronised: bool, local_w
     Args:
         request: The received request.
         mesh_ms: The current mesh time, in Unix milliseconds.
-        synchronised: Whether `mesh_ms` is comparable with the sender's clock.
+        is_clock_synchronised: Whether `mesh_ms` is comparable with the sender's clock.
         local_wait_ms: How long the request has waited in this instance.
     """
     remaining_ms, deadline_ms = request.remaining_ms, request.deadline_ms
     if remaining_ms is None:
         return None if deadline_ms is None else deadline_ms - mesh_ms
-    if deadline_ms is None or not synchronised:
+    if deadline_ms is None or not is_clock_synchronised:
         return remaining_ms - local_wait_ms
     return min(remaining_ms - local_wait_ms, deadline_ms - mesh_ms)
 
@@ -178,21 +178,21 @@ def decide_after_call(
     """
     if isinstance(outcome, HttpResponse):
         return outcome
-    failure, detail, _, possible_starts = outcome
-    if failure is FailureKind.CONNECTION_REFUSED:
+    failure_kind, detail, _, possible_starts = outcome
+    if failure_kind is FailureKind.CONNECTION_REFUSED:
         return Republish(request, RepublishReason.NOT_READY)
-    if failure is FailureKind.TOO_LARGE:
+    if failure_kind is FailureKind.TOO_LARGE:
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
-    is_safe = is_safe_to_retry(request)
+    is_idempotent = is_safe_to_retry(request)
     crash_count = request.crash_count + possible_starts
-    if is_safe and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
+    if is_idempotent and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
         return Republish(request._replace(attempt=request.attempt + 1, crash_count=crash_count), RepublishReason.RETRY)
-    if failure is FailureKind.TIMEOUT:
-        return Problem(Code.DEADLINE, detail, retryable=is_safe)
-    return Problem(Code.BAD_GATEWAY, detail, retryable=is_safe and crash_count < MAX_CRASHES_PER_CALL)
+    if failure_kind is FailureKind.TIMEOUT:
+        return Problem(Code.DEADLINE, detail, retryable=is_idempotent)
+    return Problem(Code.BAD_GATEWAY, detail, retryable=is_idempotent and crash_count < MAX_CRASHES_PER_CALL)
 
 
-def decide_before_work(
+def decide_before_durable(
     request: Request, selector: Selector | None, version: Version, remaining_ms: int | None
 ) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
     """Decide whether an attempt at a durable message may start. See `decide_before_call` for the arguments."""
@@ -210,10 +210,10 @@ def decide_before_work(
     return START_ATTEMPT
 
 
-def decide_after_work(
+def decide_after_durable(
     request: Request,
     outcome: HttpResponse | RequestFailure,
-    retry: RetryPolicy,
+    retry_policy: RetryPolicy,
     jitter: float,
     now_ms: int,
     shared_failure: bool = False,
@@ -223,33 +223,35 @@ def decide_after_work(
     Args:
         request: The message that was attempted.
         outcome: The app's response, or the reason that there was none.
-        retry: The retry limit and backoff delays.
+        retry_policy: The retry limit and backoff delays.
         jitter: A random number from 0 to 1.
         now_ms: The current Unix time in milliseconds, used if `Retry-After` is a date.
         shared_failure: Whether other in-flight messages failed in the same crash. This message may not be the cause, so
             its first such failure does not count against the retry limit.
     """
     if request.mirrored:
-        retry = retry._replace(attempts=1)
+        retry_policy = retry_policy._replace(attempts=1)
     if isinstance(outcome, HttpResponse):
-        return _decide_after_response(request, outcome, retry, jitter, now_ms)
+        return _decide_after_response(request, outcome, retry_policy, jitter, now_ms)
     if outcome.kind in (FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED):  # CANCELLED: the sidecar is stopping
         return Requeue()
     if outcome.status is not None:  # the response is too large to deliver, but its status is known
-        decision = _decide_after_response(request, HttpResponse(outcome.status, []), retry, jitter, now_ms)
-        too_large = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
-        return Completion(too_large) if isinstance(decision, Completion) else decision
-    if shared_failure and not request.crash_count and retry.attempts > 1:
-        return RetryAfterDelay(request._replace(crash_count=1), _backoff_seconds(request, retry, jitter))
-    if request.attempt >= retry.attempts:
+        decision = _decide_after_response(request, HttpResponse(outcome.status, []), retry_policy, jitter, now_ms)
+        too_large_problem = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
+        return Completion(too_large_problem) if isinstance(decision, Completion) else decision
+    if shared_failure and not request.crash_count and retry_policy.attempts > 1:
+        return RetryAfterDelay(request._replace(crash_count=1), _backoff_seconds(request, retry_policy, jitter))
+    if request.attempt >= retry_policy.attempts:
         return SendToDeadLetters(
             dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt} attempts)"
         )
-    return RetryAfterDelay(request._replace(attempt=request.attempt + 1), _backoff_seconds(request, retry, jitter))
+    return RetryAfterDelay(
+        request._replace(attempt=request.attempt + 1), _backoff_seconds(request, retry_policy, jitter)
+    )
 
 
 def _decide_after_response(
-    request: Request, response: HttpResponse, retry: RetryPolicy, jitter: float, now_ms: int
+    request: Request, response: HttpResponse, retry_policy: RetryPolicy, jitter: float, now_ms: int
 ) -> Completion | RetryAfterDelay | SendToDeadLetters:
     if response.status < 400:
         return Completion(response)
@@ -261,13 +263,13 @@ def _decide_after_response(
         return SendToDeadLetters(
             dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
-    if request.attempt >= retry.attempts:
+    if request.attempt >= retry_policy.attempts:
         detail = f"the app returned {response.status} on the last of {request.attempt} attempts"
         return SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
     retry_after = get_header(response.headers, b"retry-after")
     wait_seconds = None if retry_after is None else _parse_retry_after(retry_after.decode("latin-1"), now_ms)
     delay = (
-        _backoff_seconds(request, retry, jitter)
+        _backoff_seconds(request, retry_policy, jitter)
         if wait_seconds is None
         else min(int(wait_seconds + 0.5), MAX_DELAY_SECONDS)
     )
@@ -287,9 +289,9 @@ MAX_RETRY_AFTER_SECONDS = 24 * 3600
 """The upper bound applied to an app's `Retry-After`."""
 
 
-def _backoff_seconds(request: Request, retry: RetryPolicy, jitter: float) -> int:
+def _backoff_seconds(request: Request, retry_policy: RetryPolicy, jitter: float) -> int:
     """Return the delay before the next attempt."""
-    delay = retry.delays[min(request.attempt, len(retry.delays)) - 1] if retry.delays else 0.0
+    delay = retry_policy.delays[min(request.attempt, len(retry_policy.delays)) - 1] if retry_policy.delays else 0.0
     # Up to 20 % of jitter, so that messages that failed together are not retried together.
     return int(min(delay * (1 + jitter / 5) + 0.5, MAX_DELAY_SECONDS))
 

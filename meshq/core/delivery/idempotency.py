@@ -78,9 +78,9 @@ def is_within_quota(size: int, service_bytes: int, total_bytes: int, max_bytes: 
     return service_bytes + size <= SERVICE_QUOTA_FACTOR * (max_bytes - total_bytes - size)
 
 
-def is_storable(encoded: bytes) -> bool:
+def is_storable(encoded_response: bytes) -> bool:
     """Return whether an encoded response or durable call result is within the size limit for one entry."""
-    return 0 < len(encoded) <= MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES
+    return 0 < len(encoded_response) <= MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES
 
 
 def response_quota(size: int, max_bytes: int) -> int:
@@ -123,7 +123,7 @@ class IdempotencyKey(NamedTuple):
     """A hash of the caller, principal, operation, path and key value, as 32 hex digits."""
     digest: str
     """A hash of the query and body, as 16 hex digits. A duplicate must have the same digest."""
-    per_digest: bool = False
+    is_scoped_by_digest: bool = False
     """Whether requests with the same key but a different query or body count as separate requests.
 
     This is set if the caller forwarded an idempotency key that it had received with another request.
@@ -135,7 +135,7 @@ def should_deduplicate(request: Request) -> bool:
     return request.method not in READ_ONLY_METHODS and get_header(request.headers, b"idempotency-key") is not None
 
 
-def build_key(request: Request, caller: str, topic: str, reader: str = "") -> IdempotencyKey:
+def build_key(request: Request, caller: str, topic: str, subscription_id: str = "") -> IdempotencyKey:
     """Build the key under which a request is deduplicated.
 
     A call is handled once per service, regardless of version. A mirrored request is handled once per major version,
@@ -146,11 +146,11 @@ def build_key(request: Request, caller: str, topic: str, reader: str = "") -> Id
         request: The received request.
         caller: The name of the calling service.
         topic: The topic of the handling service.
-        reader: For an event, the subscription that receives it.
+        subscription_id: For an event, the subscription that receives it.
     """
     service = parse_topic(topic)[0]
     if request.event:
-        operation = f"{service} {reader} {request.replay_ms} {request.event}"
+        operation = f"{service} {subscription_id} {request.replay_ms} {request.event}"
     else:
         operation = f"{topic if request.mirrored else service} {request.method}"
     if request.key_generated:  # a separate scope, so that the flag gives no access to the record of an app's own key
@@ -171,8 +171,8 @@ def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> Idempotenc
 
 def hash_credentials(headers: Headers) -> str:
     """Return a hash of the request's credential headers, as 32 hex digits."""
-    lowered = [(name.lower(), value) for name, value in headers]
-    return _digest(*(part for pair in lowered if pair[0] in _CREDENTIAL_HEADERS for part in pair))
+    lowercase_headers = [(name.lower(), value) for name, value in headers]
+    return _digest(*(part for pair in lowercase_headers if pair[0] in _CREDENTIAL_HEADERS for part in pair))
 
 
 def get_principal(headers: Headers) -> bytes:
@@ -197,14 +197,14 @@ def get_principal(headers: Headers) -> bytes:
 
 
 def _digest(*parts: bytes) -> str:
-    hashed = blake2b(digest_size=_DIGEST_HEX_DIGITS // 2)
+    hasher = blake2b(digest_size=_DIGEST_HEX_DIGITS // 2)
     for part in parts:
-        hashed.update(len(part).to_bytes(8, "big"))
-        hashed.update(part)
-    return hashed.hexdigest()
+        hasher.update(len(part).to_bytes(8, "big"))
+        hasher.update(part)
+    return hasher.hexdigest()
 
 
-def is_success(status: int) -> bool:
+def is_success_status(status: int) -> bool:
     """Return whether the status (2xx or 3xx) marks an idempotency key as completed.
 
     After any other status, a request with the same key is processed again.
@@ -220,13 +220,13 @@ def encode_stored_response(
     return credentials_digest.encode() + encode_response(record)
 
 
-def decode_stored_response(stored: bytes, credentials_digest: str) -> Response | None:
+def decode_stored_response(stored_bytes: bytes, credentials_digest: str) -> Response | None:
     """Decode a stored response, or return None if it was stored for other credentials.
 
     Raises:
         DecodeError: The data is corrupt or has another wire version.
     """
-    message, *extra_records = decode(stored[_DIGEST_HEX_DIGITS:])
+    message, *extra_records = decode(stored_bytes[_DIGEST_HEX_DIGITS:])
     if extra_records or not isinstance(message, Response):
         raise DecodeError("the stored response is corrupt")
-    return message if stored[:_DIGEST_HEX_DIGITS] == credentials_digest.encode() else None
+    return message if stored_bytes[:_DIGEST_HEX_DIGITS] == credentials_digest.encode() else None

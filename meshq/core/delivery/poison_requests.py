@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from meshq.core.protocol.message import Request
 
-BLOCK_THRESHOLD = 2.0
+BLOCK_SCORE_THRESHOLD = 2.0
 """The blame score at which a request is blocked as a poison request.
 
 Each app crash adds 1/n to the score of each of the n requests that were in flight.
@@ -16,14 +16,14 @@ MIN_BLAME_PER_CRASH = 0.25
 INITIAL_BLOCK_SECONDS, MAX_BLOCK_SECONDS = 5.0, 60.0
 SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
 """How long the detector remembers a request after the app last crashed while handling it."""
-MAX_SUSPECTS = 1000
+MAX_SUSPECT_REQUESTS = 1000
 
 
 @dataclass(slots=True)
-class _Suspect:
+class _SuspectRequest:
     crash_count: int = 0
-    blame: float = 0.0
-    responses_at_crash: int = -1
+    blame_score: float = 0.0
+    response_count_at_crash: int = -1
     """The total number of app responses at the time when this request last crashed the app."""
     block_seconds: float = INITIAL_BLOCK_SECONDS
     blocked_until: float = 0.0
@@ -41,33 +41,37 @@ class PoisonRequestDetector:
     """
 
     def __init__(self) -> None:
-        self._suspects: OrderedDict[Hashable, _Suspect] = OrderedDict()
+        self._suspect_requests: OrderedDict[Hashable, _SuspectRequest] = OrderedDict()
         self._response_count = 0
-        self._responses_at_last_crash = -1
+        self._response_count_at_last_crash = -1
         """The total number of app responses at the time of the most recent crash."""
 
     def has_recent_crash(self, now: float) -> bool:
         """Return whether the app crashed within the last `SUSPECT_TTL_SECONDS`."""
-        while self._suspects and next(iter(self._suspects.values())).last_crash_at < now - SUSPECT_TTL_SECONDS:
-            self._suspects.popitem(last=False)
-        return bool(self._suspects)
+        while (
+            self._suspect_requests
+            and next(iter(self._suspect_requests.values())).last_crash_at < now - SUSPECT_TTL_SECONDS
+        ):
+            self._suspect_requests.popitem(last=False)
+        return bool(self._suspect_requests)
 
     def record_response(self, request: Request) -> None:
         self._response_count += 1
-        if self._suspects:
+        if self._suspect_requests:
             for fingerprint in _fingerprints(request):
-                self._suspects.pop(fingerprint, None)
+                self._suspect_requests.pop(fingerprint, None)
 
     def get_crash_count(self, request: Request) -> int:
         """Return how often this request has crashed the app since it last got a response."""
         return max(
-            (suspect.crash_count for suspect in map(self._suspects.get, _fingerprints(request)) if suspect), default=0
+            (suspect.crash_count for suspect in map(self._suspect_requests.get, _fingerprints(request)) if suspect),
+            default=0,
         )
 
     @property
     def is_app_suspect(self) -> bool:
         """Whether the app has sent no response since the last crash, so that the app itself may be broken."""
-        return self._response_count == self._responses_at_last_crash
+        return self._response_count == self._response_count_at_last_crash
 
     def record_crash(self, request: Request, in_flight: int, now: float) -> float | None:
         """Record that the app crashed while handling `in_flight` requests, including this one.
@@ -75,26 +79,26 @@ class PoisonRequestDetector:
         Returns:
             The seconds for which this request is blocked, or None if it is not.
         """
-        self._responses_at_last_crash = self._response_count
+        self._response_count_at_last_crash = self._response_count
         for fingerprint in _fingerprints(request):
-            suspect = self._suspects.setdefault(fingerprint, _Suspect())
+            suspect = self._suspect_requests.setdefault(fingerprint, _SuspectRequest())
             suspect.crash_count += 1
             suspect.last_crash_at = now
-            self._suspects.move_to_end(fingerprint)
-            if suspect.responses_at_crash != self._response_count:
-                suspect.responses_at_crash = self._response_count
-                suspect.blame += max(1 / in_flight, MIN_BLAME_PER_CRASH)
-            if suspect.blame >= BLOCK_THRESHOLD:
+            self._suspect_requests.move_to_end(fingerprint)
+            if suspect.response_count_at_crash != self._response_count:
+                suspect.response_count_at_crash = self._response_count
+                suspect.blame_score += max(1 / in_flight, MIN_BLAME_PER_CRASH)
+            if suspect.blame_score >= BLOCK_SCORE_THRESHOLD:
                 suspect.block_seconds, suspect.blocked_until = (
                     min(2 * suspect.block_seconds, MAX_BLOCK_SECONDS),
                     now + suspect.block_seconds,
                 )
-        while len(self._suspects) > MAX_SUSPECTS:
-            self._suspects.popitem(last=False)
+        while len(self._suspect_requests) > MAX_SUSPECT_REQUESTS:
+            self._suspect_requests.popitem(last=False)
         return max(
             (
                 suspect.blocked_until - now
-                for suspect in map(self._suspects.get, _fingerprints(request))
+                for suspect in map(self._suspect_requests.get, _fingerprints(request))
                 if suspect and suspect.blocked_until
             ),
             default=None,
@@ -105,10 +109,10 @@ class PoisonRequestDetector:
 
         After the block expires, a request is admitted only if it has not already crashed another instance.
         """
-        for suspect in map(self._suspects.get, _fingerprints(request)):
+        for suspect in map(self._suspect_requests.get, _fingerprints(request)):
             if (
                 suspect is not None
-                and suspect.blame >= BLOCK_THRESHOLD
+                and suspect.blame_score >= BLOCK_SCORE_THRESHOLD
                 and (now < suspect.blocked_until or request.crash_count)
             ):
                 return (

@@ -17,7 +17,7 @@ from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_trace_list
 from meshq.core.protocol.message_codec import encode_error_reply, encode_response
 
-_CODES_BY_REASON = {
+_ERROR_CODES_BY_REASON = {
     dead_letters.DEADLINE_EXCEEDED: Code.DEADLINE,
     dead_letters.NO_SUCH_VERSION: Code.NO_SUCH_VERSION,
     dead_letters.KEY_REUSED: Code.KEY_REUSED,
@@ -29,7 +29,7 @@ _CODES_BY_REASON = {
 
 def encode_failed_result(request: Request, decision: SendToDeadLetters, served_by: str) -> bytes:
     """Encode the result of a dead-lettered call, with the app's last response if there was one."""
-    problem = Problem(_CODES_BY_REASON.get(decision.reason, Code.BAD_GATEWAY), decision.detail, retryable=False)
+    problem = Problem(_ERROR_CODES_BY_REASON.get(decision.reason, Code.BAD_GATEWAY), decision.detail, retryable=False)
     return encode_result(request, decision.response or problem, served_by, decision.reason)
 
 
@@ -57,13 +57,17 @@ def _trace_headers(request: Request) -> tuple[str, str, str]:
         text = b",".join([value for name, value in request.headers if name.lower() == header_name]).decode("latin-1")
         return text if is_valid_trace_list(text) else ""
 
-    trace = (get_header(request.headers, b"traceparent") or b"").decode("latin-1")
-    if not re.fullmatch("[!-~]{0,200}", trace):
-        trace = ""
-    return (trace, join_values(b"tracestate"), join_values(b"baggage")) if request.callback else (trace, "", "")
+    traceparent = (get_header(request.headers, b"traceparent") or b"").decode("latin-1")
+    if not re.fullmatch("[!-~]{0,200}", traceparent):
+        traceparent = ""
+    return (
+        (traceparent, join_values(b"tracestate"), join_values(b"baggage"))
+        if request.callback
+        else (traceparent, "", "")
+    )
 
 
-CANCELLED = "cancelled"
+CANCELLED_REASON = "cancelled"
 """The failure reason of a call cancelled before it started. Other reasons are in `protocol.dead_letters`."""
 
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
@@ -84,11 +88,15 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     headers = [(b"Host", b"localhost")]
     headers += [pair for pair in response.headers if pair[0].lower() in _CONTENT_HEADERS]
     headers += [pair for pair in response.headers if pair[0].lower().startswith(b"meshq-request-")]
-    if error := get_error_code(response):
-        headers.append((b"Meshq-Request-Error", error.encode()))
+    if error_code := get_error_code(response):
+        headers.append((b"Meshq-Request-Error", error_code.encode()))
     headers += [(b"Meshq-Request-Id", message.id.encode()), (b"Meshq-Request-Code", b"%d" % response.status)]
-    trace = {b"traceparent": message.traceparent, b"tracestate": message.tracestate, b"baggage": message.baggage}
-    headers += [(name, value.encode()) for name, value in trace.items() if value]
+    trace_headers = {
+        b"traceparent": message.traceparent,
+        b"tracestate": message.tracestate,
+        b"baggage": message.baggage,
+    }
+    headers += [(name, value.encode()) for name, value in trace_headers.items() if value]
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a replay
     # may still succeed.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
@@ -104,16 +112,16 @@ MAC_BYTES = 8
 """The length of the MAC in a call id. Forging one would take 2^63 broker messages on average."""
 
 
-def make_call_id(secret: bytes, random: bytes, callee: str, callback: bytes) -> str:
+def make_call_id(secret: bytes, random_bytes: bytes, callee: str, callback: bytes) -> str:
     """Create the id of a durable call: a nonce followed by a MAC.
 
     Args:
         secret: The calling service's MAC key, at most 64 bytes.
-        random: 16 random bytes.
+        random_bytes: 16 random bytes.
         callee: The name of the called service.
         callback: The callback path, or b"".
     """
-    nonce = random.hex()
+    nonce = random_bytes.hex()
     return nonce + _compute_mac(secret, nonce, callee, callback)
 
 
@@ -123,5 +131,5 @@ def verify_call_id(secret: bytes, call_id: str, callee: str, callback: bytes) ->
 
 
 def _compute_mac(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:
-    signed = b"%b %b %b" % (nonce.encode(), callee.encode(), callback)  # none of them has a space in it
-    return blake2b(signed, digest_size=MAC_BYTES, key=secret).hexdigest()
+    signed_data = b"%b %b %b" % (nonce.encode(), callee.encode(), callback)  # none of them has a space in it
+    return blake2b(signed_data, digest_size=MAC_BYTES, key=secret).hexdigest()

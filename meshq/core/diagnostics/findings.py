@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import NamedTuple
 
-BROKER_CONNECTIONS, BROKER_CHANNELS = 2, 7
+CONNECTIONS_PER_SIDECAR, CHANNELS_PER_SIDECAR = 2, 7
 """The number of broker connections and channels that a sidecar opens if its app serves one major version.
 
 docs/deploying.md, "What a mesh takes of the broker", lists the features that need more.
@@ -39,32 +39,32 @@ class Finding(NamedTuple):
     """How to fix the problem."""
 
 
-def good_finding(message: str) -> Finding:
+def ok_finding(message: str) -> Finding:
     return Finding(CheckStatus.OK, message)
 
 
-def check_that(problem: object, ok_message: str, failure: Finding) -> Finding:
+def finding_for_problem(problem: object, ok_message: str, failure: Finding) -> Finding:
     """Return `failure` if `problem` is truthy, otherwise a passing finding with `ok_message`."""
-    return failure if problem else good_finding(ok_message)
+    return failure if problem else ok_finding(ok_message)
 
 
-def check_expiry(certificates: str, authority: str, not_after: datetime, now: datetime, hint: str) -> Finding:
+def check_expiry(message_prefix: str, certificate_name: str, not_after: datetime, now: datetime, hint: str) -> Finding:
     """Warn about a certificate that expires soon, and fail if it has expired.
 
     Args:
-        certificates: The subject and verb of the success message, which continues with "valid until".
-        authority: The name of the certificate that expires at `not_after`, which may be a CA's.
+        message_prefix: The subject and verb of the success message, which continues with "valid until".
+        certificate_name: The name of the certificate that expires at `not_after`, which may be a CA's.
         not_after: The expiry time.
         now: The current time.
         hint: How to renew the certificate.
     """
-    expiring = Finding(
+    expiry_finding = Finding(
         CheckStatus.FAILED if not_after < now else CheckStatus.WARNING,
-        f"{authority} expires on {not_after:%Y-%m-%d}",
+        f"{certificate_name} expires on {not_after:%Y-%m-%d}",
         hint,
     )
-    return check_that(
-        not_after < now + EXPIRY_WARNING_PERIOD, f"{certificates} valid until {not_after:%Y-%m-%d}", expiring
+    return finding_for_problem(
+        not_after < now + EXPIRY_WARNING_PERIOD, f"{message_prefix} valid until {not_after:%Y-%m-%d}", expiry_finding
     )
 
 

@@ -29,11 +29,11 @@ MAX_JOURNAL_BYTES = 16 * 2**20
 MAX_ENTRY_BYTES = 800
 """The memory used by one entry with a path of `MAX_PATH_BYTES` and an id of 64 characters."""
 MAX_PATH_BYTES = 200
-MAX_ENTRIES = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 5
+MAX_ENTRIES_PER_BUFFER = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 5
 """The capacity of each of the journal's five ring buffers."""
 MIN_ID_PREFIX_LENGTH = 12
 """The shortest message id prefix accepted in a search. Shorter prefixes would let users guess others' ids."""
-_GENERATED_ID = re.compile(r"[0-9a-f]{32}")
+_GENERATED_ID_REGEX = re.compile(r"[0-9a-f]{32}")
 """Matches the beginning of every id that meshq generates."""
 SCAN_BATCH_SIZE = 500
 
@@ -120,7 +120,7 @@ def matches_id(message_id: str, id_or_prefix: str) -> bool:
     return (
         len(id_or_prefix) >= MIN_ID_PREFIX_LENGTH
         and message_id.startswith(id_or_prefix)
-        and _GENERATED_ID.match(message_id) is not None
+        and _GENERATED_ID_REGEX.match(message_id) is not None
     )
 
 
@@ -140,13 +140,13 @@ class Journal:
     """Bounded ring buffers of this instance's recent sends, attempts and other message events."""
 
     def __init__(self) -> None:
-        self._successful_calls: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
+        self._successful_calls: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         """Request-reply calls that succeeded."""
-        self._other_sends: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
+        self._durable_or_failed_sends: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         """Durable messages, and request-reply calls that failed."""
-        self._successful_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
-        self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
-        self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES)
+        self._successful_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         self.listeners: list[JournalListener] = []
         """The callbacks that receive each new entry: the access log, if enabled, and every open tap."""
 
@@ -166,7 +166,7 @@ class Journal:
         The send counts as failed if `code` is a 4xx or 5xx status or a mesh error code. One string comparison with "4"
         covers both, because letters sort after digits.
         """
-        entries = self._successful_calls if code < "4" and delay is None else self._other_sends
+        entries = self._successful_calls if code < "4" and delay is None else self._durable_or_failed_sends
         entry = message_id, started_at, ended_at, topic, code, method, path[:MAX_PATH_BYTES], delay
         entries.append(entry)
         if self.listeners:
@@ -182,14 +182,14 @@ class Journal:
         outcome: HttpResponse | RequestFailure | None,
         decision: object,
     ) -> None:
-        kind = type(decision)
+        decision_type = type(decision)
         if isinstance(outcome, HttpResponse):
             code: int | str | None = outcome.status
             entries = self._successful_attempts if outcome.status < 400 else self._failed_attempts
         else:
             code = None if outcome is None else outcome.kind.label
             entries = self._failed_attempts
-        delay = decision.delay if isinstance(decision, RetryAfterDelay) else 0
+        delay = decision.delay_seconds if isinstance(decision, RetryAfterDelay) else 0
         message_id, attempt, replays = request.id, request.attempt, request.replays
         entry = (
             message_id,
@@ -201,7 +201,7 @@ class Journal:
             attempt,
             replays,
             code,
-            kind,
+            decision_type,
             delay,
         )
         entries.append(entry)
@@ -232,16 +232,16 @@ class Journal:
 
         Each batch holds the matches among `SCAN_BATCH_SIZE` journal entries.
         """
-        kinds: tuple[tuple[deque[Any], Callable[[Any, MeshTimeConverter], dict[str, Any]]], ...] = (
+        buffers_and_converters: tuple[tuple[deque[Any], Callable[[Any, MeshTimeConverter], dict[str, Any]]], ...] = (
             (self._successful_calls, _send_as_json),
-            (self._other_sends, _send_as_json),
+            (self._durable_or_failed_sends, _send_as_json),
             (self._successful_attempts, _attempt_as_json),
             (self._failed_attempts, _attempt_as_json),
             (self._events, _event_as_json),
         )
-        for entries, to_json in kinds:
-            remaining = iter(tuple(entries))  # a copy, because entries are added between yields
-            while batch := list(islice(remaining, SCAN_BATCH_SIZE)):
+        for entries, to_json in buffers_and_converters:
+            remaining_entries = iter(tuple(entries))  # a copy, because entries are added between yields
+            while batch := list(islice(remaining_entries, SCAN_BATCH_SIZE)):
                 yield [to_json(entry, to_mesh_ms) for entry in batch if matches_id(entry[0], message_id)]
 
 

@@ -12,12 +12,12 @@ from meshq.core.http import Headers, get_header
 
 REDACTED = "[redacted]"
 MAX_DISPLAYED_BODY_BYTES = 16 * 1024
-_SECRET_NAMES = (
+_SECRET_NAME_PATTERN = (
     r"auth(?!ors?\b)|cookie|token|secret|passw|passphrase|pwd|credential|session|api[-_]?key|private[-_]?key|signature"
 )
-_SECRET_NAME = re.compile(_SECRET_NAMES, re.IGNORECASE)
+_SECRET_NAME_REGEX = re.compile(_SECRET_NAME_PATTERN, re.IGNORECASE)
 _SECRET_ASSIGNMENT = re.compile(
-    rf"""(?<![\w.-])(?=[\w.-]*?(?:{_SECRET_NAMES}))([\w.-]++(?:"""
+    rf"""(?<![\w.-])(?=[\w.-]*?(?:{_SECRET_NAME_PATTERN}))([\w.-]++(?:"""
     r"""["']?+\s*+[:=>]++\s*+["']?+"""  # password=…
     r"""|["']?+\s*+[,&;]?+\s*+["']?+value["']?+\s*+[:=]\s*+["']?+"""  # name="password" value=…
     r"""|["'][^\S\n]*+\n\s*+"""  # name="password" and, after an empty line, its part of a form
@@ -30,7 +30,7 @@ The pattern scans each word once and never backtracks (`++`). Otherwise a body o
 for minutes.
 """
 _SECRET_XML_ELEMENT = re.compile(
-    rf"""(<(?=[\w.:-]*?(?:{_SECRET_NAMES}))[^<>]*+(?<!/)>\s*+)"""
+    rf"""(<(?=[\w.:-]*?(?:{_SECRET_NAME_PATTERN}))[^<>]*+(?<!/)>\s*+)"""
     r"""(?:<!\[CDATA\[[\s\S]*?(?:\]\]>|\Z)|[^<]++)""",
     re.IGNORECASE,
 )
@@ -49,8 +49,10 @@ def redact_text(text: str) -> str:
 
 
 def redact_headers(headers: Headers) -> list[list[str]]:
-    decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
-    return [[name, REDACTED if _SECRET_NAME.search(name) else redact_text(value)] for name, value in decoded]
+    decoded_headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
+    return [
+        [name, REDACTED if _SECRET_NAME_REGEX.search(name) else redact_text(value)] for name, value in decoded_headers
+    ]
 
 
 def redact_body(headers: Headers, body: bytes | None) -> str | None:
@@ -62,19 +64,19 @@ def redact_body(headers: Headers, body: bytes | None) -> str | None:
     except ValueError:
         return None
     try:
-        redacted = json.dumps(_redact_json(json.loads(text)), ensure_ascii=False)
+        redacted_json = json.dumps(_redact_json(json.loads(text)), ensure_ascii=False)
     except (ValueError, RecursionError):
         return None if "\0" in text else redact_text(text)
     # A JSON escape may produce a lone surrogate, which UTF-8 cannot encode.
-    return redacted.encode(errors="backslashreplace").decode()
+    return redacted_json.encode(errors="backslashreplace").decode()
 
 
 def _redact_json(node: Any) -> Any:
     if isinstance(node, dict):
-        names_secret = any(name.lower() in _NAME_KEYS and _is_secret(value) for name, value in node.items())
+        has_secret_name = any(name.lower() in _NAME_KEYS and _is_secret_name(value) for name, value in node.items())
         return {
             name: REDACTED
-            if value is not None and (_is_secret(name) or (names_secret and name.lower() == "value"))
+            if value is not None and (_is_secret_name(name) or (has_secret_name and name.lower() == "value"))
             else _redact_json(value)
             for name, value in node.items()
         }
@@ -83,5 +85,5 @@ def _redact_json(node: Any) -> Any:
     return redact_text(node) if isinstance(node, str) else node
 
 
-def _is_secret(name: object) -> bool:
-    return isinstance(name, str) and _SECRET_NAME.search(name) is not None
+def _is_secret_name(name: object) -> bool:
+    return isinstance(name, str) and _SECRET_NAME_REGEX.search(name) is not None

@@ -34,7 +34,7 @@ class TapFilter(NamedTuple):
     selector: Selector | None = None
     status: str = ""
     """A status, status class or error code, such as `404`, `5xx` or `timeout`."""
-    min_seconds: float = 0.0
+    min_duration_seconds: float = 0.0
     """The minimum duration of a captured message."""
     failed_only: bool = False
     include_payload: bool = False
@@ -53,7 +53,7 @@ class TapFilter(NamedTuple):
             return False
         if self.status and not (code == self.status or (self.status.endswith("xx") and code[:1] == self.status[0])):
             return False
-        if entry.ended_at - entry.started_at < self.min_seconds:
+        if entry.ended_at - entry.started_at < self.min_duration_seconds:
             return False
         return (
             not self.name
@@ -72,7 +72,7 @@ class TapFilter(NamedTuple):
 
 def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
     """Parse a filter from URL query parameters. Raise ValueError if one is invalid."""
-    name, at, selector_text = query.get("of", "").partition("@")
+    name, at_sign, selector_text = query.get("of", "").partition("@")
     if name:
         (validate_event_name if "." in name else validate_service_name)(name)
     for flag in ("failed", "payload"):
@@ -81,7 +81,7 @@ def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
     status = query.get("status", "")
     if status and not (status.isascii() and len(status) <= 40):
         raise ValueError("status: expected a value such as 404, 5xx or timeout")
-    selector = parse_selector(selector_text) if at else None
+    selector = parse_selector(selector_text) if at_sign else None
     if selector is not None and "." in name and selector.major is None:
         raise InvalidNameError(f"an event selector must be a major version, as in {name}@1")
     return TapFilter(
@@ -107,7 +107,7 @@ class TappedMessage(NamedTuple):
     """One captured message, not yet redacted."""
 
     entry: SendEntry | AttemptEntry
-    request: str
+    request_line: str
     caller: str
     event: str
     query: bytes
@@ -129,7 +129,7 @@ class Tap:
         self.last_poll_at = now
         self._version = version
         self._messages: list[TappedMessage] = []
-        self._dropped = 0
+        self._dropped_count = 0
 
     def on_entry(
         self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None
@@ -147,7 +147,7 @@ class Tap:
         if not self.filter.matches(entry, event, version):
             return
         if len(self._messages) == MAX_MESSAGES_PER_POLL:
-            self._dropped += 1
+            self._dropped_count += 1
         else:
             self._messages.append(self._capture(entry, request, outcome))
 
@@ -170,9 +170,9 @@ class Tap:
 
     def poll(self, now: float) -> tuple[list[TappedMessage], int]:
         """Return the messages captured since the last poll, and the number dropped because the buffer was full."""
-        messages, self._messages, dropped, self._dropped = self._messages, [], self._dropped, 0
+        messages, self._messages, dropped_count, self._dropped_count = self._messages, [], self._dropped_count, 0
         self.last_poll_at = now
-        return messages, dropped
+        return messages, dropped_count
 
 
 def _make_payload(headers: Headers, body: bytes | None) -> Payload:
@@ -182,14 +182,14 @@ def _make_payload(headers: Headers, body: bytes | None) -> Payload:
 
 def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
     """Convert a captured message to JSON, with credentials redacted."""
-    entry, at = message.entry, to_mesh_ms(message.entry.started_at)
+    entry, started_ms = message.entry, to_mesh_ms(message.entry.started_at)
     result: dict[str, Any] = {
         "id": entry.id,
-        "at": at,
+        "at": started_ms,
         "from": message.caller or None,
         "to": entry.topic or None,
         "event": message.event or None,
-        "request": message.request or None,
+        "request": message.request_line or None,
         "code": entry.code,
         "seconds": round(entry.ended_at - entry.started_at, 6),
         "attempt": None,
@@ -199,7 +199,9 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
     }
     if isinstance(entry, AttemptEntry):
         is_first_attempt = entry.attempt == 1 and not entry.replays and entry.sent_ms is not None
-        wait_seconds = (at - (entry.sent_ms or 0)) / 1000 if is_first_attempt else entry.started_at - entry.fetched_at
+        wait_seconds = (
+            (started_ms - (entry.sent_ms or 0)) / 1000 if is_first_attempt else entry.started_at - entry.fetched_at
+        )
         result |= {
             "attempt": entry.attempt,
             "decision": DECISION_NAMES[entry.decision],
@@ -223,7 +225,7 @@ def _payload_as_json(payload: Payload) -> dict[str, Any]:
 # --- authorisation ----------------------------------------------------------------------------------------------------
 
 
-def make_permit(service: str, token: str, until_ms: int) -> str:
+def make_tap_authorization(service: str, token: str, until_ms: int) -> str:
     """Create the authorisation record that lets the holder of `token` tap `service` until `until_ms`.
 
     The record contains only a hash of the token.
@@ -231,10 +233,10 @@ def make_permit(service: str, token: str, until_ms: int) -> str:
     return f"{service}:{until_ms}:{_digest(token)}"
 
 
-def is_permitted(permits: Iterable[str], service: str, token: str, now_ms: int) -> bool:
-    """Return whether an unexpired record from `make_permit` authorises `token` to tap `service`."""
-    for permit in permits:
-        name, _, rest = permit.partition(":")
+def is_tap_authorized(authorizations: Iterable[str], service: str, token: str, now_ms: int) -> bool:
+    """Return whether an unexpired record from `make_tap_authorization` authorises `token` to tap `service`."""
+    for authorization in authorizations:
+        name, _, rest = authorization.partition(":")
         until_ms, _, digest = rest.partition(":")
         if name == service and digest == _digest(token) and until_ms.isdigit() and now_ms < int(until_ms):
             return True

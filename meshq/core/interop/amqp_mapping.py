@@ -29,7 +29,7 @@ from meshq.core.http import (
 )
 
 MAX_HEADERS = 100
-MAX_VALUE_BYTES = 8000
+MAX_HEADER_VALUE_BYTES = 8000
 """The maximum size of a header value. Many HTTP servers reject longer lines."""
 MAX_TOTAL_HEADER_BYTES = 64 * 1024
 """The maximum total size of the mapped HTTP headers. A message with larger headers could not be retried."""
@@ -38,13 +38,13 @@ MAX_EXPIRATION_MS = 2**32 - 1
 
 HEADER_PREFIX = b"Amqp-Header-"
 """The prefix for an AMQP header whose name is reserved or invalid in HTTP. The percent-encoded name follows."""
-OMITTED_HEADER = b"Amqp-Omitted-Headers"
+OMITTED_LIST_HEADER = b"Amqp-Omitted-Headers"
 """The HTTP header that lists the AMQP headers which were omitted because they exceeded a size or count limit."""
 _RESERVED_NAMES = re.compile(
     rb"(amqp|meshq)-.*|host|expect|content-(type|encoding|length)|" + b"|".join(sorted(HOP_BY_HOP_HEADERS)), re.ASCII
 )
 """Matches HTTP header names that are reserved for AMQP properties, for the mesh, or for the HTTP connection."""
-_REQUEST_SEMANTICS = re.compile(
+_HTTP_REQUEST_HEADER_NAMES = re.compile(
     rb"(accept|access-control|client-cert|content|if|proxy|sec|x-forwarded|x-http-method|x-original)(-.*)?"
     rb"|authorization|cache-control|cookie|date|early-data|forwarded|from|http2-settings|max-forwards|origin|pragma"
     rb"|prefer|priority|range|referer|user-agent|via|x-method-override|x-real-ip|x-requested-with|x-rewrite-url"
@@ -52,13 +52,15 @@ _REQUEST_SEMANTICS = re.compile(
 """Matches header names that have a meaning in an HTTP request, so that servers and frameworks act on them."""
 _TRUSTED_NAMES = re.compile(rb"(meshq|x-forwarded|client-cert)(-.*)?|forwarded|x-real-ip")
 """Headers that the mesh or its gateway sets. A client must not be able to forge them by adding HEADER_PREFIX."""
-_AS_HYPHENS = bytes.maketrans(b"_.", b"--")
+_HYPHEN_TRANSLATION_TABLE = bytes.maketrans(b"_.", b"--")
 """Translates `_` and `.` to `-`, because CGI, WSGI and PHP treat `Content_Type` as `Content-Type`."""
-_BYTE_SEQUENCE = re.compile(rb":((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{4}|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)):")
+_BYTE_SEQUENCE_REGEX = re.compile(
+    rb":((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{4}|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)):"
+)
 """Matches a non-empty structured-field byte sequence, `:<base64>:` (RFC 9651, section 3.3.5)."""
 CORRELATION_ID_HEADER = b"amqp-correlation-id"
 """The HTTP header for the correlation id, which must be returned to its client byte for byte."""
-_ESCAPED = re.compile(rb"[\0-\x1f\x7f%]")
+_BYTES_TO_ESCAPE_REGEX = re.compile(rb"[\0-\x1f\x7f%]")
 
 
 def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bool = False) -> Headers:
@@ -69,9 +71,11 @@ def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bo
         rename_request_headers: Also prefix names such as `origin`, which the publisher of a message does not mean in
             their HTTP sense. Leave it off for a response, and for names that the user has configured.
     """
-    table = properties.get("headers")
-    entries = [(_as_bytes(name), value) for name, value in table.items()] if isinstance(table, dict) else []
-    defaults = {
+    header_table = properties.get("headers")
+    entries = (
+        [(_as_bytes(name), value) for name, value in header_table.items()] if isinstance(header_table, dict) else []
+    )
+    fallback_properties = {
         property_name: value
         for name, value in entries
         if (property_name := _CONTENT_PROPERTIES.get(name.lower()))
@@ -83,25 +87,29 @@ def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bo
             _property_header_name(name, value),
             _encode_correlation_id(value) if name == "correlation_id" else _encode_value(value),
         )
-        for name, value in {**defaults, **properties}.items()
+        for name, value in {**fallback_properties, **properties}.items()
         if name != "headers"
     ]
     remaining_bytes = (
         MAX_TOTAL_HEADER_BYTES
-        - len(OMITTED_HEADER)
-        - MAX_VALUE_BYTES
+        - len(OMITTED_LIST_HEADER)
+        - MAX_HEADER_VALUE_BYTES
         - sum(len(name) + len(value) for name, value in headers)
     )
-    omitted = []
+    omitted_names = []
     for name, value in entries:
-        pair = _map_name(name, rename_request_headers), _encode_value(value)
+        pair = _to_http_header_name(name, rename_request_headers), _encode_value(value)
         size = len(pair[0]) + len(pair[1])
-        if len(headers) < MAX_HEADERS - 1 and len(pair[1]) <= MAX_VALUE_BYTES and size <= remaining_bytes:
+        if len(headers) < MAX_HEADERS - 1 and len(pair[1]) <= MAX_HEADER_VALUE_BYTES and size <= remaining_bytes:
             remaining_bytes -= size
             headers.append(pair)
         else:
-            omitted.append(_quote_name(name))
-    return [*headers, (OMITTED_HEADER, b",".join(omitted)[:MAX_VALUE_BYTES])] if omitted else headers
+            omitted_names.append(_quote_name(name))
+    return (
+        [*headers, (OMITTED_LIST_HEADER, b",".join(omitted_names)[:MAX_HEADER_VALUE_BYTES])]
+        if omitted_names
+        else headers
+    )
 
 
 _CONTENT_PROPERTIES = {b"content-type": "content_type", b"content-encoding": "content_encoding"}
@@ -109,24 +117,26 @@ _CONTENT_PROPERTIES = {b"content-type": "content_type", b"content-encoding": "co
 
 
 @lru_cache(maxsize=1024)
-def _map_name(name: bytes, rename_request_headers: bool) -> bytes:
-    normalised = name.lower().translate(_AS_HYPHENS)
-    has_meaning = _RESERVED_NAMES.fullmatch(normalised) or (
-        rename_request_headers and _REQUEST_SEMANTICS.fullmatch(normalised)
+def _to_http_header_name(name: bytes, rename_request_headers: bool) -> bytes:
+    normalised_name = name.lower().translate(_HYPHEN_TRANSLATION_TABLE)
+    is_reserved_in_http = _RESERVED_NAMES.fullmatch(normalised_name) or (
+        rename_request_headers and _HTTP_REQUEST_HEADER_NAMES.fullmatch(normalised_name)
     )
-    return name if are_valid_header_names([name]) and not has_meaning else HEADER_PREFIX + _quote_name(name)
+    return name if are_valid_header_names([name]) and not is_reserved_in_http else HEADER_PREFIX + _quote_name(name)
 
 
-def _restore_name(name: bytes) -> str:
-    """Return the AMQP name of an HTTP header: the reverse of `_map_name`."""
-    lowered = name.lower()
-    if lowered.startswith(HEADER_PREFIX.lower()):
-        original = unquote_to_bytes(name[len(HEADER_PREFIX) :])
-        is_renamed = original and _map_name(original, True) != original
-        if is_renamed and not _TRUSTED_NAMES.fullmatch(original.lower().translate(_AS_HYPHENS)):
-            return as_text(original)
+def _to_amqp_header_name(name: bytes) -> str:
+    """Return the AMQP name of an HTTP header: the reverse of `_to_http_header_name`."""
+    lowercase_name = name.lower()
+    if lowercase_name.startswith(HEADER_PREFIX.lower()):
+        original_name = unquote_to_bytes(name[len(HEADER_PREFIX) :])
+        is_renamed = original_name and _to_http_header_name(original_name, True) != original_name
+        if is_renamed and not _TRUSTED_NAMES.fullmatch(original_name.lower().translate(_HYPHEN_TRANSLATION_TABLE)):
+            return as_text(original_name)
     # AMQP header names are case-sensitive, and OpenTelemetry looks these up in lower case.
-    return (lowered if lowered in TRACE_CONTEXT_HEADERS or lowered == b"baggage" else name).decode("latin-1")
+    return (lowercase_name if lowercase_name in TRACE_CONTEXT_HEADERS or lowercase_name == b"baggage" else name).decode(
+        "latin-1"
+    )
 
 
 def _quote_name(name: bytes) -> bytes:
@@ -135,13 +145,13 @@ def _quote_name(name: bytes) -> bytes:
 
 def header_aliases(name: bytes) -> tuple[bytes, ...]:
     """Return the lower-case HTTP header names under which the AMQP header `name` may have been mapped."""
-    lowered, prefixed = name.lower(), (HEADER_PREFIX + _quote_name(name)).lower()
-    if lowered.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
-        return (lowered,)
-    return (prefixed,) if lowered == b"host" else (lowered, prefixed)
+    lowercase_name, prefixed_name = name.lower(), (HEADER_PREFIX + _quote_name(name)).lower()
+    if lowercase_name.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
+        return (lowercase_name,)
+    return (prefixed_name,) if lowercase_name == b"host" else (lowercase_name, prefixed_name)
 
 
-_CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
+_HTTP_CONTENT_CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
 """The codings that HTTP allows in `Content-Encoding`.
 
 Many AMQP clients put the charset into `content_encoding`, and web frameworks reject an unknown coding.
@@ -149,12 +159,12 @@ Many AMQP clients put the charset into `content_encoding`, and web frameworks re
 
 
 def _property_header_name(name: str, value: object) -> bytes:
-    is_http_header = name == "content_type" or (name == "content_encoding" and _is_coding(value))
+    is_http_header = name == "content_type" or (name == "content_encoding" and _is_http_content_coding(value))
     return _to_header_case(name if is_http_header else f"amqp_{name}")
 
 
-def _is_coding(value: object) -> bool:
-    return isinstance(value, str) and {coding.strip().lower() for coding in value.split(",")} <= _CODINGS
+def _is_http_content_coding(value: object) -> bool:
+    return isinstance(value, str) and {coding.strip().lower() for coding in value.split(",")} <= _HTTP_CONTENT_CODINGS
 
 
 @lru_cache(maxsize=64)
@@ -167,20 +177,20 @@ def _encode_value(value: object) -> bytes:
     if isinstance(value, str | bytes):
         data = _as_bytes(value)
     else:
-        converted = _as_json(value)
-        data = (converted if isinstance(converted, str) else json.dumps(converted)).encode()
+        json_value = _as_json(value)
+        data = (json_value if isinstance(json_value, str) else json.dumps(json_value)).encode()
     # HTTP forbids control characters, and strips whitespace around a value (RFC 9110, section 5.5).
-    is_valid = not has_control_chars(data) and data == data.strip() and not _BYTE_SEQUENCE.fullmatch(data)
+    is_valid = not has_control_chars(data) and data == data.strip() and not _BYTE_SEQUENCE_REGEX.fullmatch(data)
     return data if is_valid else _as_byte_sequence(data)
 
 
 def decode_value(value: bytes) -> bytes:
     """Return the original bytes of a string that `to_http_headers` encoded as an HTTP header value."""
-    encoded = _BYTE_SEQUENCE.fullmatch(value)
-    return value if encoded is None else b64decode(encoded[1])
+    byte_sequence_match = _BYTE_SEQUENCE_REGEX.fullmatch(value)
+    return value if byte_sequence_match is None else b64decode(byte_sequence_match[1])
 
 
-def _restore_value(value: bytes) -> str | bytes:
+def _to_amqp_header_value(value: bytes) -> str | bytes:
     """Return the AMQP string or byte array for an HTTP header value: the reverse of `_encode_value`."""
     data = decode_value(value)
     if data == value or _encode_value(data) != value:
@@ -205,7 +215,7 @@ def _as_json(value: object) -> object:
         case str() | bytes():
             data = _as_bytes(value)
             text = data.decode("utf-8", "replace")
-            is_text = text.encode() == data and not _BYTE_SEQUENCE.fullmatch(data)
+            is_text = text.encode() == data and not _BYTE_SEQUENCE_REGEX.fullmatch(data)
             return text if is_text else _as_byte_sequence(data).decode()
         case Decimal():
             return format(value, "f")
@@ -225,7 +235,7 @@ def _encode_correlation_id(value: object) -> bytes:
 
     The encoding must be lossless, because clients match replies by the exact bytes.
     """
-    return _ESCAPED.sub(lambda match: b"%%%02X" % ord(match[0]), _as_bytes(value))
+    return _BYTES_TO_ESCAPE_REGEX.sub(lambda match: b"%%%02X" % ord(match[0]), _as_bytes(value))
 
 
 _STRING_PROPERTIES = frozenset(("content_type", "content_encoding", "correlation_id", "message_id", "type", "app_id"))
@@ -267,10 +277,10 @@ def to_amqp_properties(headers: Headers) -> dict[str, Any]:
     Values that AMQP does not allow are omitted.
     """
     properties: dict[str, Any] = {}
-    table: dict[str, bytes] = {}
+    header_table: dict[str, bytes] = {}
     for name, value in headers:
-        lowered, text = name.lower(), as_text(value)
-        property_name = _PROPERTIES_BY_HEADER.get(lowered)
+        lowercase_name, text = name.lower(), as_text(value)
+        property_name = _PROPERTIES_BY_HEADER.get(lowercase_name)
         if property_name == "correlation_id":
             if len(correlation_id := unquote_to_bytes(value)) <= 255:
                 properties["correlation_id"] = correlation_id
@@ -285,10 +295,12 @@ def to_amqp_properties(headers: Headers) -> dict[str, Any]:
                 and int(text) in _INTEGER_PROPERTIES[property_name]
             ):
                 properties[property_name] = int(text)
-        elif lowered not in _EXCLUDED_HEADERS and len(name) <= 255:
-            restored = _restore_name(name)
-            table[restored] = b"%b, %b" % (table[restored], value) if restored in table else value
-    return {"headers": {name: _restore_value(value) for name, value in table.items()}, **properties}
+        elif lowercase_name not in _EXCLUDED_HEADERS and len(name) <= 255:
+            amqp_name = _to_amqp_header_name(name)
+            header_table[amqp_name] = (
+                b"%b, %b" % (header_table[amqp_name], value) if amqp_name in header_table else value
+            )
+    return {"headers": {name: _to_amqp_header_value(value) for name, value in header_table.items()}, **properties}
 
 
 STATUS_HEADER = "http-status"
@@ -302,7 +314,7 @@ def to_http_response(properties: Mapping[str, Any], body: bytes) -> HttpResponse
     raw_status = get_header(headers, STATUS_HEADER.encode()) or b""
     status = int(raw_status) if len(raw_status) == 3 and raw_status.isdigit() and raw_status >= b"200" else 200
     other_headers = [pair for pair in headers if pair[0].lower() != STATUS_HEADER.encode()]
-    return HttpResponse(status, filter_response_headers(other_headers, keep_length=False), body)
+    return HttpResponse(status, filter_response_headers(other_headers, keep_content_length=False), body)
 
 
 class MissingFieldError(ValueError):
@@ -310,9 +322,15 @@ class MissingFieldError(ValueError):
 
 
 _PLACEHOLDER = re.compile(r"\{([^{}]*)\}")
-_KEY, _KEY_WORD, _TYPE, _ID, _HEADER = "key", "key:", "type", "id", "header:"
+_KEY_PLACEHOLDER, _KEY_WORD_PREFIX, _TYPE_PLACEHOLDER, _ID_PLACEHOLDER, _HEADER_PLACEHOLDER_PREFIX = (
+    "key",
+    "key:",
+    "type",
+    "id",
+    "header:",
+)
 _KEY_WORD_PATTERN = re.compile("key:[1-9][0-9]?", re.ASCII)
-_EXAMPLES = "{key} (the routing key), {key:2} (its second word), {type}, {id} or {header:x-tenant}"
+_PLACEHOLDER_EXAMPLES = "{key} (the routing key), {key:2} (its second word), {type}, {id} or {header:x-tenant}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,7 +344,7 @@ class PathTemplate:
     text: str
 
     def __post_init__(self) -> None:
-        _validate_template(self.text, _is_path_placeholder, _EXAMPLES)
+        _validate_template(self.text, _is_path_placeholder, _PLACEHOLDER_EXAMPLES)
 
     def render(self, headers: Headers) -> bytes:
         """Return the path for a message's HTTP headers. Raise MissingFieldError if they yield no valid path."""
@@ -340,12 +358,12 @@ class PathTemplate:
 
 @lru_cache(maxsize=64)
 def _validate_path(path: str, template: str) -> bytes:
-    encoded = path.encode()
-    if len(encoded) > MAX_VALUE_BYTES or not is_valid_path(encoded):
+    encoded_path = path.encode()
+    if len(encoded_path) > MAX_HEADER_VALUE_BYTES or not is_valid_path(encoded_path):
         raise MissingFieldError(f"path template {template} does not produce a valid request path")
-    if {b".", b".."} & set(encoded.partition(b"?")[0].split(b"/")):  # path traversal
+    if {b".", b".."} & set(encoded_path.partition(b"?")[0].split(b"/")):  # path traversal
         raise MissingFieldError(f"path template {template} produces {path[:200]}, which has a . or .. segment")
-    return encoded
+    return encoded_path
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,7 +399,7 @@ def _validate_template(text: str, is_known: Callable[[str], bool], examples: str
 
 def _is_path_placeholder(placeholder: str) -> bool:
     return (
-        placeholder == _KEY
+        placeholder == _KEY_PLACEHOLDER
         or _KEY_WORD_PATTERN.fullmatch(placeholder) is not None
         or _is_property_placeholder(placeholder)
     )
@@ -389,26 +407,27 @@ def _is_path_placeholder(placeholder: str) -> bool:
 
 def _is_property_placeholder(placeholder: str) -> bool:
     """Return whether the placeholder names a property or header, not the routing key."""
-    return placeholder in (_TYPE, _ID) or (
-        placeholder.startswith(_HEADER) and are_valid_header_names([placeholder.removeprefix(_HEADER).encode()])
+    return placeholder in (_TYPE_PLACEHOLDER, _ID_PLACEHOLDER) or (
+        placeholder.startswith(_HEADER_PLACEHOLDER_PREFIX)
+        and are_valid_header_names([placeholder.removeprefix(_HEADER_PLACEHOLDER_PREFIX).encode()])
     )
 
 
-def _resolve_placeholder(placeholder: str, headers: Headers, purpose: str) -> bytes:
-    if placeholder.startswith(_HEADER):
-        name = placeholder.removeprefix(_HEADER)
+def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str) -> bytes:
+    if placeholder.startswith(_HEADER_PLACEHOLDER_PREFIX):
+        name = placeholder.removeprefix(_HEADER_PLACEHOLDER_PREFIX)
         value = next(filter(None, (get_header(headers, alias) for alias in header_aliases(name.encode()))), None)
         description = f"header {name}"
-    elif placeholder == _TYPE:
+    elif placeholder == _TYPE_PLACEHOLDER:
         value, description = get_header(headers, b"amqp-type"), "type"
-    elif placeholder == _ID:
+    elif placeholder == _ID_PLACEHOLDER:
         value, description = get_header(headers, b"amqp-message-id"), "message_id"
     else:
         value, description = get_header(headers, b"amqp-routing-key"), "routing key"
-        if value and placeholder != _KEY:
-            number = int(placeholder.removeprefix(_KEY_WORD))
+        if value and placeholder != _KEY_PLACEHOLDER:
+            number = int(placeholder.removeprefix(_KEY_WORD_PREFIX))
             description = f"word {number} in its routing key"
             value = (value.split(b".") + [b""] * number)[number - 1]
     if not value:
-        raise MissingFieldError(f"the message has no {description}, which the {purpose} template needs")
+        raise MissingFieldError(f"the message has no {description}, which the {template_kind} template needs")
     return value

@@ -19,21 +19,29 @@ DELIVERY_HEADERS = frozenset((b"x-delivery-count", b"x-acquired-count", b"x-stre
 ROUTING_HEADERS = frozenset((b"CC", b"BCC"))
 """Headers whose values RabbitMQ uses as additional routing keys (rabbitmq.com/docs/sender-selected)."""
 
-_SHORT, _LONG = -1, -4
+_SHORT_PREFIXED, _LONG_PREFIXED = -1, -4
 """Size markers for variable-length values, which have a length prefix of 1 or 4 bytes.
 
 They are negative to distinguish them from fixed sizes in bytes.
 """
 _PROPERTY_SIZES = {
-    "content_type": _SHORT, "content_encoding": _SHORT, "headers": _LONG, "delivery_mode": 1, "priority": 1,
-    "correlation_id": _SHORT, "reply_to": _SHORT, "expiration": _SHORT, "message_id": _SHORT, "timestamp": 8,
-    "type": _SHORT, "user_id": _SHORT, "app_id": _SHORT, "cluster_id": _SHORT,
+    "content_type": _SHORT_PREFIXED, "content_encoding": _SHORT_PREFIXED, "headers": _LONG_PREFIXED, "delivery_mode": 1, "priority": 1,
+    "correlation_id": _SHORT_PREFIXED, "reply_to": _SHORT_PREFIXED, "expiration": _SHORT_PREFIXED, "message_id": _SHORT_PREFIXED, "timestamp": 8,
+    "type": _SHORT_PREFIXED, "user_id": _SHORT_PREFIXED, "app_id": _SHORT_PREFIXED, "cluster_id": _SHORT_PREFIXED,
 }  # fmt: skip
 """The encoded size of each AMQP property, in the order of the property flags from the highest bit down."""
-_FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTY_SIZES)}
-_FIELD_TYPES = {
+_PROPERTY_FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTY_SIZES)}
+_FIELD_SIZES_BY_TAG = {
     tag: size
-    for tags, size in ((b"V", 0), (b"tbB", 1), (b"suU", 2), (b"Iif", 4), (b"D", 5), (b"lLdT", 8), (b"SxAF", _LONG))
+    for tags, size in (
+        (b"V", 0),
+        (b"tbB", 1),
+        (b"suU", 2),
+        (b"Iif", 4),
+        (b"D", 5),
+        (b"lLdT", 8),
+        (b"SxAF", _LONG_PREFIXED),
+    )
     for tag in tags
 }
 """The encoded size of a field table value, by type tag (rabbitmq.com/amqp-0-9-1-errata, section 3)."""
@@ -54,15 +62,15 @@ class AmqpProperties:
         """Encoded values by property name, with their length prefixes."""
         flags, offset = int.from_bytes(encoded[:2], "big"), 2
         for name, size in _PROPERTY_SIZES.items():
-            if flags & _FLAGS[name]:
-                start, offset = offset, _skip(encoded, offset, size)
+            if flags & _PROPERTY_FLAGS[name]:
+                start, offset = offset, _find_value_end(encoded, offset, size)
                 self._values[name] = encoded[start:offset]
         if offset != len(encoded):
             raise ValueError("the length of the AMQP properties does not match their property flags")
 
     def short_strings(self) -> dict[str, bytes]:
         """Return the properties that are short strings, by name."""
-        return {name: value[1:] for name, value in self._values.items() if _PROPERTY_SIZES[name] == _SHORT}
+        return {name: value[1:] for name, value in self._values.items() if _PROPERTY_SIZES[name] == _SHORT_PREFIXED}
 
     def header_names(self) -> set[bytes]:
         """Return the names in the header table. Raises ValueError if the table is malformed."""
@@ -81,13 +89,13 @@ class AmqpProperties:
         entries = [entry for name, entry in old_entries if name not in remove and name not in replace]
         entries += [bytes((len(name),)) + name + _encode_value(value) for name, value in replace.items()]
         if entries:
-            self._values["headers"] = _with_length(b"".join(entries))
+            self._values["headers"] = _with_length_prefix(b"".join(entries))
         elif old_entries:
             self.remove("headers")
 
     def encode(self) -> bytes:
         """Return the encoded properties. Raises ValueError if they exceed MAX_PROPERTIES_BYTES."""
-        flags = sum(_FLAGS[name] for name in self._values)
+        flags = sum(_PROPERTY_FLAGS[name] for name in self._values)
         encoded = flags.to_bytes(2, "big") + b"".join(self._values.get(name, b"") for name in _PROPERTY_SIZES)
         if len(encoded) > MAX_PROPERTIES_BYTES:
             raise ValueError(f"the properties take {len(encoded)} bytes, but a frame holds only {MAX_PROPERTIES_BYTES}")
@@ -97,17 +105,17 @@ class AmqpProperties:
         """Return the name and the encoded entry of each header."""
         table, offset, entries = self._values.get("headers", b""), 4, []
         while offset < len(table):
-            tag_offset = _skip(table, offset, _SHORT)
-            size = _FIELD_TYPES.get(table[tag_offset]) if tag_offset < len(table) else None
+            tag_offset = _find_value_end(table, offset, _SHORT_PREFIXED)
+            size = _FIELD_SIZES_BY_TAG.get(table[tag_offset]) if tag_offset < len(table) else None
             if size is None:
                 raise ValueError("an AMQP header has an unknown field type")
-            end = _skip(table, tag_offset + 1, size)
+            end = _find_value_end(table, tag_offset + 1, size)
             entries.append((table[offset + 1 : tag_offset], table[offset:end]))
             offset = end
         return entries
 
 
-def _skip(data: bytes, offset: int, size: int) -> int:
+def _find_value_end(data: bytes, offset: int, size: int) -> int:
     """Return the offset just after the encoded value that starts at `offset`."""
     end = offset + size if size >= 0 else offset - size + int.from_bytes(data[offset : offset - size], "big")
     if end > len(data):
@@ -118,8 +126,8 @@ def _skip(data: bytes, offset: int, size: int) -> int:
 def _encode_value(value: str | int) -> bytes:
     if isinstance(value, int):
         return b"l" + struct.pack(">q", value)
-    return b"S" + _with_length(value.encode("utf-8", "replace"))
+    return b"S" + _with_length_prefix(value.encode("utf-8", "replace"))
 
 
-def _with_length(data: bytes) -> bytes:
+def _with_length_prefix(data: bytes) -> bytes:
     return len(data).to_bytes(4, "big") + data

@@ -15,7 +15,7 @@ from typing import Any
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
 from meshq.core.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
-from meshq.core.protocol.message import MAX_EXCERPT_BYTES, Request, is_valid_id
+from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_message_id
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 
 JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
@@ -46,14 +46,14 @@ def unwrap_task(request: Request) -> Request:
         raise MissingFieldError(
             "the task arguments are not plain JSON: the sender needs task_serializer = 'json' and no task_compression"
         )
-    text, parsed = _parse_json(request.body)
-    if not isinstance(parsed, list) or len(parsed) != 3:
+    text, task_body = _parse_json(request.body)
+    if not isinstance(task_body, list) or len(task_body) != 3:
         raise MissingFieldError("the body is not [args, kwargs, embed], as Celery protocol 2 requires")
-    follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(parsed[2], dict) and parsed[2].get(name)]
+    follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(task_body[2], dict) and task_body[2].get(name)]
     if follow_ups:
         raise MissingFieldError(f"only a Celery worker can run the task's {' and '.join(follow_ups)}")
     _parse_time_header(headers, b"eta")  # validate now, so that `seconds_until_eta` cannot raise
-    args, kwargs, _ = _raw_items(text)
+    args, kwargs, _ = _split_json_items(text)
     body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
     return request._replace(body=body, deadline_ms=_parse_time_header(headers, b"expires"))
 
@@ -72,22 +72,22 @@ def chained_task_ids(body: bytes | None) -> list[str]:
     The client of a chain waits for its last task, so a worker reports a failure for each of them too.
     """
     try:
-        _, parsed = _parse_json(body)
+        _, task_body = _parse_json(body)
     except MissingFieldError:
         return []
-    embed = parsed[2] if isinstance(parsed, list) and len(parsed) == 3 else None
-    pending, ids = deque([embed.get("chain") if isinstance(embed, dict) else None]), dict[str, None]()
-    while pending and len(ids) < MAX_CHAINED_TASKS:
-        item = pending.popleft()
+    embed = task_body[2] if isinstance(task_body, list) and len(task_body) == 3 else None
+    unvisited_items, ids = deque([embed.get("chain") if isinstance(embed, dict) else None]), dict[str, None]()
+    while unvisited_items and len(ids) < MAX_CHAINED_TASKS:
+        item = unvisited_items.popleft()
         if isinstance(item, list):
-            pending += item
+            unvisited_items += item
         elif isinstance(item, dict):
             options, kwargs = item.get("options"), item.get("kwargs")
             task_id = options.get("task_id") if isinstance(options, dict) else None
-            if isinstance(task_id, str) and is_valid_id(task_id):
+            if isinstance(task_id, str) and is_valid_message_id(task_id):
                 ids[task_id] = None
             if item.get("subtask_type") and isinstance(kwargs, dict):  # a nested chain, group or chord
-                pending += [kwargs.get(name) for name in ("tasks", "header", "body")]
+                unvisited_items += [kwargs.get(name) for name in ("tasks", "header", "body")]
     return list(ids)
 
 
@@ -106,9 +106,7 @@ def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
     state, value = "SUCCESS", _body_as_json(response)
     if response.status >= 400:
         source = "meshq" if get_error_code(response) else "the app"
-        error_message = (
-            f"{source} returned {response.status}: {response.body[:MAX_EXCERPT_BYTES].decode('utf-8', 'replace')}"
-        )
+        error_message = f"{source} returned {response.status}: {response.body[:MAX_RESPONSE_EXCERPT_BYTES].decode('utf-8', 'replace')}"
         state = "FAILURE"
         value = json.dumps({"exc_type": "RuntimeError", "exc_message": [error_message], "exc_module": "builtins"})
     body = (
@@ -138,10 +136,10 @@ def _parse_time_header(headers: Headers, name: bytes) -> int | None:
     if not text:
         return None
     try:
-        parsed = datetime.fromisoformat(text)
+        timestamp = datetime.fromisoformat(text)
     except ValueError as error:
         raise MissingFieldError(f"the {name.decode()} header is not a valid timestamp: {text[:40]}") from error
-    return max(0, round((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000))
+    return max(0, round((timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)).timestamp() * 1000))
 
 
 # --- tasks for workers ------------------------------------------------------------------------------------------------
@@ -184,7 +182,7 @@ def wrap_task(
     properties["headers"] |= {"eta": _format_time(due_ms), "expires": _format_time(expires_ms)}
     if awaits_result:  # overrides the task's own setting
         properties["headers"]["ignore_result"] = False
-    members = _raw_members(text)
+    members = _split_json_members(text)
     args, kwargs = members.get("args", "[]"), members.get("kwargs", "{}")
     return f"[{args}, {kwargs}, {json.dumps(dict.fromkeys(_FOLLOW_UP_KEYS))}]".encode()
 
@@ -211,13 +209,15 @@ def decode_task_result(body: bytes) -> HttpResponse | None:
     Raises:
         MissingFieldError: The message is not a Celery result.
     """
-    text, parsed = _parse_json(body)
-    if not isinstance(parsed, dict) or not {"status", "result"} <= parsed.keys():
+    text, task_result = _parse_json(body)
+    if not isinstance(task_result, dict) or not {"status", "result"} <= task_result.keys():
         raise MissingFieldError("the message is not a Celery result")
-    if parsed["status"] not in _TERMINAL_STATES:
+    if task_result["status"] not in _TERMINAL_STATES:
         return None
     return HttpResponse(
-        200 if parsed["status"] == "SUCCESS" else 500, [JSON_CONTENT_TYPE], _raw_members(text)["result"].encode()
+        200 if task_result["status"] == "SUCCESS" else 500,
+        [JSON_CONTENT_TYPE],
+        _split_json_members(text)["result"].encode(),
     )
 
 
@@ -236,7 +236,7 @@ def _parse_json(body: bytes | None) -> tuple[str, Any]:
         raise MissingFieldError(f"the body is not JSON: {error}") from error
 
 
-def _raw_items(text: str) -> list[str]:
+def _split_json_items(text: str) -> list[str]:
     """Split a valid JSON array into the source text of its items, or an object into alternating names and values.
 
     Parsing and serialising a value instead could lose digits of a number.
@@ -249,9 +249,9 @@ def _raw_items(text: str) -> list[str]:
     return items
 
 
-def _raw_members(text: str) -> dict[str, str]:
+def _split_json_members(text: str) -> dict[str, str]:
     """Map each name in a valid JSON object to the source text of its value."""
-    items = _raw_items(text)
+    items = _split_json_items(text)
     return dict(zip(map(json.loads, items[::2]), items[1::2], strict=True))
 
 

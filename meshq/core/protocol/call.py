@@ -4,7 +4,7 @@ A `Call` holds the target service, the content that crosses the mesh, and option
 addressing modes differ only in where the address and the request target come from.
 
 The `Meshq-*` headers are a caller's instructions to its own sidecar. Each `parse_*_header` function takes
-`SplitHeaders.control`, and raises a `bad-header` ProblemError that names the header if its value is invalid.
+`SplitHeaders.control_headers`, and raises a `bad-header` ProblemError that names the header if its value is invalid.
 
 The Prefer header (RFC 7240) is read for `respond-async` and `wait`. Unknown or malformed preferences are ignored, and
 the first of two duplicates counts. The header itself is end-to-end and crosses the mesh unchanged.
@@ -38,11 +38,11 @@ PATH_PREFIX = b"/v1/call/"
 class DurableOptions(NamedTuple):
     """The options of a durable call."""
 
-    delay: int = 0
+    delay_seconds: int = 0
     """The delivery delay, in seconds."""
     callback: bytes = b""
     """The path in the caller's app that receives the result, or b""."""
-    wait: int = 0
+    wait_seconds: int = 0
     """How long the caller waits for the response before it receives 202 Accepted, in seconds."""
 
 
@@ -75,7 +75,7 @@ class Call(NamedTuple):
     """Whether the caller's SDK generated the idempotency key."""
 
 
-def without_content(call: Call) -> Call:
+def without_headers_and_body(call: Call) -> Call:
     """Return a copy without headers and body, to free their memory once the message has been encoded."""
     return Call(
         call.address, call.method, call.target, _NO_HEADERS, None, None, None, call.route, call.key, call.priority,
@@ -92,7 +92,9 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
         response = message.as_problem().as_response()
     else:
         # The other sidecar filtered the headers too, but a peer must not be able to forge mesh or framing headers.
-        headers = filter_response_headers(message.headers, keep_length=method == "HEAD" or message.status == 304)
+        headers = filter_response_headers(
+            message.headers, keep_content_length=method == "HEAD" or message.status == 304
+        )
         response = HttpResponse(message.status, headers, message.body)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
     if message.served_by:
@@ -144,7 +146,7 @@ def parse_call(
     address: Address,
     target: bytes,
     prefix: bytes = b"",
-    split: SplitHeaders | None = None,
+    presplit_headers: SplitHeaders | None = None,
     route: str = "",
     *,
     transparent: bool = False,
@@ -156,7 +158,7 @@ def parse_call(
         address: The service to call. A `Meshq-Version` header overrides its selector.
         target: The path and query for the called app.
         prefix: `PathAddress.prefix`, for a path-based call.
-        split: The result of `split_headers`, if it is already available.
+        presplit_headers: The result of `split_headers`, if it is already available.
         route: The addressing mode, as a metric label.
         transparent: Whether the caller is unaware of the mesh, so that its Prefer header is meant for the app.
 
@@ -165,17 +167,17 @@ def parse_call(
     """
     if len(request.method) > MAX_METHOD_LENGTH:
         raise problem_error(Code.BAD_REQUEST, f"the method is longer than {MAX_METHOD_LENGTH} characters")
-    headers, control, inspected = split or split_headers(request.headers)
-    if (host := control.get(b"meshq-host")) is not None:
+    headers, control_headers, inspected_headers = presplit_headers or split_headers(request.headers)
+    if (host := control_headers.get(b"meshq-host")) is not None:
         if not is_valid_host(host):
             raise problem_error(
                 Code.BAD_HEADER, f"Meshq-Host: {_decode_truncated(host)!r} is not a host name with an optional port"
             )
         headers = [(b"Host", host), *(pair for pair in headers if pair[0].lower() != b"host")]
-    elif b"host" not in inspected:  # HTTP/1.0, or the SDK's link
+    elif b"host" not in inspected_headers:  # HTTP/1.0, or the SDK's link
         headers = [(b"Host", b"localhost"), *headers]
     selector, timeout_ms, deadline_ms, key, priority = (
-        _parse_call_options(control) if control else (None, None, None, "", None)
+        _parse_call_options(control_headers) if control_headers else (None, None, None, "", None)
     )
     return Call(
         address if selector is None else Address(address.service, selector),
@@ -188,31 +190,37 @@ def parse_call(
         route,
         key,
         priority,
-        _parse_durable_options([] if transparent else headers, control) if control or b"prefer" in inspected else None,
+        _parse_durable_options([] if transparent else headers, control_headers)
+        if control_headers or b"prefer" in inspected_headers
+        else None,
         prefix,
-        key_generated=parse_key_generated_header(control),
+        key_generated=parse_key_generated_header(control_headers),
     )
 
 
-def _parse_call_options(control: dict[bytes, bytes]) -> tuple[Selector | None, int | None, int | None, str, int | None]:
-    timeout_ms, deadline_ms = parse_timeout_header(control), parse_deadline_header(control)
+def _parse_call_options(
+    control_headers: dict[bytes, bytes],
+) -> tuple[Selector | None, int | None, int | None, str, int | None]:
+    timeout_ms, deadline_ms = parse_timeout_header(control_headers), parse_deadline_header(control_headers)
     return (
-        parse_version_header(control),
+        parse_version_header(control_headers),
         timeout_ms,
         deadline_ms,
-        parse_key_header(control),
-        parse_priority_header(control),
+        parse_key_header(control_headers),
+        parse_priority_header(control_headers),
     )
 
 
-def _parse_durable_options(headers: Headers, control: dict[bytes, bytes]) -> DurableOptions | None:
-    prefer = parse_async_header(control) or parse_prefer(
+def _parse_durable_options(headers: Headers, control_headers: dict[bytes, bytes]) -> DurableOptions | None:
+    preferences = parse_async_header(control_headers) or parse_prefer(
         b",".join([value for name, value in headers if name.lower() == b"prefer"])
     )
-    if prefer.respond_async:
-        return DurableOptions(parse_delay_header(control), parse_callback_header(control), prefer.wait or 0)
+    if preferences.respond_async:
+        return DurableOptions(
+            parse_delay_header(control_headers), parse_callback_header(control_headers), preferences.wait_seconds or 0
+        )
     for name in (b"meshq-delay", b"meshq-callback"):
-        if name in control:
+        if name in control_headers:
             header_name = name.decode().title()
             raise problem_error(
                 Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1, because it applies only to durable calls"
@@ -233,7 +241,7 @@ class Preferences(NamedTuple):
     """The preferences of a Prefer header (RFC 7240) that the mesh supports."""
 
     respond_async: bool = False
-    wait: int | None = None
+    wait_seconds: int | None = None
     """How long the caller is willing to wait for the response, in seconds, capped at `MAX_WAIT_SECONDS`."""
 
 
@@ -244,9 +252,9 @@ def parse_prefer(value: bytes) -> Preferences:
     for preference in _PREFERENCE.findall(value):
         if match := _PREFERENCE_TOKEN.match(preference):
             preferences.setdefault(match[1].lower(), (match[3] or b"").strip())
-    wait = preferences.get(b"wait", b"")
+    wait_text = preferences.get(b"wait", b"")
     return Preferences(
-        b"respond-async" in preferences, min(int(wait[:9]), MAX_WAIT_SECONDS) if wait.isdigit() else None
+        b"respond-async" in preferences, min(int(wait_text[:9]), MAX_WAIT_SECONDS) if wait_text.isdigit() else None
     )
 
 
@@ -265,8 +273,8 @@ prefer priorities of 5 and above at a ratio of two to one.
 ControlHeaders = dict[bytes, bytes]
 
 
-def parse_version_header(control: ControlHeaders) -> Selector | None:
-    value = control.get(b"meshq-version")
+def parse_version_header(control_headers: ControlHeaders) -> Selector | None:
+    value = control_headers.get(b"meshq-version")
     if value is None:
         return None
     try:
@@ -275,25 +283,25 @@ def parse_version_header(control: ControlHeaders) -> Selector | None:
         raise problem_error(Code.BAD_HEADER, f"Meshq-Version: {error}") from error
 
 
-def parse_async_header(control: ControlHeaders) -> Preferences | None:
+def parse_async_header(control_headers: ControlHeaders) -> Preferences | None:
     """Parse the `Meshq-Async` header, whose value is `1` or `wait=<seconds>`. Return None if it is absent.
 
     The header has the same effect as `Prefer: respond-async`, but is not forwarded to the called app.
     """
-    value = control.get(b"meshq-async")
+    value = control_headers.get(b"meshq-async")
     if value is None:
         return None
-    wait = parse_prefer(value).wait
-    if value != b"1" and wait is None:
+    wait_seconds = parse_prefer(value).wait_seconds
+    if value != b"1" and wait_seconds is None:
         raise problem_error(
             Code.BAD_HEADER, f"Meshq-Async: {_decode_truncated(value)!r} is neither 1 nor wait=<seconds>"
         )
-    return Preferences(True, wait)
+    return Preferences(True, wait_seconds)
 
 
-def parse_timeout_header(control: ControlHeaders) -> int | None:
+def parse_timeout_header(control_headers: ControlHeaders) -> int | None:
     """Return `Meshq-Timeout` in milliseconds, or None if it is absent."""
-    value = control.get(b"meshq-timeout")
+    value = control_headers.get(b"meshq-timeout")
     if value is None:
         return None
     timeout_ms = _parse_duration_header("Meshq-Timeout", value)
@@ -302,9 +310,9 @@ def parse_timeout_header(control: ControlHeaders) -> int | None:
     return timeout_ms
 
 
-def parse_deadline_header(control: ControlHeaders) -> int | None:
+def parse_deadline_header(control_headers: ControlHeaders) -> int | None:
     """Return `Meshq-Deadline` in mesh time (Unix milliseconds), or None if it is absent."""
-    value = control.get(b"meshq-deadline")
+    value = control_headers.get(b"meshq-deadline")
     if value is None:
         return None
     if not value.isdigit() or len(value) > 15:
@@ -314,9 +322,9 @@ def parse_deadline_header(control: ControlHeaders) -> int | None:
     return int(value)
 
 
-def parse_key_header(control: ControlHeaders) -> str:
+def parse_key_header(control_headers: ControlHeaders) -> str:
     """Return the ordering key in `Meshq-Key`, or "" if it is absent."""
-    value = control.get(b"meshq-key")
+    value = control_headers.get(b"meshq-key")
     if value is None:
         return ""
     try:
@@ -331,16 +339,16 @@ def parse_key_header(control: ControlHeaders) -> str:
     return key
 
 
-def parse_key_generated_header(control: ControlHeaders) -> bool:
-    value = control.get(b"meshq-idempotency-generated")
+def parse_key_generated_header(control_headers: ControlHeaders) -> bool:
+    value = control_headers.get(b"meshq-idempotency-generated")
     if value not in (None, b"1"):
         raise problem_error(Code.BAD_HEADER, "Meshq-Idempotency-Generated: send 1, or omit the header")
     return value is not None
 
 
-def parse_delay_header(control: ControlHeaders) -> int:
+def parse_delay_header(control_headers: ControlHeaders) -> int:
     """Return `Meshq-Delay` rounded up to whole seconds, or 0 if it is absent."""
-    value = control.get(b"meshq-delay")
+    value = control_headers.get(b"meshq-delay")
     if value is None:
         return 0
     delay_ms = _parse_duration_header("Meshq-Delay", value)
@@ -349,8 +357,8 @@ def parse_delay_header(control: ControlHeaders) -> int:
     return -(-delay_ms // 1000)
 
 
-def parse_priority_header(control: ControlHeaders) -> int | None:
-    value = control.get(b"meshq-priority")
+def parse_priority_header(control_headers: ControlHeaders) -> int | None:
+    value = control_headers.get(b"meshq-priority")
     if value is None:
         return None
     if value not in PRIORITIES:
@@ -358,9 +366,9 @@ def parse_priority_header(control: ControlHeaders) -> int | None:
     return PRIORITIES[value]
 
 
-def parse_callback_header(control: ControlHeaders) -> bytes:
+def parse_callback_header(control_headers: ControlHeaders) -> bytes:
     """Return the path in `Meshq-Callback`, or b"" if it is absent."""
-    path = control.get(b"meshq-callback")
+    path = control_headers.get(b"meshq-callback")
     if path is None:
         return b""
     if not is_valid_path(path) or len(path) > MAX_CALLBACK_LENGTH:

@@ -31,14 +31,14 @@ In binary mode the attributes are headers, so the HTTP server's header size limi
 SPECVERSION = "1.0"
 JSON_MEDIA_TYPE = b"application/json"
 
-_NAME = re.compile(r"[a-z0-9]{1,64}", re.ASCII)
+_ATTRIBUTE_NAME_REGEX = re.compile(r"[a-z0-9]{1,64}", re.ASCII)
 # HTTP binding, section 3.1.3.2: percent-encode the double quote, the percent sign, and anything but visible ASCII.
 _UNESCAPED_VALUE = re.compile(r"[!#$&-~]+", re.ASCII)
 _SAFE_CHARS = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 _JSON_TYPE = re.compile(r"application/json|text/json|[^/]+/[^/]+\+json", re.ASCII)
 
 _encode_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
-_encode_ascii = json.JSONEncoder(ensure_ascii=True, allow_nan=False, separators=(",", ":")).encode
+_encode_ascii_json = json.JSONEncoder(ensure_ascii=True, allow_nan=False, separators=(",", ":")).encode
 
 
 class ContentMode(Enum):
@@ -51,16 +51,16 @@ class ContentMode(Enum):
 
 def detect_content_mode(content_type: bytes | None) -> ContentMode:
     """Return the content mode for a Content-Type. Raise ProblemError for an unsupported CloudEvents format."""
-    media = b"" if content_type is None else content_type.partition(b";")[0].strip().lower()
-    if not media.startswith(b"application/cloudevents"):
+    media_type = b"" if content_type is None else content_type.partition(b";")[0].strip().lower()
+    if not media_type.startswith(b"application/cloudevents"):
         return ContentMode.BINARY
-    if media == b"application/cloudevents+json":
+    if media_type == b"application/cloudevents+json":
         return ContentMode.STRUCTURED
-    if media == b"application/cloudevents-batch+json":
+    if media_type == b"application/cloudevents-batch+json":
         return ContentMode.BATCHED
     raise problem_error(
         Code.BAD_HEADER,
-        f"Content-Type {media[:80].decode('latin-1')} is not supported for CloudEvents: "
+        f"Content-Type {media_type[:80].decode('latin-1')} is not supported for CloudEvents: "
         "send application/cloudevents+json or application/cloudevents-batch+json, "
         "or use the binary mode, which accepts any content type",
     )
@@ -83,7 +83,9 @@ class EncodedEvent(NamedTuple):
     """The ordering key from the event's attributes (the extension `meshqkey`, else `partitionkey`), or ""."""
 
 
-def from_binary(headers: Headers, body: bytes | None, event_id: str, defaults: AttributeDefaults) -> EncodedEvent:
+def parse_binary_event(
+    headers: Headers, body: bytes | None, event_id: str, defaults: AttributeDefaults
+) -> EncodedEvent:
     """Validate a binary-mode event, given its end-to-end headers, and add missing attributes.
 
     Raises:
@@ -100,9 +102,9 @@ def from_binary(headers: Headers, body: bytes | None, event_id: str, defaults: A
             if name in _INSPECTED_ATTRIBUTES:
                 attributes[name] = unquote(value.decode("latin-1").strip().strip('"'))
     _validate_attributes(attributes, Code.BAD_HEADER)
-    filled = list(headers)
-    _add_defaults(filled, attributes, event_id, defaults)
-    return EncodedEvent(filled, body, _get_ordering_key(attributes, Code.BAD_HEADER))
+    headers_with_defaults = list(headers)
+    _add_defaults(headers_with_defaults, attributes, event_id, defaults)
+    return EncodedEvent(headers_with_defaults, body, _get_ordering_key(attributes, Code.BAD_HEADER))
 
 
 def parse_batch(body: bytes | None) -> list[Any]:
@@ -117,7 +119,9 @@ def parse_batch(body: bytes | None) -> list[Any]:
     return value
 
 
-def from_structured(value: Any, common_headers: Headers, event_id: str, defaults: AttributeDefaults) -> EncodedEvent:
+def parse_structured_event(
+    value: Any, common_headers: Headers, event_id: str, defaults: AttributeDefaults
+) -> EncodedEvent:
     """Convert a structured-mode event to binary mode.
 
     Args:
@@ -138,13 +142,13 @@ def from_structured(value: Any, common_headers: Headers, event_id: str, defaults
             continue
         text = raw_value if type(raw_value) is str else _attribute_text(name, raw_value)
         try:
-            encoded = (text if _UNESCAPED_VALUE.fullmatch(text) is not None else percent_encode(text)).encode()
+            encoded_value = (text if _UNESCAPED_VALUE.fullmatch(text) is not None else percent_encode(text)).encode()
         except UnicodeEncodeError:  # a lone surrogate
             raise problem_error(
                 Code.BAD_REQUEST, f"the attribute {name[:80]!r} contains a lone surrogate: send valid Unicode text"
             ) from None
-        headers.append((_to_header_name(name), encoded))
-        size += len(name) + len(encoded)
+        headers.append((_to_header_name(name), encoded_value))
+        size += len(name) + len(encoded_value)
         if name in _INSPECTED_ATTRIBUTES:
             attributes[name] = text
     if len(headers) - len(common_headers) > MAX_ATTRIBUTES or size > MAX_ATTRIBUTE_BYTES:
@@ -174,11 +178,11 @@ _INSPECTED_ATTRIBUTES = frozenset({"specversion", "id", "source", "type", "time"
 @lru_cache(maxsize=4096)  # the same names come with every event
 def _to_attribute_name(header_name: bytes) -> str:
     """Return the attribute name in a `ce-*` header name, or "" for any other header."""
-    lowered = header_name.lower()
-    if not lowered.startswith(b"ce-"):
+    lowercase_name = header_name.lower()
+    if not lowercase_name.startswith(b"ce-"):
         return ""
-    name = lowered[3:].decode("latin-1")
-    if _NAME.fullmatch(name) is None:
+    name = lowercase_name[3:].decode("latin-1")
+    if _ATTRIBUTE_NAME_REGEX.fullmatch(name) is None:
         raise problem_error(
             Code.BAD_HEADER,
             f"{header_name[:80].decode('latin-1')}: an attribute name may contain only letters and digits",
@@ -189,7 +193,7 @@ def _to_attribute_name(header_name: bytes) -> str:
 @lru_cache(maxsize=4096)
 def _to_header_name(name: str) -> bytes:
     """Return the `ce-*` header name for an attribute."""
-    if _NAME.fullmatch(name) is None:
+    if _ATTRIBUTE_NAME_REGEX.fullmatch(name) is None:
         raise problem_error(
             Code.BAD_REQUEST, f"{name[:80]!r}: an attribute name may contain only lower-case letters and digits"
         )
@@ -274,12 +278,12 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
 
     `data_base64` holds bytes. `data` holds JSON, or text if the content type is not JSON.
     """
-    data, encoded = value.get("data"), value.get("data_base64")
-    if encoded is not None:
+    data, data_base64 = value.get("data"), value.get("data_base64")
+    if data_base64 is not None:
         if data is not None:
             raise problem_error(Code.BAD_REQUEST, "an event may have data or data_base64, not both")
         try:
-            return b64decode(encoded, validate=True)
+            return b64decode(data_base64, validate=True)
         except (ValueError, TypeError):
             raise problem_error(Code.BAD_REQUEST, "the event's data_base64 is not Base64 text") from None
     if data is None:
@@ -290,7 +294,7 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
         try:
             return _encode_json(data).encode()
         except UnicodeEncodeError:  # a lone surrogate, which JSON can escape but UTF-8 cannot encode
-            return _encode_ascii(data).encode()
+            return _encode_ascii_json(data).encode()
     except ValueError:  # a number that no double can hold, or text that is not Unicode
         raise problem_error(
             Code.BAD_REQUEST, "the event data contains a number or string that cannot be encoded as JSON"

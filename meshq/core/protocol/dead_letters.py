@@ -15,7 +15,7 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_id
+from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.protocol.topology import (
     delayed_event_topic,
@@ -96,8 +96,8 @@ class DeadLetterEntry(NamedTuple):
     @property
     def request(self) -> Request | None:
         """The original request, or None if the body is not a single request."""
-        first = self.records[0] if len(self.records) == 1 else None
-        return first if isinstance(first, Request) else None
+        only_record = self.records[0] if len(self.records) == 1 else None
+        return only_record if isinstance(only_record, Request) else None
 
     @property
     def native(self) -> NativeMessage | None:
@@ -125,14 +125,18 @@ def parse_dead_letter(
 ) -> DeadLetterEntry:
     """Parse a message from the dead-letter queue `stored_in`. A malformed message raises no error."""
     records, decode_error = _decode_records(body, content_type)
-    first = records[0] if len(records) == 1 else None
-    if isinstance(first, DeadLetter):
-        return _from_record(first, stored_in, reply_to)
-    entry_id = _choose_id(message_id, records, body)
+    only_record = records[0] if len(records) == 1 else None
+    if isinstance(only_record, DeadLetter):
+        return _entry_from_record(only_record, stored_in, reply_to)
+    entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(
         entry_id, None, UNDECODABLE, decode_error, None, "", stored_in, body, records, sender=user, reply_to=reply_to
     )
-    return _from_unroutable(entry, headers) if stored_in == topology.LOST_QUEUE else _from_broker_death(entry, headers)
+    return (
+        _complete_unroutable_entry(entry, headers)
+        if stored_in == topology.LOST_QUEUE
+        else _complete_from_x_death(entry, headers)
+    )
 
 
 def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
@@ -145,8 +149,8 @@ def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...]
         return (), str(error)
 
 
-def _choose_id(message_id: str, records: Sequence[Message], body: bytes) -> str:
-    if is_valid_id(message_id) and message_id != UNKNOWN_ID:
+def _choose_entry_id(message_id: str, records: Sequence[Message], body: bytes) -> str:
+    if is_valid_message_id(message_id) and message_id != UNKNOWN_ID:
         return message_id
     return records[0].id if records else f"{UNKNOWN_ID}-{sha256(body).hexdigest()[:12]}"
 
@@ -155,12 +159,12 @@ def _get_queue_topic(queue: str) -> str | None:
     return name.topic if (name := parse_queue_name(queue)) else None
 
 
-def _from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
+def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
     inner_records, _ = _decode_records(record.body, CONTENT_TYPE)
     # Pick the dead-lettered record out of its batch.
     records = tuple(message for message in inner_records if message.id == record.id) or inner_records
     return DeadLetterEntry(
-        _choose_id(record.id, records, record.body),
+        _choose_entry_id(record.id, records, record.body),
         _get_queue_topic(stored_in) or _get_queue_topic(record.queue),
         record.reason,
         record.detail,
@@ -180,20 +184,20 @@ def _from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLette
     )
 
 
-def _from_broker_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
+def _complete_from_x_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
     """Complete the entry for a message that the broker dead-lettered, from its x-death header."""
     entry = entry._replace(topic=_get_queue_topic(entry.stored_in))
-    deaths = _get_deaths(headers)
-    if not deaths:
+    x_death_entries = _get_x_death_entries(headers)
+    if not x_death_entries:
         return entry._replace(detail=entry.detail or "the reason is unknown")
-    last = deaths[0]
-    queue, broker_reason = str(last.get("queue", "")), str(last.get("reason", ""))
+    latest_death = x_death_entries[0]
+    queue, broker_reason = str(latest_death.get("queue", "")), str(latest_death.get("reason", ""))
     reason = broker_reason.replace("_", "-")
     if reason == DELIVERY_LIMIT:
         detail = "the broker's delivery limit was reached: every sidecar that received the message was lost"
     else:
         detail = f"dead-lettered by the broker: {broker_reason}"
-    entry = entry._replace(reason=reason, detail=detail, at_ms=_get_death_time_ms(last), queue=queue)
+    entry = entry._replace(reason=reason, detail=detail, at_ms=_get_death_time_ms(latest_death), queue=queue)
     request, service = entry.request, (entry.topic or "").rpartition(".v")[0]
     if request is None:
         return entry
@@ -202,10 +206,10 @@ def _from_broker_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> De
     return entry._replace(attempts=request.attempt, sender=sender or entry.sender)
 
 
-def _from_unroutable(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
+def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
     """Complete the entry for a message that was unroutable after its delay. Its routing key names the queue."""
-    deaths = _get_deaths(headers)
-    queue = _find_delay_destination(deaths)
+    x_death_entries = _get_x_death_entries(headers)
+    queue = _find_delay_destination(x_death_entries)
     event = delayed_event_topic(queue)
     if event is not None:
         detail = f"{event} had no subscription when the event's delay ended"
@@ -219,20 +223,22 @@ def _from_unroutable(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> Dead
         topic=event or _get_queue_topic(queue),
         reason=QUEUE_GONE,
         detail=detail,
-        at_ms=_get_death_time_ms(deaths[0]) if deaths else None,
+        at_ms=_get_death_time_ms(x_death_entries[0]) if x_death_entries else None,
         queue=queue,
         attempts=attempts,
     )
 
 
-def _get_deaths(headers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _get_x_death_entries(headers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the entries of RabbitMQ's x-death header: one per queue and reason, the latest first."""
-    deaths = headers.get("x-death")
-    return [death for death in deaths if isinstance(death, Mapping)] if isinstance(deaths, list) else []
+    x_death_entries = headers.get("x-death")
+    return (
+        [death for death in x_death_entries if isinstance(death, Mapping)] if isinstance(x_death_entries, list) else []
+    )
 
 
-def _find_delay_destination(deaths: Sequence[Mapping[str, Any]]) -> str:
-    for death in deaths:
+def _find_delay_destination(x_death_entries: Sequence[Mapping[str, Any]]) -> str:
+    for death in x_death_entries:
         keys = death.get("routing-keys")
         for key in keys if isinstance(keys, list) else ():
             if queue := parse_delay_destination(str(key)):

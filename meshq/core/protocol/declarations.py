@@ -22,7 +22,7 @@ from meshq.core.protocol.topology import (
     DELAY_QUEUES,
     EVENTS_EXCHANGE,
     LOST_QUEUE,
-    PARTITIONS,
+    PARTITION_COUNT,
     REPLIES_EXCHANGE,
     RETURN_EXCHANGE,
     broadcast_queue,
@@ -73,7 +73,7 @@ class ExchangeSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class Queue:
+class QueueSpec:
     """The declaration of a queue."""
 
     name: str
@@ -97,7 +97,7 @@ class Topology:
     """A set of exchanges, queues and bindings to declare. `+` forms the union and preserves the order."""
 
     exchanges: tuple[ExchangeSpec, ...] = ()
-    queues: tuple[Queue, ...] = ()
+    queues: tuple[QueueSpec, ...] = ()
     bindings: tuple[Binding, ...] = ()
 
     def __add__(self, other: "Topology") -> "Topology":
@@ -108,8 +108,8 @@ class Topology:
         )
 
 
-def _quorum_queue(name: str, delivery_limit: int, *arguments: tuple[str, str | int]) -> Queue:
-    return Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", delivery_limit), *arguments))
+def _quorum_queue(name: str, delivery_limit: int, *arguments: tuple[str, str | int]) -> QueueSpec:
+    return QueueSpec(name, (("x-queue-type", "quorum"), ("x-delivery-limit", delivery_limit), *arguments))
 
 
 def _at_least_once_dead_lettering(exchange: str) -> tuple[tuple[str, str | int], ...]:
@@ -149,7 +149,7 @@ def shared_topology() -> Topology:
     return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, "")))
 
 
-def _delay_queue(level: int) -> Queue:
+def _delay_queue(level: int) -> QueueSpec:
     ttl = ("x-message-ttl", 2**level * 1000)
     return _quorum_queue(
         DELAY_QUEUES[level], UNLIMITED_DELIVERIES, ttl, *_at_least_once_dead_lettering(_next_delay_exchange(level))
@@ -191,14 +191,25 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
     If `ordered` is set, the partition queues for messages with an ordering key are included.
     """
     topology = dead_letter_topology(topic)
-    work, dead_letters = work_queue(topic), ("x-dead-letter-routing-key", dead_letter_queue(topic))
+    work_queue_name, dead_letter_key_argument = (
+        work_queue(topic),
+        ("x-dead-letter-routing-key", dead_letter_queue(topic)),
+    )
     topology += Topology(
         queues=(
-            _quorum_queue(work, DELIVERY_LIMIT, *_at_least_once_dead_lettering(DEAD_LETTER_EXCHANGE), dead_letters),
+            _quorum_queue(
+                work_queue_name,
+                DELIVERY_LIMIT,
+                *_at_least_once_dead_lettering(DEAD_LETTER_EXCHANGE),
+                dead_letter_key_argument,
+            ),
         ),
-        bindings=(Binding(CALLS_EXCHANGE, work, work_routing_key(topic)), _return_binding(work, work)),
+        bindings=(
+            Binding(CALLS_EXCHANGE, work_queue_name, work_routing_key(topic)),
+            _delay_return_binding(work_queue_name, work_queue_name),
+        ),
     )
-    for partition in range(PARTITIONS if ordered else 0):
+    for partition in range(PARTITION_COUNT if ordered else 0):
         topology += _key_queue_topology(key_queue(topic, partition), partition_routing_key(topic, partition))
     return topology + call_topology(topic)  # last, so that the call queue's existence implies the others'
 
@@ -210,7 +221,7 @@ def _key_queue_topology(name: str, key: str) -> Topology:
     Durable messages do not expire in this queue, and the sidecar itself dead-letters those that fail.
     """
     queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, SINGLE_ACTIVE_CONSUMER)
-    return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _return_binding(name, name)))
+    return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _delay_return_binding(name, name)))
 
 
 def results_topology(service: str) -> Topology:
@@ -220,13 +231,13 @@ def results_topology(service: str) -> Topology:
     """
     queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
     binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
-    return Topology(queues=(queue,), bindings=(binding, _return_binding(queue.name, queue.name)))
+    return Topology(queues=(queue,), bindings=(binding, _delay_return_binding(queue.name, queue.name)))
 
 
 SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
 
 
-def _return_binding(queue: str, destination: str) -> Binding:
+def _delay_return_binding(queue: str, destination: str) -> Binding:
     """Return the binding that delivers a message to `queue` after its delay.
 
     The pattern has one `*` per delay bit instead of `#`, so that another destination with the same suffix cannot match.
@@ -253,7 +264,7 @@ def subscription_topology(
         OVERFLOW_REJECT_PUBLISH,
         *([SINGLE_ACTIVE_CONSUMER] if single_active_consumer else []),
     )
-    return Topology(queues=(spec,), bindings=(*bindings, _return_binding(queue, queue)))
+    return Topology(queues=(spec,), bindings=(*bindings, _delay_return_binding(queue, queue)))
 
 
 def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> Topology:
@@ -262,8 +273,8 @@ def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> To
     The queue is deleted when its connection closes, and retries that are still delayed then go to `LOST_QUEUE`. A full
     queue drops its oldest message, so that a slow instance does not block the others.
     """
-    queue = Queue(broadcast_queue(topic, name, instance), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
-    bindings = [*event_bindings(queue.name, pattern), _return_binding(queue.name, queue.name)]
+    queue = QueueSpec(broadcast_queue(topic, name, instance), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    bindings = [*event_bindings(queue.name, pattern), _delay_return_binding(queue.name, queue.name)]
     return Topology(queues=(queue,), bindings=tuple(bindings))
 
 
@@ -273,17 +284,21 @@ def event_bindings(queue: str, pattern: str, partition: int | str = "*") -> list
     An example pattern is `payments.*.v1`.
     """
     key = f"{pattern}.{partition}"
-    return [Binding(EVENTS_EXCHANGE, queue, key), _return_binding(queue, delayed_event_destination(key))]
+    return [Binding(EVENTS_EXCHANGE, queue, key), _delay_return_binding(queue, delayed_event_destination(key))]
 
 
-MAX_LOG_AGE = "7D"
-MAX_LOG_BYTES = 2**30
+MAX_EVENT_LOG_AGE = "7D"
+MAX_EVENT_LOG_BYTES = 2**30
 
 
 def log_topology(event_topic: str) -> Topology:
     """Return the topology for an event log: a stream, bounded by age and size, that `replay` subscriptions read."""
-    arguments = (("x-queue-type", "stream"), ("x-max-age", MAX_LOG_AGE), ("x-max-length-bytes", MAX_LOG_BYTES))
-    queue = Queue(log_queue(event_topic), arguments)
+    arguments = (
+        ("x-queue-type", "stream"),
+        ("x-max-age", MAX_EVENT_LOG_AGE),
+        ("x-max-length-bytes", MAX_EVENT_LOG_BYTES),
+    )
+    queue = QueueSpec(log_queue(event_topic), arguments)
     return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
@@ -293,7 +308,7 @@ def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
     This is an exclusive classic queue, which is deleted when its connection closes. It stays nearly empty, because its
     consumer receives all messages immediately.
     """
-    queue = Queue(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    queue = QueueSpec(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
     return Topology(
         queues=(queue,), bindings=(Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch)),)
     )
@@ -305,25 +320,25 @@ T = TypeVar("T")
 class DesiredTopology:
     """The set of topologies that a broker client must currently keep declared."""
 
-    def __init__(self, initial: Topology) -> None:
-        self._declared = [initial]
-        self.combined = initial
+    def __init__(self, initial_topology: Topology) -> None:
+        self._topologies = [initial_topology]
+        self.combined_topology = initial_topology
         """The union of all added topologies."""
 
     def add(self, topology: Topology) -> None:
-        if topology not in self._declared:
-            self._declared.append(topology)
-            self.combined += topology
+        if topology not in self._topologies:
+            self._topologies.append(topology)
+            self.combined_topology += topology
 
     def remove(self, topology: Topology) -> Topology:
         """Remove a topology, and return its parts that no remaining topology needs."""
-        if topology in self._declared:
-            self._declared.remove(topology)
-            self.combined = sum(self._declared, Topology())
-        return subtract(topology, self.combined)
+        if topology in self._topologies:
+            self._topologies.remove(topology)
+            self.combined_topology = sum(self._topologies, Topology())
+        return subtract_topology(topology, self.combined_topology)
 
 
-def subtract(topology: Topology, excluded: Topology) -> Topology:
+def subtract_topology(topology: Topology, excluded: Topology) -> Topology:
     """Return `topology` without the parts of `excluded`."""
     return Topology(
         _difference(topology.exchanges, excluded.exchanges),

@@ -11,7 +11,7 @@ from meshq.core.http import (
     Headers,
 )
 
-MAX_EXCERPT_BYTES = 1024
+MAX_RESPONSE_EXCERPT_BYTES = 1024
 MAX_ORDERING_KEY_LENGTH = 200
 MAX_RETRY_STATE_LENGTH = 4096
 MAX_TRACE_LIST_LENGTH = 8192
@@ -168,7 +168,7 @@ class DeadLetter(NamedTuple):
 Message = Request | Response | ErrorReply | DeadLetter
 
 
-def is_valid_id(text: str) -> bool:
+def is_valid_message_id(text: str) -> bool:
     return MESSAGE_ID_REGEX.fullmatch(text) is not None
 
 

@@ -73,7 +73,7 @@ the same meaning in every version.
       a   uint  when the message was dead-lettered, mesh time in Unix milliseconds
       y   word  <service>/<version>/<instance> that dead-lettered it
       s   uint  status of the app's last response, absent if there was none
-      e   bin   the beginning of that response's body, at most MAX_EXCERPT_BYTES bytes
+      e   bin   the beginning of that response's body, at most MAX_RESPONSE_EXCERPT_BYTES bytes
       n   uint  attempts made, default 0
       u   word  the sender, if the broker or the receiving service authenticated it
       g   uint  the size of the broker message, if the payload is truncated; default 0, meaning complete
@@ -99,8 +99,8 @@ from meshq.core.http import (
     is_valid_target,
 )
 from meshq.core.protocol.message import (
-    MAX_EXCERPT_BYTES,
     MAX_ORDERING_KEY_LENGTH,
+    MAX_RESPONSE_EXCERPT_BYTES,
     MAX_RETRY_STATE_LENGTH,
     MAX_TRACE_LIST_LENGTH,
     MESSAGE_ID_REGEX,
@@ -123,9 +123,9 @@ The range ends before 9 (a tab), because higher values may be the first characte
 MAX_RECORD_HEADER_BYTES = 256 * 1024
 """The size limit of a record's msgpack header. HTTP headers use at most 64 KiB; the rest is for future keys."""
 MAX_HTTP_HEADERS = 512
-MAX_RECORDS = 1000
+MAX_RECORDS_PER_MESSAGE = 1000
 
-_PREFIX = struct.Struct(">BII")
+_RECORD_PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
 """Encodes msgpack with one shared packer, because `msgpack.packb` allocates a 256 KiB buffer on every call."""
 
@@ -185,14 +185,14 @@ def encode_request(message: Request) -> bytes:
     _add_optional_fields(header, message, _REQUEST_FIELDS)
     if message.accepted_ms is not None:
         _add_optional_fields(header, message, _DURABLE_FIELDS)
-    if (native := message.native) is not None:
+    if (native_message := message.native) is not None:
         header["am"] = [
-            native.queue,
-            native.properties,
-            native.error,
-            None if native.body is None else len(native.body),
+            native_message.queue,
+            native_message.properties,
+            native_message.error,
+            None if native_message.body is None else len(native_message.body),
         ]
-        body = (body or b"") + (native.body or b"")
+        body = (body or b"") + (native_message.body or b"")
     return _encode_record(header, body or b"")
 
 
@@ -238,17 +238,17 @@ def decode(data: bytes) -> list[Message]:
     messages: list[Message] = []
     offset = 0
     while True:
-        if end - offset < _PREFIX.size:
+        if end - offset < _RECORD_PREFIX.size:
             raise DecodeError(
-                f"truncated record: {end - offset} bytes at offset {offset}, expected at least {_PREFIX.size}"
+                f"truncated record: {end - offset} bytes at offset {offset}, expected at least {_RECORD_PREFIX.size}"
             )
-        version, header_size, payload_size = _PREFIX.unpack_from(data, offset)
+        version, header_size, payload_size = _RECORD_PREFIX.unpack_from(data, offset)
         if version != WIRE_VERSION:
             error_type = UnsupportedWireVersionError if version in NEWER_WIRE_VERSIONS else DecodeError
             raise error_type(
                 f"wire version {version} at offset {offset}; this release reads only version {WIRE_VERSION}"
             )
-        start = offset + _PREFIX.size
+        start = offset + _RECORD_PREFIX.size
         if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
             raise DecodeError(
                 f"record at offset {offset} claims {header_size} + {payload_size} bytes, but only {end - start} remain"
@@ -258,13 +258,13 @@ def decode(data: bytes) -> list[Message]:
         messages.append(_decode_record(data[start:payload_offset], data[payload_offset:offset]))
         if offset == end:
             return messages
-        if len(messages) == MAX_RECORDS:
-            raise DecodeError(f"more than {MAX_RECORDS} records in one body")
+        if len(messages) == MAX_RECORDS_PER_MESSAGE:
+            raise DecodeError(f"more than {MAX_RECORDS_PER_MESSAGE} records in one body")
 
 
 def _encode_record(header: dict[str, Any], payload: bytes) -> bytes:
-    packed: bytes = _pack(header)
-    return _PREFIX.pack(WIRE_VERSION, len(packed), len(payload)) + packed + payload
+    packed_header: bytes = _pack(header)
+    return _RECORD_PREFIX.pack(WIRE_VERSION, len(packed_header), len(payload)) + packed_header + payload
 
 
 def _flatten_headers(headers: Headers) -> list[bytes]:
@@ -284,11 +284,11 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
         raise DecodeError(f"the record header is not msgpack: {str(error)[:200]}") from error
     if not isinstance(fields, dict):
         raise DecodeError(f"the record header is a {type(fields).__name__}, not a map")
-    get = fields.get
-    message_id = get("i")
+    get_field = fields.get
+    message_id = get_field("i")
     if not isinstance(message_id, str) or MESSAGE_ID_REGEX.fullmatch(message_id) is None:
         raise DecodeError("record field i is not a message id")
-    kind = get("k")
+    kind = get_field("k")
     if kind == "q":
         return _decode_request(message_id, fields, payload)
     if kind == "r":
@@ -303,23 +303,23 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
 
 
 def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> Request:
-    get = fields.get
-    method, target = get("m"), get("p")
+    get_field = fields.get
+    method, target = get_field("m"), get_field("p")
     if not isinstance(method, str) or not method.isascii() or not is_valid_method(method_bytes := method.encode()):
         raise DecodeError("record field m is not a valid HTTP method")
     if not isinstance(target, bytes) or not is_valid_target(target, method_bytes):
         raise DecodeError("record field p is not a valid request path")
     accepted_ms = _decode_uint(fields["a"], "a") if "a" in fields else None
-    native = None
+    native_message = None
     if "am" in fields:
-        native, payload = _decode_native(fields["am"], payload)
+        native_message, payload = _decode_native(fields["am"], payload)
     return Request(
         message_id,
         method,
         target,
-        decode_headers(get("h")),
-        payload if payload or get("e") is True else None,
-        _decode_token(get("f", ""), "f", 63),
+        decode_headers(get_field("h")),
+        payload if payload or get_field("e") is True else None,
+        _decode_token(get_field("f", ""), "f", 63),
         # Most messages have none of these keys. Looking for a key costs less than checking its default.
         _decode_text(fields["s"], "s", 100) if "s" in fields else "",
         _decode_uint(fields["d"], "d") if "d" in fields else None,
@@ -338,7 +338,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         "q" in fields and _decode_flag(fields["q"], "q"),
         _decode_token(fields["y"], "y", MAX_RETRY_STATE_LENGTH) if accepted_ms is not None and "y" in fields else "",
         "gk" in fields and _decode_flag(fields["gk"], "gk"),
-        native,
+        native_message,
     )
 
 
@@ -346,16 +346,16 @@ def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
     """Return the native message, and the part of the payload that is the HTTP body."""
     if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
         raise DecodeError("record field am is not a native AMQP message")
-    native = NativeMessage(
+    native_message = NativeMessage(
         _decode_text(value[0], "am", 255), value[1], _decode_text(value[2], "am", MAX_RECORD_HEADER_BYTES)
     )
     size = _decode_uint(value[3], "am")
     if size is None:
-        return native, payload
+        return native_message, payload
     if size > len(payload):
         raise DecodeError(f"record field am claims a body of {size} bytes, but the payload has only {len(payload)}")
     start = len(payload) - size
-    return native._replace(body=payload[start:]), payload[:start]
+    return native_message._replace(body=payload[start:]), payload[:start]
 
 
 _NO_DURABLE_FIELDS = ("", b"", "", 0)
@@ -377,14 +377,14 @@ def _decode_flag(value: Any, name: str) -> bool:
 
 
 def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) -> Response:
-    get = fields.get
-    status = get("s")
+    get_field = fields.get
+    status = get_field("s")
     if type(status) is not int or not 200 <= status <= 999:
         raise DecodeError("record field s is not an HTTP status from 200 to 999")
     attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
-    served_by = _decode_token(get("y", ""), "y", 300)
+    served_by = _decode_token(get_field("y", ""), "y", 300)
     return Response(
-        message_id, status, decode_headers(get("h")), payload, served_by, attempt, *_decode_result_fields(fields)
+        message_id, status, decode_headers(get_field("h")), payload, served_by, attempt, *_decode_result_fields(fields)
     )
 
 
@@ -404,38 +404,41 @@ def _decode_trace_list(value: Any, name: str) -> str:
     return value
 
 
-_CODES = {code.value: code for code in Code}
+_ERROR_CODES_BY_VALUE = {code.value: code for code in Code}
 
 
 def _decode_error_reply(message_id: str, fields: dict[str, Any]) -> ErrorReply:
-    get = fields.get
-    code = _CODES.get(_decode_token(get("c"), "c", 63), Code.BAD_GATEWAY)
-    retryable = _decode_flag(get("r", CODE_INFO[code].retryable), "r")
-    detail, served_by = _decode_text(get("t", ""), "t", MAX_RECORD_HEADER_BYTES), _decode_token(get("y", ""), "y", 300)
+    get_field = fields.get
+    code = _ERROR_CODES_BY_VALUE.get(_decode_token(get_field("c"), "c", 63), Code.BAD_GATEWAY)
+    retryable = _decode_flag(get_field("r", CODE_INFO[code].retryable), "r")
+    detail, served_by = (
+        _decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES),
+        _decode_token(get_field("y", ""), "y", 300),
+    )
     return ErrorReply(message_id, code, detail, retryable, served_by, *_decode_result_fields(fields))
 
 
 def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes) -> DeadLetter:
-    get = fields.get
+    get_field = fields.get
     return DeadLetter(
         message_id,
-        _decode_token(get("c"), "c", 63),
-        _decode_text(get("t", ""), "t", MAX_RECORD_HEADER_BYTES),
-        _decode_text(get("q", ""), "q", 255),
-        _decode_uint(get("a", 0), "a") or 0,
-        _decode_token(get("y", ""), "y", 300),
+        _decode_token(get_field("c"), "c", 63),
+        _decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES),
+        _decode_text(get_field("q", ""), "q", 255),
+        _decode_uint(get_field("a", 0), "a") or 0,
+        _decode_token(get_field("y", ""), "y", 300),
         payload,
         _decode_uint(fields["s"], "s") if "s" in fields else None,
-        _decode_excerpt(get("e", b"")),
-        _decode_uint(get("n", 0), "n") or 0,
-        _decode_token(get("u", ""), "u", 63),
-        _decode_uint(get("g", 0), "g") or 0,
+        _decode_excerpt(get_field("e", b"")),
+        _decode_uint(get_field("n", 0), "n") or 0,
+        _decode_token(get_field("u", ""), "u", 63),
+        _decode_uint(get_field("g", 0), "g") or 0,
     )
 
 
 def _decode_excerpt(value: Any) -> bytes:
-    if not isinstance(value, bytes) or len(value) > MAX_EXCERPT_BYTES:
-        raise DecodeError(f"record field e is not a response excerpt of at most {MAX_EXCERPT_BYTES} bytes")
+    if not isinstance(value, bytes) or len(value) > MAX_RESPONSE_EXCERPT_BYTES:
+        raise DecodeError(f"record field e is not a response excerpt of at most {MAX_RESPONSE_EXCERPT_BYTES} bytes")
     return value
 
 
@@ -452,12 +455,12 @@ def _decode_path(value: Any, name: str) -> bytes:
     return value
 
 
-def decode_headers(flat: Any) -> Headers:
-    if not isinstance(flat, list) or len(flat) % 2:
+def decode_headers(names_and_values: Any) -> Headers:
+    if not isinstance(names_and_values, list) or len(names_and_values) % 2:
         raise DecodeError("record field h is not an array of header names and values")
-    if not flat:
+    if not names_and_values:
         return []
-    names, values = flat[::2], flat[1::2]
+    names, values = names_and_values[::2], names_and_values[1::2]
     try:
         if has_control_chars(b"".join(values)):
             raise DecodeError("record field h (HTTP headers) contains a control character")

@@ -26,7 +26,7 @@ MAX_DELAY_SECONDS = 2**DELAY_LEVELS - 1
 
 DELAY_QUEUES = tuple(f"{DELAY_EXCHANGE}.{level}" for level in range(DELAY_LEVELS))
 
-PARTITIONS = 8
+PARTITION_COUNT = 8
 """The number of queues for messages with an ordering key.
 
 Each partition has one active consumer, so at most this many instances handle such messages concurrently.
@@ -130,7 +130,7 @@ def get_partition(key: str) -> int:
 
     All processes and releases must compute the same result, or message order would be lost.
     """
-    return crc32(key.encode()) % PARTITIONS if key else 0
+    return crc32(key.encode()) % PARTITION_COUNT if key else 0
 
 
 def delay_routing_key(seconds: int, destination: str) -> str:
@@ -181,15 +181,17 @@ def _calls_exchange_destination(key: str) -> Destination:
     return Destination(CALLS_EXCHANGE, key, NAME_PREFIX + key)
 
 
-_TOPIC_QUEUE = re.compile(r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work|dead|key\.[0-9]+|on\..+)", re.ASCII)
-_DELAY_KEY = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
-_SUBSCRIPTION_QUEUE = re.compile(
+_TOPIC_QUEUE_REGEX = re.compile(
+    r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work|dead|key\.[0-9]+|on\..+)", re.ASCII
+)
+_DELAY_KEY_REGEX = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
+_SUBSCRIPTION_QUEUE_REGEX = re.compile(
     r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
     r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9}))?",
     re.ASCII,
 )
-_REPLY_KEY = re.compile(r"(?P<service>[a-z][a-z0-9-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
-_EVENT_KEY = re.compile(r".+\.v[0-9]+\.[0-9]+", re.ASCII)
+_REPLY_KEY_REGEX = re.compile(r"(?P<service>[a-z][a-z0-9-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
+_EVENT_KEY_REGEX = re.compile(r".+\.v[0-9]+\.[0-9]+", re.ASCII)
 
 
 class QueueName(NamedTuple):
@@ -205,7 +207,7 @@ class SubscriptionQueue(NamedTuple):
 
     service: str
     name: str
-    base: str
+    base_name: str
     """The queue name without its partition or major version suffix."""
     partition: int | None
     major: int | None
@@ -214,7 +216,7 @@ class SubscriptionQueue(NamedTuple):
 
 def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
     """Parse the name of a durable subscription queue. Return None for other queues, including `broadcast` ones."""
-    match = _SUBSCRIPTION_QUEUE.fullmatch(queue)
+    match = _SUBSCRIPTION_QUEUE_REGEX.fullmatch(queue)
     if match is None:
         return None
     partition, major = (None if text is None else int(text) for text in match.group("partition", "major"))
@@ -234,9 +236,9 @@ def parse_queue_name(queue: str) -> QueueName | None:
         return QueueName(None, "delay")
     if queue.startswith("meshq.log."):
         return _validate_queue_name(queue.removeprefix("meshq.log."), "log")
-    if _SUBSCRIPTION_QUEUE.fullmatch(queue):
+    if _SUBSCRIPTION_QUEUE_REGEX.fullmatch(queue):
         return QueueName(None, "event")
-    match = _TOPIC_QUEUE.fullmatch(queue)
+    match = _TOPIC_QUEUE_REGEX.fullmatch(queue)
     if match is not None:
         kind = match["rest"].partition(".")[0]
         return _validate_queue_name(match["topic"], "event" if kind == "on" else kind)
@@ -272,7 +274,7 @@ def parse_reply_service(key: str) -> str:
 
     Valid keys are `<service>.results` and `<service>.<instance>.<epoch>`.
     """
-    match = _REPLY_KEY.fullmatch(key)
+    match = _REPLY_KEY_REGEX.fullmatch(key)
     return "" if match is None else match["service"]
 
 
@@ -287,8 +289,8 @@ def parse_partition(queue: str) -> int | None:
 
 def is_partition_queue(queue: str) -> bool:
     """Return whether the queue holds messages that are ordered by key."""
-    parsed = parse_subscription_queue(queue)
-    return (parse_partition(queue) if parsed is None else parsed.partition) is not None
+    parsed_name = parse_subscription_queue(queue)
+    return (parse_partition(queue) if parsed_name is None else parsed_name.partition) is not None
 
 
 def is_call_queue(queue: str) -> bool:
@@ -299,8 +301,8 @@ def is_call_queue(queue: str) -> bool:
 
 def parse_subscription_name(queue: str) -> tuple[str, str] | None:
     """Return the service and subscription name of a subscription queue in any mode, or None for other queues."""
-    if (parsed := parse_subscription_queue(queue)) is not None:
-        return parsed.service, parsed.name
+    if (parsed_name := parse_subscription_queue(queue)) is not None:
+        return parsed_name.service, parsed_name.name
     if not is_broadcast_queue(queue):
         return None
     _, service, _, _, name, *_ = queue.split(".")
@@ -315,15 +317,15 @@ def is_broadcast_queue(queue: str) -> bool:
 
 def parse_delay_destination(key: str) -> str | None:
     """Return the destination in a delay routing key (a queue or `event.<event key>`), or None for other keys."""
-    match = _DELAY_KEY.fullmatch(key)
+    match = _DELAY_KEY_REGEX.fullmatch(key)
     return None if match is None else match["destination"]
 
 
 def resolve_destination(key: str) -> str:
     """Return the destination of a message with this routing key: a queue name or `event.<event key>`."""
-    if delayed := parse_delay_destination(key):
-        return delayed
-    return delayed_event_destination(key) if _EVENT_KEY.fullmatch(key) else f"{NAME_PREFIX}{key}"
+    if delay_destination := parse_delay_destination(key):
+        return delay_destination
+    return delayed_event_destination(key) if _EVENT_KEY_REGEX.fullmatch(key) else f"{NAME_PREFIX}{key}"
 
 
 def delayed_event_topic(destination: str) -> str | None:

@@ -18,50 +18,54 @@ RESUMABLE_STATES = frozenset({InstanceState.PAUSED, InstanceState.UNHEALTHY})
 """The states of temporarily inactive instances. Calls wait for such an instance instead of failing over."""
 
 
-def current_major(service: ServiceRecord, pinned: int | None = None) -> int:
+def current_major(service: ServiceRecord, pinned_major: int | None = None) -> int:
     """Return the service's current major version, or `pinned` if an operator chose a registered version.
 
     The service must have at least one major version.
     """
-    if pinned is not None and pinned in service.majors:
-        return pinned
+    if pinned_major is not None and pinned_major in service.majors:
+        return pinned_major
     record = service.current
     if record is None or record.pinned or record.major not in service.majors:
         return highest_major(service)
     # A workload that was scaled to zero may restart with another major version.
-    replaced = any(
+    is_replaced = any(
         instance.state is InstanceState.READY and instance.workload == record.workload != ""
         for instance in service.instances
     )
-    if service.get_instances(record.major) or (record.scaled_to_zero and not replaced):
+    if service.get_instances(record.major) or (record.scaled_to_zero and not is_replaced):
         return record.major
     return _find_successor(service, record.major, {record.workload})
 
 
-def get_default_weights(service: ServiceRecord, pinned: int | None = None) -> Mapping[int, int]:
+def get_default_weights(service: ServiceRecord, pinned_major: int | None = None) -> Mapping[int, int]:
     """Return the traffic weight of each major version for unversioned calls, if the route policy has no weights.
 
     Major versions of one workload share the calls in proportion to their ready instances, so that the newer one takes
     over gradually during a rolling update.
     """
-    current = current_major(service, pinned)
-    ready = _count_ready(service)
-    rollout_majors = {current} if current == pinned else get_rollout_majors(service, current)
-    weights = {major: count for major, count in ready.items() if major in rollout_majors}
+    current_major_version = current_major(service, pinned_major)
+    ready_counts = _count_ready_instances(service)
+    rollout_majors = (
+        {current_major_version}
+        if current_major_version == pinned_major
+        else get_rollout_majors(service, current_major_version)
+    )
+    weights = {major: count for major, count in ready_counts.items() if major in rollout_majors}
     if weights:
         return weights
-    if _is_unavailable(service, current):
-        return {_find_successor(service, current, _get_workloads(service, current)): 1}
-    return {current: 1}
+    if _is_unavailable(service, current_major_version):
+        return {_find_successor(service, current_major_version, _get_workloads(service, current_major_version)): 1}
+    return {current_major_version: 1}
 
 
 def get_rollout_majors(service: ServiceRecord, major: int) -> set[int]:
     """Return `major` and the other major versions that run in the same workload."""
     workloads = _get_workloads(service, major)
-    return {major} | {other for other in service.majors if _get_workloads(service, other) & workloads}
+    return {major} | {other_major for other_major in service.majors if _get_workloads(service, other_major) & workloads}
 
 
-def get_record_update(service: ServiceRecord, pinned: int | None) -> CurrentVersionRecord | None:
+def get_record_update(service: ServiceRecord, pinned_major: int | None) -> CurrentVersionRecord | None:
     """Return the current-version record to write to the registry, or None if the stored one is up to date.
 
     No record is written until an unversioned call or an operator has determined the current version. Removing an
@@ -69,23 +73,25 @@ def get_record_update(service: ServiceRecord, pinned: int | None) -> CurrentVers
     that version current again.
     """
     record = service.current
-    is_pinned = pinned in service.majors
+    is_pinned = pinned_major in service.majors
     if not is_pinned and (record is None or record.major not in service.majors):
         return None
-    major = current_major(service, pinned)
+    major = current_major(service, pinned_major)
     if record is None or record.major != major:
         return _next_record(service, major, is_pinned=is_pinned)
-    updated = record._replace(workload=min(_get_workloads(service, major), default=record.workload), pinned=is_pinned)
-    return None if updated == record else updated._replace(revision=record.revision + 1)
+    updated_record = record._replace(
+        workload=min(_get_workloads(service, major), default=record.workload), pinned=is_pinned
+    )
+    return None if updated_record == record else updated_record._replace(revision=record.revision + 1)
 
 
-def get_first_call_record(service: ServiceRecord, pinned: int | None, major: int) -> CurrentVersionRecord | None:
+def get_first_call_record(service: ServiceRecord, pinned_major: int | None, major: int) -> CurrentVersionRecord | None:
     """Return the record that makes `major` the current version after it received the first unversioned call.
 
     Returns None if the service already has a current-version record, or an operator has pinned a version.
     """
     record = service.current
-    if pinned in service.majors or record is not None:
+    if pinned_major in service.majors or record is not None:
         return None
     return _next_record(service, major, is_pinned=False)
 
@@ -101,10 +107,10 @@ def highest_major(service: ServiceRecord, candidates: Collection[int] = ()) -> i
     Versions with a ready instance come first, then those with any instance that is not down. If there are none, the
     call waits in the highest version's queue.
     """
-    return max(candidates or service.majors, key=lambda major: (_rank(service, major), major))
+    return max(candidates or service.majors, key=lambda major: (_availability_rank(service, major), major))
 
 
-def _rank(service: ServiceRecord, major: int) -> int:
+def _availability_rank(service: ServiceRecord, major: int) -> int:
     states = {instance.state for instance in service.get_instances(major)}
     if InstanceState.READY in states:
         return 3
@@ -119,9 +125,9 @@ def _find_successor(service: ServiceRecord, major: int, workloads: set[str]) -> 
     This is the highest ready version in one of the `workloads`, or else the highest ready version in any workload. If
     no version is ready, it is `major` itself.
     """
-    ready = _count_ready(service)
-    successors = [other for other in ready if _get_workloads(service, other) & workloads]
-    return max(successors or ready, default=major)
+    ready_counts = _count_ready_instances(service)
+    successors = [other_major for other_major in ready_counts if _get_workloads(service, other_major) & workloads]
+    return max(successors or ready_counts, default=major)
 
 
 def _is_unavailable(service: ServiceRecord, major: int) -> bool:
@@ -133,7 +139,7 @@ def _is_unavailable(service: ServiceRecord, major: int) -> bool:
     return bool(states & UNAVAILABLE_STATES) and not states & (RESUMABLE_STATES | {InstanceState.READY})
 
 
-def _count_ready(service: ServiceRecord) -> dict[int, int]:
+def _count_ready_instances(service: ServiceRecord) -> dict[int, int]:
     """Return the number of ready instances per major version, omitting versions with none."""
     counts = {
         major: sum(i.state is InstanceState.READY for i in service.get_instances(major)) for major in service.majors

@@ -85,8 +85,8 @@ def parse_patch(body: bytes | None) -> InstancePatch:
 
 def merge_metadata(metadata: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
     """Return `metadata` with `changes` applied. Raise ValueError if the result is too large."""
-    merged = {**metadata, **changes}
-    result = {name: value for name, value in merged.items() if value is not None}
+    merged_metadata = {**metadata, **changes}
+    result = {name: value for name, value in merged_metadata.items() if value is not None}
     size = sum(len(text.encode()) for pair in result.items() for text in pair)
     if len(result) > MAX_METADATA_ENTRIES or size > MAX_METADATA_BYTES:
         raise ValueError(
@@ -111,10 +111,10 @@ def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, An
         raise ValueError(f"the body is not JSON: {error}") from error
     if not isinstance(fields, dict):
         raise ValueError(f"the body is not an object with {_format_keys(allowed_keys)}")  # noqa: TRY004
-    unknown = sorted(fields.keys() - allowed_keys)
-    if unknown:
+    unknown_keys = sorted(fields.keys() - allowed_keys)
+    if unknown_keys:
         raise ValueError(
-            f"unknown keys: {', '.join(name[:40] for name in unknown[:5])}; valid keys are {_format_keys(allowed_keys)}"
+            f"unknown keys: {', '.join(name[:40] for name in unknown_keys[:5])}; valid keys are {_format_keys(allowed_keys)}"
         )
     return fields
 

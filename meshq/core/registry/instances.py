@@ -148,7 +148,7 @@ class ServiceRecord:
     def get_instances(self, major: int) -> list[Instance]:
         return [i for i in self.instances if major in i.majors]
 
-    def first_ready_id(self, major: int | None = None) -> str:
+    def first_ready_instance_id(self, major: int | None = None) -> str:
         """Return the lowest id of a ready instance, or "". That instance acts as the leader for singleton tasks."""
         candidates = self.instances if major is None else self.get_instances(major)
         return min((i.id for i in candidates if i.state is InstanceState.READY), default="")
@@ -202,7 +202,7 @@ EMPTY_SNAPSHOT = Snapshot(-1, MappingProxyType({}))
 
 
 def visible_state(
-    reported: InstanceState,
+    reported_state: InstanceState,
     pause: Pause | None,
     commands: OperatorCommands,
     now_ms: int,
@@ -215,7 +215,7 @@ def visible_state(
     Only a ready instance becomes suspect, because suspect instances still receive messages.
 
     Args:
-        reported: The state that the instance itself reported.
+        reported_state: The state that the instance itself reported.
         pause: The instance's own pause, if any.
         commands: The operator's commands, which may include a pause.
         now_ms: The registry's current time.
@@ -224,28 +224,28 @@ def visible_state(
     """
     if evicted:
         return InstanceState.DOWN
-    if reported is InstanceState.DRAINING:
-        return reported
+    if reported_state is InstanceState.DRAINING:
+        return reported_state
     if any(candidate is not None and candidate.is_active(now_ms) for candidate in (pause, commands.pause)):
         return InstanceState.PAUSED
-    return InstanceState.SUSPECT if expired and reported is InstanceState.READY else reported
+    return InstanceState.SUSPECT if expired and reported_state is InstanceState.READY else reported_state
 
 
 def lowest_ready_version(instances: Iterable[Instance], major: int) -> Version | None:
-    ready = [i.version for i in instances if major in i.majors and i.state is InstanceState.READY]
-    return min(ready, key=Version.sort_key, default=None)
+    ready_versions = [i.version for i in instances if major in i.majors and i.state is InstanceState.READY]
+    return min(ready_versions, key=Version.sort_key, default=None)
 
 
 SELF_PRESERVATION_FRACTION = 0.15
 """Self-preservation mode starts when more than this fraction of all leases has expired."""
-SELF_PRESERVATION_COUNT = 3
+MAX_TOLERATED_EXPIRED_LEASES = 3
 """Up to this many expired leases never start self-preservation mode, however small the mesh."""
 EVICTION_GRACE_MS = 2 * LEASE_TTL_MS
 """How long evictions are suspended after the registry restarts, or after an expired lease is renewed.
 
 Both events indicate a registry or network failure, after which all instances need time to send a heartbeat.
 """
-GRACE_SPACING_FACTOR = 4
+GRACE_PERIOD_SPACING_FACTOR = 4
 """The minimum time between the starts of two eviction grace periods, as a multiple of `EVICTION_GRACE_MS`.
 
 This prevents one flapping instance from blocking all evictions.
@@ -260,14 +260,14 @@ MAX_EVICTED_FRACTION_PER_SECOND = 0.15
 SECOND_MS = 1000
 
 
-def should_self_preserve(leases: int, expired: int) -> bool:
-    """Return whether so many leases have expired that evictions must stop. `leases` includes the `expired` ones."""
-    return expired > SELF_PRESERVATION_COUNT and expired > SELF_PRESERVATION_FRACTION * leases
+def should_self_preserve(lease_count: int, expired_count: int) -> bool:
+    """Return whether so many leases have expired that evictions must stop. `lease_count` includes the `expired` ones."""
+    return expired_count > MAX_TOLERATED_EXPIRED_LEASES and expired_count > SELF_PRESERVATION_FRACTION * lease_count
 
 
-def eviction_limit(leases: int) -> int:
+def eviction_limit(lease_count: int) -> int:
     """Return how many instances may be evicted within one second."""
-    return max(1, int(MAX_EVICTED_FRACTION_PER_SECOND * leases))
+    return max(1, int(MAX_EVICTED_FRACTION_PER_SECOND * lease_count))
 
 
 def eviction_time_ms(
@@ -316,14 +316,16 @@ class Readiness(NamedTuple):
     """The state sent to the registry. Pauses are stored separately, because they have an end time and an author."""
     state: InstanceState
     """The state shown to the registry's clients: `reported_state`, or `PAUSED` during a pause."""
-    consumes: bool
+    should_consume: bool
 
 
 def evaluate_readiness(inputs: ReadinessInputs) -> Readiness:
-    reported = _get_reported_state(inputs)
+    reported_state = _get_reported_state(inputs)
     paused = inputs.paused or inputs.paused_by_operator
-    visible = InstanceState.PAUSED if paused and reported is not InstanceState.DRAINING else reported
-    return Readiness(reported, visible, inputs.serves and visible is InstanceState.READY and not inputs.fenced)
+    shown_state = InstanceState.PAUSED if paused and reported_state is not InstanceState.DRAINING else reported_state
+    return Readiness(
+        reported_state, shown_state, inputs.serves and shown_state is InstanceState.READY and not inputs.fenced
+    )
 
 
 def _get_reported_state(inputs: ReadinessInputs) -> InstanceState:

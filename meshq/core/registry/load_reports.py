@@ -35,7 +35,7 @@ T = TypeVar("T")
 class InboundStats(NamedTuple):
     """Cumulative statistics of the messages that the app handled for one topic, including its subscriptions."""
 
-    busy: float = 0.0
+    busy_seconds: float = 0.0
     """The total processing time of all messages, in seconds."""
     busy_squares: float = 0.0
     """The sum of the squared processing times, for computing their variance."""
@@ -64,7 +64,7 @@ class OutboundStats(NamedTuple):
     """The cumulative number of calls sent."""
     expired: int = 0
     """The cumulative number of calls that timed out."""
-    pending: int = 0
+    pending_calls: int = 0
     """The number of calls currently waiting for a reply."""
     oldest_pending_seconds: float = 0.0
     """The age of the oldest pending call."""
@@ -88,13 +88,13 @@ class NotReadyStatus(NamedTuple):
 class LoadReport:
     """One sidecar's load report. The maps are keyed by topic, except for `replay_progress`."""
 
-    inbound: Mapping[str, InboundStats] = field(default_factory=lambda: MappingProxyType({}))
-    outbound: Mapping[str, OutboundStats] = field(default_factory=lambda: MappingProxyType({}))
-    spooled: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    inbound_stats: Mapping[str, InboundStats] = field(default_factory=lambda: MappingProxyType({}))
+    outbound_stats: Mapping[str, OutboundStats] = field(default_factory=lambda: MappingProxyType({}))
+    spooled_counts: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """The number of durable calls in the sidecar's spool, by topic, excluding delayed calls."""
     slots: int = 0
     """The number of messages that the app can handle concurrently."""
-    retrying: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    retrying_counts: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """Messages waiting in the broker for a retry."""
     awaited_topics: tuple[str, ...] = ()
     """Topics that need a ready instance before this app starts (MESHQ_WAIT_FOR)."""
@@ -105,7 +105,7 @@ class LoadReport:
 
     The value is -1 while the reader is behind.
     """
-    unready: NotReadyStatus | None = None
+    not_ready_status: NotReadyStatus | None = None
     """Why the app is not ready, and for how long. None if it is ready, or if the sidecar has no app."""
 
 
@@ -122,29 +122,38 @@ class InstanceReport(NamedTuple):
 
 def truncate_report(report: LoadReport) -> LoadReport:
     """Return the report limited to the `MAX_TOPICS` busiest topics of each kind."""
-    unready = report.unready
-    if unready is not None:  # a health message that UTF-8 cannot encode must not fail the heartbeat
-        unready = unready._replace(reason=unready.reason[:MAX_TEXT_LENGTH].encode(errors="replace").decode())
+    not_ready_status = report.not_ready_status
+    if not_ready_status is not None:  # a health message that UTF-8 cannot encode must not fail the heartbeat
+        not_ready_status = not_ready_status._replace(
+            reason=not_ready_status.reason[:MAX_TEXT_LENGTH].encode(errors="replace").decode()
+        )
     return replace(
         report,
-        inbound=_keep_busiest(report.inbound, lambda stats: stats.handled),
-        outbound=_keep_busiest(report.outbound, lambda stats: stats.sent),
-        spooled=_keep_busiest(report.spooled, lambda stats: stats),
-        retrying=_keep_busiest(report.retrying, lambda stats: stats),
+        inbound_stats=_keep_busiest_topics(report.inbound_stats, lambda stats: stats.handled),
+        outbound_stats=_keep_busiest_topics(report.outbound_stats, lambda stats: stats.sent),
+        spooled_counts=_keep_busiest_topics(report.spooled_counts, lambda stats: stats),
+        retrying_counts=_keep_busiest_topics(report.retrying_counts, lambda stats: stats),
         awaited_topics=report.awaited_topics[:MAX_TOPICS],
         external_queues=report.external_queues[:MAX_TOPICS],
-        unready=unready,
+        not_ready_status=not_ready_status,
     )
 
 
-def _keep_busiest(by_topic: Mapping[str, T], size: Callable[[T], int]) -> Mapping[str, T]:
+def _keep_busiest_topics(by_topic: Mapping[str, T], get_message_count: Callable[[T], int]) -> Mapping[str, T]:
     if len(by_topic) <= MAX_TOPICS:
         return MappingProxyType(dict(by_topic))
-    return MappingProxyType(dict(heapq.nlargest(MAX_TOPICS, by_topic.items(), key=lambda item: size(item[1]))))
+    return MappingProxyType(
+        dict(heapq.nlargest(MAX_TOPICS, by_topic.items(), key=lambda item: get_message_count(item[1])))
+    )
 
 
 def encode_report(report: LoadReport) -> bytes:
-    content: dict[str, Any] = {"w": report.inbound, "c": report.outbound, "s": report.spooled, "r": report.retrying}
+    content: dict[str, Any] = {
+        "w": report.inbound_stats,
+        "c": report.outbound_stats,
+        "s": report.spooled_counts,
+        "r": report.retrying_counts,
+    }
     content["n"] = report.slots
     if report.awaited_topics:
         content["a"] = report.awaited_topics
@@ -152,16 +161,16 @@ def encode_report(report: LoadReport) -> bytes:
         content["e"] = report.external_queues
     if report.replay_progress:
         content["l"] = report.replay_progress
-    if report.unready is not None:
-        content["u"] = report.unready
-    packed: bytes = msgpack.packb(content, default=dict)
-    return packed
+    if report.not_ready_status is not None:
+        content["u"] = report.not_ready_status
+    packed_report: bytes = msgpack.packb(content, default=dict)
+    return packed_report
 
 
-def decode_report(packed: bytes) -> LoadReport:
+def decode_report(packed_report: bytes) -> LoadReport:
     """Decode a load report, ignoring topics beyond `MAX_TOPICS`. Raise ValueError if it is malformed."""
     try:
-        content = msgpack.unpackb(packed)
+        content = msgpack.unpackb(packed_report)
     except (ValueError, msgpack.UnpackException, RecursionError) as error:
         raise ValueError("the load report is not msgpack") from error
     if not isinstance(content, dict):
@@ -202,10 +211,10 @@ def decode_report(packed: bytes) -> LoadReport:
 
 
 def _decode_topic_map(content: dict[Any, Any], key: str, decode: Callable[[Any], T]) -> Mapping[str, T]:
-    raw = content.get(key, {})
-    if not isinstance(raw, dict) or not all(isinstance(topic, str) for topic in raw):
+    raw_map = content.get(key, {})
+    if not isinstance(raw_map, dict) or not all(isinstance(topic, str) for topic in raw_map):
         raise ValueError(f"load report field {key} is not a map keyed by topic")
-    return MappingProxyType({topic: decode(raw[topic]) for topic in list(raw)[:MAX_TOPICS]})
+    return MappingProxyType({topic: decode(raw_map[topic]) for topic in list(raw_map)[:MAX_TOPICS]})
 
 
 def _decode_names(content: dict[Any, Any], key: str) -> tuple[str, ...]:

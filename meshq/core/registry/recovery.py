@@ -33,7 +33,7 @@ class LostServiceData(NamedTuple):
     """The route policy to restore, or None if the policy was removed or needs no restoring."""
     policy_updated_ms: int = 0
     """When the policy was set or removed, or 0 if the registry has the newest policy."""
-    current: CurrentVersionRecord | None = None
+    current_version_record: CurrentVersionRecord | None = None
     """The current-version record to restore, or None if the registry has the latest one."""
 
 
@@ -53,19 +53,19 @@ class SnapshotRecovery:
         """The monotonic time at which the re-registration window ends; infinity if there was no recent data loss."""
         self._lost_majors: Mapping[str, MajorVersions] = {}
         """Per service, the major versions known before the loss that the registry has not listed since."""
-        self._current: Mapping[str, CurrentVersionRecord] = {}
+        self._current_version_records: Mapping[str, CurrentVersionRecord] = {}
         """Per service, the latest record of its current major version."""
-        self._declarations: Mapping[str, tuple[SubscriptionDeclaration, ...]] = {}
+        self._lost_subscriptions: Mapping[str, tuple[SubscriptionDeclaration, ...]] = {}
         """Per service, the subscriptions known before the data loss, for major versions without an instance since."""
 
-    def seed(self, cached: Snapshot) -> None:
+    def seed(self, cached_snapshot: Snapshot) -> None:
         """Initialise the recovery state from a snapshot that an earlier process cached on disk.
 
         The cached route policies stay in effect until there are newer ones, unless the registry was reset in the
         meantime.
         """
-        self._policy_snapshot = cached
-        self._current = _latest_current_records({}, cached)
+        self._policy_snapshot = cached_snapshot
+        self._current_version_records = _latest_current_version_records({}, cached_snapshot)
 
     @property
     def is_recovering(self) -> bool:
@@ -84,22 +84,24 @@ class SnapshotRecovery:
         if data_lost:
             self._pre_loss_snapshot, self.recovery_deadline = self.snapshot, now + REREGISTRATION_WINDOW_SECONDS
             self._lost_majors = {name: service.majors for name, service in self.snapshot.services.items()}
-            self._declarations = {name: service.subscriptions for name, service in self.snapshot.services.items()}
+            self._lost_subscriptions = {name: service.subscriptions for name, service in self.snapshot.services.items()}
         elif self._pre_loss_snapshot is not None and now >= self.recovery_deadline:
             self._pre_loss_snapshot, self.recovery_deadline = None, math.inf
-        if self._registry_snapshot is EMPTY_SNAPSHOT and _lineage(self._policy_snapshot) != _lineage(snapshot):
-            self._policy_snapshot, self._current = EMPTY_SNAPSHOT, {}
+        if self._registry_snapshot is EMPTY_SNAPSHOT and _epoch_prefix(self._policy_snapshot) != _epoch_prefix(
+            snapshot
+        ):
+            self._policy_snapshot, self._current_version_records = EMPTY_SNAPSHOT, {}
         self._registry_snapshot = snapshot
         self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
         self._policy_snapshot = _with_newer_policies(snapshot, self._policy_snapshot)
-        self.snapshot = _with_majors(self._policy_snapshot, self._lost_majors)
+        self.snapshot = _with_lost_majors(self._policy_snapshot, self._lost_majors)
         if self._pre_loss_snapshot is not None:
             self.snapshot = _carry_over_instances(self._pre_loss_snapshot, self.snapshot)
         else:
-            self._declarations = _keep_absent_declarations(self._declarations, self.snapshot)
-        self.snapshot = _with_declarations(self.snapshot, self._declarations)
-        self._current = _latest_current_records(self._current, self.snapshot)
-        self.snapshot = _with_current(self.snapshot, self._current)
+            self._lost_subscriptions = _keep_subscriptions_without_instances(self._lost_subscriptions, self.snapshot)
+        self.snapshot = _with_lost_subscriptions(self.snapshot, self._lost_subscriptions)
+        self._current_version_records = _latest_current_version_records(self._current_version_records, self.snapshot)
+        self.snapshot = _with_current_version_records(self.snapshot, self._current_version_records)
         return data_lost
 
     @property
@@ -109,55 +111,61 @@ class SnapshotRecovery:
         Major versions and current-version records are included only after the re-registration window has ended.
         """
         lost_majors = {} if self.is_recovering else self._lost_majors
-        by_service = {name: LostServiceData(majors) for name, majors in lost_majors.items()}
+        lost_data_by_service = {name: LostServiceData(majors) for name, majors in lost_majors.items()}
         for name, updated_ms in self._policy_snapshot.policy_updated_ms.items():
             policy = self._policy_snapshot.policies.get(name)
             if updated_ms > self._registry_snapshot.policy_updated_ms.get(
                 name, 0
             ) and policy != self._registry_snapshot.policies.get(name):
-                by_service[name] = LostServiceData(lost_majors.get(name, {}), policy, updated_ms)
-        for name, current in self._current.items():
+                lost_data_by_service[name] = LostServiceData(lost_majors.get(name, {}), policy, updated_ms)
+        for name, current_version_record in self._current_version_records.items():
             service = self._registry_snapshot.services.get(name)
-            if not self.is_recovering and (service is None or service.current is None or service.current < current):
-                by_service[name] = by_service.get(name, LostServiceData({}))._replace(current=current)
-        return by_service
+            if not self.is_recovering and (
+                service is None or service.current is None or service.current < current_version_record
+            ):
+                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData({}))._replace(
+                    current_version_record=current_version_record
+                )
+        return lost_data_by_service
 
 
-def _lineage(snapshot: Snapshot) -> str:
+def _epoch_prefix(snapshot: Snapshot) -> str:
     """Return the part of the epoch that changes only when the registry loses all its data."""
     return snapshot.epoch.partition("-")[0]
 
 
 def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Snapshot) -> dict[str, MajorVersions]:
-    remaining: dict[str, MajorVersions] = {}
+    missing_by_service: dict[str, MajorVersions] = {}
     for name, majors in lost_majors.items():
         service = snapshot.services.get(name)
-        missing = {
+        missing_majors = {
             major: version for major, version in majors.items() if service is None or major not in service.majors
         }
-        if missing:
-            remaining[name] = missing
-    return remaining
+        if missing_majors:
+            missing_by_service[name] = missing_majors
+    return missing_by_service
 
 
-def _with_newer_policies(snapshot: Snapshot, previous: Snapshot) -> Snapshot:
-    newer = {
+def _with_newer_policies(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:
+    newer_update_times = {
         name: updated_ms
-        for name, updated_ms in previous.policy_updated_ms.items()
+        for name, updated_ms in previous_snapshot.policy_updated_ms.items()
         if updated_ms > snapshot.policy_updated_ms.get(name, 0)
     }
-    if not newer:
+    if not newer_update_times:
         return snapshot
-    policies = {name: policy for name, policy in snapshot.policies.items() if name not in newer}
-    policies |= {name: previous.policies[name] for name in newer if name in previous.policies}
+    policies = {name: policy for name, policy in snapshot.policies.items() if name not in newer_update_times}
+    policies |= {
+        name: previous_snapshot.policies[name] for name in newer_update_times if name in previous_snapshot.policies
+    }
     return replace(
         snapshot,
         policies=MappingProxyType(policies),
-        policy_updated_ms=MappingProxyType({**snapshot.policy_updated_ms, **newer}),
+        policy_updated_ms=MappingProxyType({**snapshot.policy_updated_ms, **newer_update_times}),
     )
 
 
-def _with_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersions]) -> Snapshot:
+def _with_lost_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersions]) -> Snapshot:
     if not lost_majors:
         return snapshot
     services = dict(snapshot.services)
@@ -167,49 +175,60 @@ def _with_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersions]) -
     return replace(snapshot, services=MappingProxyType(services))
 
 
-def _keep_absent_declarations(
-    lost: Mapping[str, tuple[SubscriptionDeclaration, ...]], snapshot: Snapshot
+def _keep_subscriptions_without_instances(
+    lost_subscriptions: Mapping[str, tuple[SubscriptionDeclaration, ...]], snapshot: Snapshot
 ) -> dict[str, tuple[SubscriptionDeclaration, ...]]:
     """Return the lost subscriptions of major versions that have no instance to declare them again."""
-    retained = {}
-    for name in lost.keys() & snapshot.services.keys():
+    retained_subscriptions = {}
+    for name in lost_subscriptions.keys() & snapshot.services.keys():
         service = snapshot.services[name]
-        absent = service.majors.keys() - {item.major for item in service.subscriptions}
-        absent -= {item.version.major for item in service.instances}
-        if declarations := tuple(item for item in lost[name] if item.major in absent):
-            retained[name] = declarations
-    return retained
+        absent_majors = service.majors.keys() - {item.major for item in service.subscriptions}
+        absent_majors -= {item.version.major for item in service.instances}
+        if declarations := tuple(item for item in lost_subscriptions[name] if item.major in absent_majors):
+            retained_subscriptions[name] = declarations
+    return retained_subscriptions
 
 
-def _with_declarations(snapshot: Snapshot, lost: Mapping[str, tuple[SubscriptionDeclaration, ...]]) -> Snapshot:
-    if not lost:
+def _with_lost_subscriptions(
+    snapshot: Snapshot, lost_subscriptions: Mapping[str, tuple[SubscriptionDeclaration, ...]]
+) -> Snapshot:
+    if not lost_subscriptions:
         return snapshot
     services = dict(snapshot.services)
-    for name in lost.keys() & services.keys():
-        declarations = dict.fromkeys(services[name].subscriptions + lost[name])
+    for name in lost_subscriptions.keys() & services.keys():
+        declarations = dict.fromkeys(services[name].subscriptions + lost_subscriptions[name])
         services[name] = replace(services[name], subscriptions=tuple(declarations))
     return replace(snapshot, services=MappingProxyType(services))
 
 
-def _latest_current_records(
-    previous: Mapping[str, CurrentVersionRecord], snapshot: Snapshot
+def _latest_current_version_records(
+    previous_records: Mapping[str, CurrentVersionRecord], snapshot: Snapshot
 ) -> dict[str, CurrentVersionRecord]:
     """Return each service's latest current-version record, dropping records whose major version is gone."""
-    latest: dict[str, CurrentVersionRecord] = {}
+    latest_records: dict[str, CurrentVersionRecord] = {}
     for name, service in snapshot.services.items():
         records = [
-            record for record in (previous.get(name), service.current) if record and record.major in service.majors
+            record
+            for record in (previous_records.get(name), service.current)
+            if record and record.major in service.majors
         ]
         if records:
-            latest[name] = max(records)
-    return latest
+            latest_records[name] = max(records)
+    return latest_records
 
 
-def _with_current(snapshot: Snapshot, latest: Mapping[str, CurrentVersionRecord]) -> Snapshot:
-    lost = {name: current for name, current in latest.items() if snapshot.services[name].current != current}
-    if not lost:
+def _with_current_version_records(snapshot: Snapshot, latest_records: Mapping[str, CurrentVersionRecord]) -> Snapshot:
+    lost_records = {
+        name: current_version_record
+        for name, current_version_record in latest_records.items()
+        if snapshot.services[name].current != current_version_record
+    }
+    if not lost_records:
         return snapshot
-    services = {name: replace(snapshot.services[name], current=current) for name, current in lost.items()}
+    services = {
+        name: replace(snapshot.services[name], current=current_version_record)
+        for name, current_version_record in lost_records.items()
+    }
     return replace(snapshot, services=MappingProxyType({**snapshot.services, **services}))
 
 
@@ -217,12 +236,12 @@ def _carry_over_instances(before: Snapshot, after: Snapshot) -> Snapshot:
     """Return `after` plus the instances that are only in `before`, which are expected to register again."""
     services = dict(before.services)
     for name, service in after.services.items():
-        old = services.get(name)
-        services[name] = service if old is None else _merge_instances(old, service)
+        old_service = services.get(name)
+        services[name] = service if old_service is None else _merge_instances(old_service, service)
     return replace(after, services=MappingProxyType(services), stale=True)
 
 
 def _merge_instances(before: ServiceRecord, after: ServiceRecord) -> ServiceRecord:
     registered_ids = {instance.id for instance in after.instances}
-    missing = (instance for instance in before.instances if instance.id not in registered_ids)
-    return replace(after, instances=(*after.instances, *missing))
+    missing_instances = (instance for instance in before.instances if instance.id not in registered_ids)
+    return replace(after, instances=(*after.instances, *missing_instances))

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from meshq.core.scaling.model import ScalingPolicies
 
-MAX_WEIGHT = 1_000_000
-MAX_BACKLOG = 2**31 - 1
-MAX_DELAYS = 98
+MAX_TRAFFIC_WEIGHT = 1_000_000
+MAX_BACKLOG_LIMIT = 2**31 - 1
+MAX_RETRY_DELAYS = 98
 """The maximum number of retry delays: one before each attempt except the first."""
 
 

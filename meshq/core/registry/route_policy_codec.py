@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 from meshq.core.names import OPERATOR_NAME, parse_major, validate_service_name
 from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
 from meshq.core.registry.route_policy import (
-    MAX_BACKLOG,
-    MAX_DELAYS,
-    MAX_WEIGHT,
+    MAX_BACKLOG_LIMIT,
+    MAX_RETRY_DELAYS,
+    MAX_TRAFFIC_WEIGHT,
     Deprecation,
     Mirror,
     Policy,
@@ -99,7 +99,7 @@ def parse_date_or_time_ms(text: str) -> int:
     return (moment - _EPOCH) // _MILLISECOND
 
 
-def parse_retry(value: object) -> RetryPolicy:
+def parse_retry_policy(value: object) -> RetryPolicy:
     """Parse `5:1s,5s,30s,2m` or `{attempts: 5, delays: [1s, 5s, 30s, 2m]}`. Raise ValueError if it is invalid."""
     if isinstance(value, Mapping):
         attempts, raw_delays = str(value.get("attempts", 5)), value.get("delays", ("1s", "5s", "30s", "2m"))
@@ -111,8 +111,8 @@ def parse_retry(value: object) -> RetryPolicy:
         delays = [delay for delay in rest.split(",") if delay]
     if not re.fullmatch(r"[1-9][0-9]?", attempts, re.ASCII):
         raise ValueError(f"{attempts[:40]!r} is not a number of attempts from 1 to 99, as in 5:1s,5s,30s,2m")
-    if len(delays) > MAX_DELAYS:
-        raise ValueError(f"{len(delays)} retry delays are more than the limit of {MAX_DELAYS}")
+    if len(delays) > MAX_RETRY_DELAYS:
+        raise ValueError(f"{len(delays)} retry delays are more than the limit of {MAX_RETRY_DELAYS}")
     return RetryPolicy(int(attempts), tuple(_parse_delay(delay) for delay in delays) or RetryPolicy().delays)
 
 
@@ -142,11 +142,11 @@ def _decode_by_major(value: Any, decode: Callable[[Any], _T]) -> Mapping[int, _T
 
 
 def _decode_weights(value: Any) -> Mapping[int, int]:
-    weights = _decode_by_major(value, lambda weight: _decode_integer(weight, 0, MAX_WEIGHT))
+    weights = _decode_by_major(value, lambda weight: _decode_integer(weight, 0, MAX_TRAFFIC_WEIGHT))
     return _require(weights, any(weights.values()))
 
 
-def _decode_sticky(text: str) -> str:
+def _decode_sticky_header(text: str) -> str:
     return _require(text, re.fullmatch("header:[!-~]+", text)).removeprefix("header:")
 
 
@@ -180,14 +180,14 @@ def _decode_scaling(versions: Any = MappingProxyType({}), **values: Any) -> Scal
 _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "current": ("current", lambda value: parse_major(str(value))),
     "weights": ("weights", _decode_weights),
-    "sticky": ("sticky", _decode_sticky),
+    "sticky": ("sticky", _decode_sticky_header),
     "mirror": ("mirror", lambda value: _decode_mirror(**value)),
     "fallback": ("fallback", lambda value: _decode_list(value, parse_major)),
     "whenAbsent": ("when_absent", WhenAbsent),
     "deprecated": ("deprecated", lambda value: _decode_by_major(value, lambda notice: _decode_deprecation(**notice))),
     "timeout": ("timeout_ms", lambda value: _decode_integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
-    "retry": ("retry", parse_retry),
-    "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG)),
+    "retry": ("retry", parse_retry_policy),
+    "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG_LIMIT)),
     "allow": ("allow", lambda value: frozenset(_decode_list(value, validate_service_name))),
     "scale": ("scale", lambda value: _decode_scaling(**value)),
 }
@@ -195,7 +195,7 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 POLICY_KEYS = ("service", *_DECODERS)
 
 
-def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
+def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
     """Decode a stored route policy, skipping the keys that this release cannot read.
 
     Returns:
@@ -203,18 +203,18 @@ def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
         text gives the reason. The policy then allows calls only from operators, because the real list might exclude any
         other caller.
     """
-    operators = frozenset({OPERATOR_NAME})
-    if not isinstance(stored, dict):
-        return Policy(service, allow=operators), "the policy is not a map"
+    operator_allow_list = frozenset({OPERATOR_NAME})
+    if not isinstance(stored_policy, dict):
+        return Policy(service, allow=operator_allow_list), "the policy is not a map"
     fields: dict[str, Any] = {}
     allow_error = ""
     for key, (field, decode) in _DECODERS.items():
         try:
-            if key in stored:
-                fields[field] = decode(stored[key])
+            if key in stored_policy:
+                fields[field] = decode(stored_policy[key])
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             if key == "allow":
-                fields[field], allow_error = operators, f"allow: {error}"
+                fields[field], allow_error = operator_allow_list, f"allow: {error}"
     if fields.get("when_absent") in (None, WhenAbsent.FALLBACK):
         fields["when_absent"] = default_when_absent(fields.get("fallback", ()))
     return Policy(service, **fields), allow_error

@@ -54,7 +54,7 @@ def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
             [
                 service.name,
                 [*service.majors.items()],
-                [[getattr(i, name) for name in _COLUMNS] for i in service.instances],
+                [[getattr(i, name) for name in _INSTANCE_COLUMNS] for i in service.instances],
             ]
             for service in snapshot.services.values()
         ],
@@ -63,8 +63,8 @@ def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
         "current": {service.name: service.current for service in snapshot.services.values() if service.current},
         "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in snapshot.services.items()},
     }
-    packed: bytes = msgpack.packb(content, default=_to_msgpack, strict_types=True)
-    return _MAGIC + hashlib.sha256(packed).digest() + packed
+    packed_snapshot: bytes = msgpack.packb(content, default=_to_msgpack, strict_types=True)
+    return _MAGIC + hashlib.sha256(packed_snapshot).digest() + packed_snapshot
 
 
 def decode_snapshot(data: bytes) -> CachedSnapshot:
@@ -72,11 +72,11 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
     header_size = len(_MAGIC) + _DIGEST_BYTES
     if not data.startswith(_MAGIC):
         raise ValueError("the snapshot file was written by another version of meshq")
-    packed = data[header_size:]
-    if hashlib.sha256(packed).digest() != data[len(_MAGIC) : header_size]:
+    packed_snapshot = data[header_size:]
+    if hashlib.sha256(packed_snapshot).digest() != data[len(_MAGIC) : header_size]:
         raise ValueError("the snapshot file is damaged: checksum mismatch")
     try:
-        content = msgpack.unpackb(packed)
+        content = msgpack.unpackb(packed_snapshot)
         services = {name: _decode_service(name, majors, rows, content) for name, majors, rows in content["services"]}
         policies = {name: decode_policy(name, policy)[0] for name, policy in content["policies"].items()}
         snapshot = Snapshot(
@@ -96,12 +96,12 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
 
 def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
     versions = {int(major): parse_version(version) for major, version in majors}
-    current = content.get("current", {}).get(name)
+    current_version_row = content.get("current", {}).get(name)
     return ServiceRecord(
         name,
         MappingProxyType(versions),
         tuple(_decode_instance(name, row) for row in rows),
-        None if current is None else CurrentVersionRecord(*current),
+        None if current_version_row is None else CurrentVersionRecord(*current_version_row),
         tuple(map(SubscriptionDeclaration.parse, content.get("subscriptions", {}).get(name, ()))),
     )
 
@@ -127,7 +127,7 @@ def _decode_string_map(raw: dict[str, str]) -> Mapping[str, str]:
     return MappingProxyType(dict(raw))
 
 
-_COLUMNS: dict[str, Callable[[Any], Any]] = {
+_INSTANCE_COLUMNS: dict[str, Callable[[Any], Any]] = {
     "id": str,
     "version": parse_version,
     "majors": tuple,
@@ -151,5 +151,5 @@ Files from older releases lack the last one, `workload`.
 
 def _decode_instance(service: str, row: list[Any]) -> Instance:
     return Instance(
-        service, **{name: decode(value) for (name, decode), value in zip(_COLUMNS.items(), row, strict=False)}
+        service, **{name: decode(value) for (name, decode), value in zip(_INSTANCE_COLUMNS.items(), row, strict=False)}
     )

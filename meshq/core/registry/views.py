@@ -81,18 +81,18 @@ def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
 
     Major versions without instances are included because their queues may still hold messages.
     """
-    by_version: dict[Version, list[Instance]] = {}
+    instances_by_version: dict[Version, list[Instance]] = {}
     for instance in service.instances:
-        by_version.setdefault(instance.version, []).append(instance)
+        instances_by_version.setdefault(instance.version, []).append(instance)
     rows = [
         (version.sort_key(), _version_row(service.name, version, instances))
-        for version, instances in by_version.items()
+        for version, instances in instances_by_version.items()
     ]
-    served = {major for instance in service.instances for major in instance.majors}
+    served_majors = {major for instance in service.instances for major in instance.majors}
     rows += [
-        (last.sort_key(), _make_row(service.name, str(last), major, []))
-        for major, last in service.majors.items()
-        if major not in served
+        (last_known_version.sort_key(), _make_row(service.name, str(last_known_version), major, []))
+        for major, last_known_version in service.majors.items()
+        if major not in served_majors
     ]
     return [row for _, row in sorted(rows, key=lambda pair: pair[0])]
 
@@ -128,9 +128,11 @@ def instance_as_json(instance: Instance) -> dict[str, Any]:
 
 def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
     """Add an `error` field to each starting or unhealthy instance: why it is not ready, and since when."""
-    unready = {(row["service"], row["id"]): row for row in instances if InstanceState(row["state"]) in NOT_READY_STATES}
+    unready_rows = {
+        (row["service"], row["id"]): row for row in instances if InstanceState(row["state"]) in NOT_READY_STATES
+    }
     for service, instance_id, at_ms, report in reports:
-        row, status = unready.get((service, instance_id)), report.unready
+        row, status = unready_rows.get((service, instance_id)), report.not_ready_status
         if row is not None and status is not None:
             # The reported duration is untrusted, so bound it.
             since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))
@@ -147,8 +149,8 @@ def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
     ]
     if not candidates:
         return None
-    _, author, last = max(candidates, key=lambda candidate: candidate[0])
-    return {**pause_as_json(last), "by": author}
+    _, author, last_ending_pause = max(candidates, key=lambda candidate: candidate[0])
+    return {**pause_as_json(last_ending_pause), "by": author}
 
 
 def pause_as_json(pause: Pause) -> dict[str, Any]:
@@ -164,8 +166,8 @@ def format_unix_ms(unix_ms: int | None) -> str | None:
 
 
 def _version_row(name: str, version: Version, instances: list[Instance]) -> dict[str, Any]:
-    serves = {major for instance in instances for major in instance.majors}
-    return _make_row(name, str(version), version.major if serves else None, instances)
+    served_majors = {major for instance in instances for major in instance.majors}
+    return _make_row(name, str(version), version.major if served_majors else None, instances)
 
 
 def _make_row(name: str, version: str, major: int | None, instances: list[Instance]) -> dict[str, Any]:

@@ -20,15 +20,15 @@ SMOOTHING_SECONDS = 60.0
 """Minimum time constant of the arrival rate's EWMA."""
 SMOOTHING_MESSAGES = 20.0
 """At low arrival rates, the EWMA's time constant is extended to the time in which this many messages arrive."""
-WINDOW_SECONDS = 10.0
+MIN_RECENT_WINDOW_SECONDS = 10.0
 """Minimum length of the recent window: the latest period, whose arrival rate is compared with the average."""
-WINDOW_MESSAGES = 8.0
+MIN_RECENT_WINDOW_MESSAGES = 8.0
 """At low arrival rates, the window for measuring the recent rate is extended to cover this many messages."""
-WINDOW_WAIT_FRACTION = 0.5
+RECENT_WINDOW_WAIT_FRACTION = 0.5
 """The window for measuring the recent arrival rate is at least this fraction of the target queue wait."""
 Z_SCORE_THRESHOLD = 3.0
 """Standard deviations of a Poisson process beyond which a rate change counts as significant."""
-KNOWN_BURST_FACTOR = 1.2
+REPEATED_BURST_SIZE_FACTOR = 1.2
 """A burst of arrivals counts as a repeat of an earlier burst if it is at most this many times as large."""
 LONG_WAIT_FACTOR = 2.0
 """The ratio of target queue wait to replica startup time from which new replicas can absorb a burst in time."""
@@ -55,22 +55,25 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     elapsed = now - arrivals.times[-1]
     if elapsed <= 0:
         return arrivals
-    dequeued = sample.dequeued - arrivals.dequeued_total
-    if dequeued < 0 or sample.queues_changed:
-        dequeued, arrived = 0.0, (arrivals.smoothed_rate or 0.0) * elapsed
+    dequeued_count = sample.dequeued - arrivals.dequeued_total
+    if dequeued_count < 0 or sample.queues_changed:
+        dequeued_count, arrival_count = 0.0, (arrivals.smoothed_rate or 0.0) * elapsed
     else:
-        arrived = dequeued + depth - arrivals.depth - arrivals.deficit
+        arrival_count = dequeued_count + depth - arrivals.depth - arrivals.overcounted_arrivals
     start_index = bisect_left(arrivals.times, now - ARRIVAL_HISTORY_SECONDS)
     return ArrivalHistory(
         (*arrivals.times[start_index:], now),
-        (*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrived)),
+        (*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrival_count)),
         # Only recently dequeued messages can have been counted twice. Any larger shortfall is due to expired or deleted
         # messages.
-        min(max(0.0, -arrived), max(arrivals.deficit, arrivals.last_dequeued + dequeued)),
-        _smooth_rate(arrivals.smoothed_rate, max(0.0, arrived) / elapsed, elapsed),
+        min(
+            max(0.0, -arrival_count),
+            max(arrivals.overcounted_arrivals, arrivals.last_dequeued_increase + dequeued_count),
+        ),
+        _smooth_rate(arrivals.smoothed_rate, max(0.0, arrival_count) / elapsed, elapsed),
         sample.dequeued,
         depth,
-        dequeued,
+        dequeued_count,
     )
 
 
@@ -95,8 +98,8 @@ def interpolate_total(arrivals: ArrivalHistory, time: float) -> float:
     return totals[index - 1] + fraction * (totals[index] - totals[index - 1])
 
 
-def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) -> float | None:
-    """Forecast the arrival rate `horizon` seconds ahead.
+def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait: float) -> float | None:
+    """Forecast the arrival rate `horizon_seconds` seconds ahead.
 
     The forecast is normally the smoothed rate, extrapolated if it is rising. If the rate in the recent window differs
     significantly (`Z_SCORE_THRESHOLD`), the recent rate is used instead, and a steep rise is extrapolated along its
@@ -107,7 +110,7 @@ def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) 
 
     Args:
         arrivals: The arrival history.
-        horizon: How far ahead to forecast, in seconds; normally the startup time of a replica.
+        horizon_seconds: How far ahead to forecast, in seconds; normally the startup time of a replica.
         target_wait: Maximum time that a message should wait in the queue, in seconds.
 
     Returns:
@@ -118,9 +121,9 @@ def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) 
         return None
     now = arrivals.times[-1]
     window = max(
-        WINDOW_SECONDS,
-        target_wait * WINDOW_WAIT_FRACTION,
-        WINDOW_MESSAGES / smoothed_rate if smoothed_rate > 0 else WINDOW_SECONDS,
+        MIN_RECENT_WINDOW_SECONDS,
+        target_wait * RECENT_WINDOW_WAIT_FRACTION,
+        MIN_RECENT_WINDOW_MESSAGES / smoothed_rate if smoothed_rate > 0 else MIN_RECENT_WINDOW_SECONDS,
     )
     window = min(window, now - arrivals.times[0])
     if window <= 0:
@@ -130,22 +133,23 @@ def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) 
     if z_score < -Z_SCORE_THRESHOLD:
         return max(recent_rate, smoothed_rate / 2)
     if z_score <= Z_SCORE_THRESHOLD:
-        return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon) or 0.0)
-    latest_rate = _mean_rate(arrivals, now, min(WINDOW_SECONDS, window))
-    if _z_score(latest_rate, recent_rate, min(WINDOW_SECONDS, window)) < -Z_SCORE_THRESHOLD:
+        return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon_seconds) or 0.0)
+    latest_rate = _mean_rate(arrivals, now, min(MIN_RECENT_WINDOW_SECONDS, window))
+    if _z_score(latest_rate, recent_rate, min(MIN_RECENT_WINDOW_SECONDS, window)) < -Z_SCORE_THRESHOLD:
         return max(latest_rate, smoothed_rate)  # the burst is over, and its messages are already in the backlog
-    if target_wait >= LONG_WAIT_FACTOR * horizon or _is_known_burst(arrivals, now, window):
+    if target_wait >= LONG_WAIT_FACTOR * horizon_seconds or _is_repeat_of_earlier_burst(arrivals, now, window):
         return max(
-            smoothed_rate, recent_rate * (window + horizon) / (window + horizon + target_wait * BURST_WAIT_FRACTION)
+            smoothed_rate,
+            recent_rate * (window + horizon_seconds) / (window + horizon_seconds + target_wait * BURST_WAIT_FRACTION),
         )
     if z_score < 2 * Z_SCORE_THRESHOLD:
         return recent_rate
     slope = (recent_rate - _mean_rate(arrivals, now - window, window)) / window
-    return min(recent_rate + max(0.0, slope) * horizon, MAX_EXTRAPOLATION_FACTOR * recent_rate)
+    return min(recent_rate + max(0.0, slope) * horizon_seconds, MAX_EXTRAPOLATION_FACTOR * recent_rate)
 
 
-def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon: float) -> float | None:
-    """Extrapolate a rising arrival rate linearly to `horizon` seconds after `now`.
+def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon_seconds: float) -> float | None:
+    """Extrapolate a rising arrival rate linearly to `horizon_seconds` seconds after `now`.
 
     Returns:
         Messages per second, or None unless the last two `TREND_WINDOW_SECONDS` windows show a significant rise.
@@ -159,15 +163,16 @@ def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon: float) -
     )
     if (
         _z_score(rate, previous_rate, TREND_WINDOW_SECONDS) < Z_SCORE_THRESHOLD
-        or _z_score(_mean_rate(arrivals, last_sample_at, WINDOW_SECONDS), rate, WINDOW_SECONDS) < -Z_SCORE_THRESHOLD
+        or _z_score(_mean_rate(arrivals, last_sample_at, MIN_RECENT_WINDOW_SECONDS), rate, MIN_RECENT_WINDOW_SECONDS)
+        < -Z_SCORE_THRESHOLD
     ):
         return None
     return rate + (rate - previous_rate) / TREND_WINDOW_SECONDS * (
-        TREND_WINDOW_SECONDS / 2 + now - last_sample_at + horizon
+        TREND_WINDOW_SECONDS / 2 + now - last_sample_at + horizon_seconds
     )
 
 
-def _is_known_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool:
+def _is_repeat_of_earlier_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool:
     """Return whether the recent arrivals are no larger than an earlier burst.
 
     The comparison is made over periods of 1, 2, 4 and 8 times `window`. With only the shortest period, a sustained rise
@@ -177,8 +182,10 @@ def _is_known_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool
     spans = [seconds for seconds in (window, 2 * window, 4 * window, 8 * window) if seconds < max_span]
     for seconds in spans:
         end_index = bisect_right(arrivals.times, now - seconds)
-        earlier = replace(arrivals, times=arrivals.times[:end_index], totals=arrivals.totals[:end_index])
-        if _mean_rate(arrivals, now, seconds) * seconds > KNOWN_BURST_FACTOR * count_peak_arrivals(earlier, seconds):
+        earlier_history = replace(arrivals, times=arrivals.times[:end_index], totals=arrivals.totals[:end_index])
+        if _mean_rate(arrivals, now, seconds) * seconds > REPEATED_BURST_SIZE_FACTOR * count_peak_arrivals(
+            earlier_history, seconds
+        ):
             return False
     return bool(spans)
 
@@ -187,31 +194,34 @@ def _mean_rate(arrivals: ArrivalHistory, until: float, seconds: float) -> float:
     return (interpolate_total(arrivals, until) - interpolate_total(arrivals, until - seconds)) / seconds
 
 
-def _z_score(rate: float, expected: float, seconds: float) -> float:
+def _z_score(rate: float, expected_rate: float, seconds: float) -> float:
     """Return the difference between two rates over `seconds`, in standard deviations of a Poisson process."""
-    return (rate - expected) * seconds / math.sqrt(max(1.0, expected * seconds))
+    return (rate - expected_rate) * seconds / math.sqrt(max(1.0, expected_rate * seconds))
 
 
-def estimate_oldest_age(arrivals: ArrivalHistory, waiting: int, now: float) -> float | None:
+def estimate_oldest_age(arrivals: ArrivalHistory, waiting_count: int, now: float) -> float | None:
     """Estimate how long the oldest of the `waiting` messages has been queued, assuming FIFO order.
 
     Returns:
         The age in seconds, or None if the message arrived before the start of the history.
     """
-    if waiting <= 0:
+    if waiting_count <= 0:
         return 0.0
     if not arrivals.times:
         return None
-    head_position = arrivals.totals[-1] - waiting
+    head_position = arrivals.totals[-1] - waiting_count
     if head_position < arrivals.totals[0]:
         return None
     # The head of the queue arrived when the total first exceeded `head_position`.
     index = bisect_right(arrivals.totals, head_position)
     if index >= len(arrivals.totals):
         return max(0.0, now - arrivals.times[-1])
-    low, high = arrivals.totals[index - 1], arrivals.totals[index]
+    lower_total, upper_total = arrivals.totals[index - 1], arrivals.totals[index]
     start = arrivals.times[index - 1]
-    return max(0.0, now - (start + (head_position - low) / (high - low) * (arrivals.times[index] - start)))
+    return max(
+        0.0,
+        now - (start + (head_position - lower_total) / (upper_total - lower_total) * (arrivals.times[index] - start)),
+    )
 
 
 def count_peak_arrivals(arrivals: ArrivalHistory, seconds: float) -> float:
@@ -222,6 +232,6 @@ def count_peak_arrivals(arrivals: ArrivalHistory, seconds: float) -> float:
         while times[end] - times[start] > seconds and start < end - 1:
             start += 1
         span = times[end] - times[start]
-        arrived = totals[end] - totals[start]
-        peak = max(peak, arrived if span <= seconds else arrived * seconds / span)
+        arrival_count = totals[end] - totals[start]
+        peak = max(peak, arrival_count if span <= seconds else arrival_count * seconds / span)
     return peak

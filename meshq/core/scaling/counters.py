@@ -35,14 +35,14 @@ class _Counter:
 
     def update(self, now: float, value: float) -> float | None:
         """Return the increase since the last value, or None if the counter decreased or returned to its peak."""
-        previous, self.value, self.updated_at = self.value, value, now
-        if value < previous:
-            self.peak = max(self.peak or 0.0, previous)
+        previous_value, self.value, self.updated_at = self.value, value, now
+        if value < previous_value:
+            self.peak = max(self.peak or 0.0, previous_value)
             return None
         if self.peak is not None and value >= self.peak:
             self.peak = None
             return None
-        return value - previous
+        return value - previous_value
 
 
 class CounterSet:
@@ -99,21 +99,21 @@ class CounterSum:
         self.total = 0.0
         self._last_values: dict[str, tuple[float, int]] = {}
         """Maps each counter name to its last value and the sequence number of the reading that contained it."""
-        self._readings = 0
+        self._reading_count = 0
 
     @property
     def has_readings(self) -> bool:
-        return self._readings > 0
+        return self._reading_count > 0
 
-    def add(self, parts: Mapping[str, float]) -> None:
+    def add(self, counter_values: Mapping[str, float]) -> None:
         """Add a reading of the counters by name. A counter that decreased is treated as reset."""
-        self._readings += 1
-        for name, value in parts.items():
-            previous, _ = self._last_values.get(name, (0.0, 0))
-            self.total += value - previous if value >= previous else value
-            self._last_values[name] = (value, self._readings)
-        if len(self._last_values) > len(parts):
-            cutoff = self._readings - MAX_MISSED_READINGS
+        self._reading_count += 1
+        for name, value in counter_values.items():
+            previous_value, _ = self._last_values.get(name, (0.0, 0))
+            self.total += value - previous_value if value >= previous_value else value
+            self._last_values[name] = (value, self._reading_count)
+        if len(self._last_values) > len(counter_values):
+            cutoff = self._reading_count - MAX_MISSED_READINGS
             self._last_values = {name: entry for name, entry in self._last_values.items() if entry[1] > cutoff}
 
 
@@ -127,27 +127,29 @@ class DequeueCounter:
     def __init__(self) -> None:
         self._queue_counters = CounterSet()
         self._total = 0.0
-        self._handled: float | None = None
+        self._handled_total: float | None = None
         self._broker_counted_at: float | None = None
         """Time at which the broker last reported counts, or time of the first reading if it never has."""
         self._uses_instance_counts = False
 
-    def update(self, now: float, broker_counts: Mapping[str, float] | None, handled: float | None) -> float | None:
+    def update(
+        self, now: float, broker_counts: Mapping[str, float] | None, handled_total: float | None
+    ) -> float | None:
         """Add a reading and return the cumulative number of dequeued messages.
 
         Args:
             now: Monotonic time of the reading, in seconds.
             broker_counts: Queue name to the broker's cumulative count; None if the broker reported none.
-            handled: Cumulative count reported by all instances. Used when `broker_counts` is None.
+            handled_total: Cumulative count reported by all instances. Used when `broker_counts` is None.
 
         Returns:
             The total, or None if it is unknown or may be an undercount.
         """
         increase = self._queue_counters.update(now, broker_counts)
-        previous = self._handled
-        self._handled = previous if handled is None else handled
+        previous_handled_total = self._handled_total
+        self._handled_total = previous_handled_total if handled_total is None else handled_total
         if broker_counts is None:
-            return self._update_from_instances(now, previous, handled)
+            return self._update_from_instances(now, previous_handled_total, handled_total)
         self._broker_counted_at = now
         if self._uses_instance_counts:  # the instances have already counted this interval
             self._uses_instance_counts = False
@@ -156,13 +158,19 @@ class DequeueCounter:
             self._total += increase.amount
         return None if increase is not None and not increase.is_exact else self._total
 
-    def _update_from_instances(self, now: float, previous: float | None, handled: float | None) -> float | None:
+    def _update_from_instances(
+        self, now: float, previous_handled_total: float | None, handled_total: float | None
+    ) -> float | None:
         if self._broker_counted_at is None:
             self._broker_counted_at = now
-        if now - self._broker_counted_at < STALE_AFTER_SECONDS or previous is None or handled is None:
+        if (
+            now - self._broker_counted_at < STALE_AFTER_SECONDS
+            or previous_handled_total is None
+            or handled_total is None
+        ):
             return None
         self._uses_instance_counts = True
-        self._total += handled - previous
+        self._total += handled_total - previous_handled_total
         return self._total
 
 
@@ -185,13 +193,13 @@ class QueueDistribution:
         Returns:
             The number of single-consumer queues that had messages, and the fraction of messages in other queues.
         """
-        previous, self._dequeued_totals = self._dequeued_totals, dequeued_totals or {}
-        dequeued = {
-            queue: max(0.0, count - previous.get(queue, count)) for queue, count in self._dequeued_totals.items()
+        previous_totals, self._dequeued_totals = self._dequeued_totals, dequeued_totals or {}
+        dequeued_by_queue = {
+            queue: max(0.0, count - previous_totals.get(queue, count)) for queue, count in self._dequeued_totals.items()
         }
-        total = depth + sum(dequeued.values())
+        total = depth + sum(dequeued_by_queue.values())
         single_consumer_counts = {
-            queue: count + dequeued.get(queue, 0.0) for queue, count in single_consumer_depths.items()
+            queue: count + dequeued_by_queue.get(queue, 0.0) for queue, count in single_consumer_depths.items()
         }
-        shared_fraction = (total - sum(single_consumer_counts.values())) / total if total else 1.0
-        return sum(count > 0 for count in single_consumer_counts.values()), max(0.0, shared_fraction)
+        parallel_share = (total - sum(single_consumer_counts.values())) / total if total else 1.0
+        return sum(count > 0 for count in single_consumer_counts.values()), max(0.0, parallel_share)

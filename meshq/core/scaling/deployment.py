@@ -18,7 +18,7 @@ from typing import NamedTuple
 from meshq.core.names import make_instance_id
 
 DEFAULT_DELETION_COST = 0
-MARKED_DELETION_COST = -1_000_000
+DELETABLE_POD_BASE_COST = -1_000_000
 """Base deletion cost of a deletable pod. Its in-flight count is added, so the least busy pod is deleted first."""
 ASSUMED_IN_FLIGHT = 100_000
 """In-flight count assumed for a pod with no registered instance, so that it counts as busy."""
@@ -72,7 +72,7 @@ class PodInstance(NamedTuple):
 class ScalingSteps(NamedTuple):
     """The next scaling actions, to be applied in field order."""
 
-    to_drain: tuple[PodInstance, ...]
+    instances_to_drain: tuple[PodInstance, ...]
     """The instances that should receive a drain command."""
     deletion_costs: Mapping[str, int]
     """New deletion cost by pod name, only for pods whose cost changes."""
@@ -85,9 +85,9 @@ def plan_without_drain(replicas: int) -> ScalingSteps:
 
 
 def plan_scaling(
-    pods: Sequence[Pod], instances: Sequence[PodInstance], current_replicas: int, desired: int
+    pods: Sequence[Pod], instances: Sequence[PodInstance], current_replicas: int, desired_replicas: int
 ) -> ScalingSteps:
-    """Plan the next steps towards `desired` active replicas.
+    """Plan the next steps towards `desired_replicas` active replicas.
 
     The least busy instances are drained first. Pods with no registered instance cannot be drained and are deleted
     immediately. If no pod has a registered instance, Kubernetes chooses which pods to delete.
@@ -96,56 +96,73 @@ def plan_scaling(
         pods: The Deployment's pods, including terminating ones.
         instances: Registered instances that may belong to those pods.
         current_replicas: The Deployment's current replica count.
-        desired: How many replicas should be consuming messages.
+        desired_replicas: How many replicas should be consuming messages.
     """
     live_pods = [pod for pod in pods if not pod.terminating]
     instances_by_pod = _group_instances_by_pod(live_pods, instances)
     if not any(instances_by_pod.values()):
-        return plan_without_drain(desired)
-    drained = {
+        return plan_without_drain(desired_replicas)
+    drained_pod_names = {
         name
         for name, pod_instances in instances_by_pod.items()
         if pod_instances and all(instance.drained for instance in pod_instances)
     }
-    draining = {
+    draining_pod_names = {
         name
         for name, pod_instances in instances_by_pod.items()
         if pod_instances and all(instance.draining for instance in pod_instances)
-    } - drained
-    active_pods = [pod for pod in live_pods if pod.name not in drained | draining]
-    surplus = max(0, min(current_replicas - len(draining), len(active_pods)) - desired)
-    victims = sorted(active_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name))[
-        :surplus
-    ]
-    to_drain = {pod.name for pod in victims if instances_by_pod[pod.name]}
-    deletable = drained | {pod.name for pod in victims} - to_drain
-    retained = [pod for pod in active_pods if pod.name not in deletable | to_drain]
+    } - drained_pod_names
+    active_pods = [pod for pod in live_pods if pod.name not in drained_pod_names | draining_pod_names]
+    surplus_count = max(0, min(current_replicas - len(draining_pod_names), len(active_pods)) - desired_replicas)
+    pods_to_remove = sorted(
+        active_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name)
+    )[:surplus_count]
+    pod_names_to_drain = {pod.name for pod in pods_to_remove if instances_by_pod[pod.name]}
+    deletable_pod_names = drained_pod_names | {pod.name for pod in pods_to_remove} - pod_names_to_drain
+    retained_pods = [pod for pod in active_pods if pod.name not in deletable_pod_names | pod_names_to_drain]
     return ScalingSteps(
-        tuple(instance for pod in victims for instance in instances_by_pod[pod.name] if not instance.draining),
-        _compute_deletion_costs(live_pods, deletable, instances_by_pod),
-        _compute_replicas(live_pods, retained, deletable, len(draining) + len(to_drain), desired),
+        tuple(instance for pod in pods_to_remove for instance in instances_by_pod[pod.name] if not instance.draining),
+        _compute_deletion_costs(live_pods, deletable_pod_names, instances_by_pod),
+        _compute_replicas(
+            live_pods,
+            retained_pods,
+            deletable_pod_names,
+            len(draining_pod_names) + len(pod_names_to_drain),
+            desired_replicas,
+        ),
     )
 
 
 def _compute_replicas(
-    live_pods: Sequence[Pod], retained: Sequence[Pod], deletable: set[str], draining_count: int, desired: int
+    live_pods: Sequence[Pod],
+    retained_pods: Sequence[Pod],
+    deletable_pod_names: set[str],
+    draining_count: int,
+    desired_replicas: int,
 ) -> int:
-    """Return the replica count to set on the Deployment, given the names of the `deletable` pods.
+    """Return the replica count to set on the Deployment, given the names of the `deletable_pod_names` pods.
 
     New pods are started before any pod is deleted. The exception is unschedulable pods: they may need the node capacity
     that a deletion frees, so they are deleted too and requested again afterwards.
     """
-    unschedulable = {pod.name for pod in retained if pod.unschedulable}
-    if deletable and _count_deleted_first(live_pods, deletable | unschedulable) > len(unschedulable) > 0:
-        return len(live_pods) - _count_deleted_first(live_pods, deletable | unschedulable)
-    deleted_now = _count_deleted_first(live_pods, deletable) if len(retained) >= desired else 0
-    return desired + draining_count + len(deletable) - deleted_now
+    unschedulable_pod_names = {pod.name for pod in retained_pods if pod.unschedulable}
+    if (
+        deletable_pod_names
+        and _count_deleted_first(live_pods, deletable_pod_names | unschedulable_pod_names)
+        > len(unschedulable_pod_names)
+        > 0
+    ):
+        return len(live_pods) - _count_deleted_first(live_pods, deletable_pod_names | unschedulable_pod_names)
+    immediate_deletion_count = (
+        _count_deleted_first(live_pods, deletable_pod_names) if len(retained_pods) >= desired_replicas else 0
+    )
+    return desired_replicas + draining_count + len(deletable_pod_names) - immediate_deletion_count
 
 
-def _count_deleted_first(live_pods: Sequence[Pod], deletable: set[str]) -> int:
-    """Return how many `deletable` pods a ReplicaSet would delete before any other, given a low deletion cost."""
-    order = sorted(live_pods, key=lambda pod: (*_deletion_rank(pod), pod.name not in deletable))
-    return sum(1 for _ in takewhile(lambda pod: pod.name in deletable, order))
+def _count_deleted_first(live_pods: Sequence[Pod], deletable_pod_names: set[str]) -> int:
+    """Return how many `deletable_pod_names` pods a ReplicaSet would delete before any other, given a low deletion cost."""
+    deletion_order = sorted(live_pods, key=lambda pod: (*_deletion_rank(pod), pod.name not in deletable_pod_names))
+    return sum(1 for _ in takewhile(lambda pod: pod.name in deletable_pod_names, deletion_order))
 
 
 def _deletion_rank(pod: Pod) -> tuple[bool, bool, bool]:
@@ -154,20 +171,20 @@ def _deletion_rank(pod: Pod) -> tuple[bool, bool, bool]:
 
 
 def _compute_deletion_costs(
-    live_pods: Sequence[Pod], deletable: set[str], instances_by_pod: Mapping[str, Sequence[PodInstance]]
+    live_pods: Sequence[Pod], deletable_pod_names: set[str], instances_by_pod: Mapping[str, Sequence[PodInstance]]
 ) -> Mapping[str, int]:
     """Return the new pod-deletion-cost annotation for each pod whose cost must change.
 
     A pod that has a negative cost but is no longer deletable is reset to 0.
     """
-    retained_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable}
+    retained_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable_pod_names}
     costs: dict[str, int] = {}
     for pod in sorted(live_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name)):
-        if pod.name not in deletable:
+        if pod.name not in deletable_pod_names:
             if pod.deletion_cost is not None and pod.deletion_cost < DEFAULT_DELETION_COST:
                 costs[pod.name] = DEFAULT_DELETION_COST
             continue
-        cost = MARKED_DELETION_COST + _count_in_flight(instances_by_pod[pod.name])
+        cost = DELETABLE_POD_BASE_COST + _count_in_flight(instances_by_pod[pod.name])
         if pod.deletion_cost != cost and (pod.ready or _deletion_rank(pod) in retained_ranks):
             costs[pod.name] = cost
     return costs
@@ -181,17 +198,17 @@ def _group_instances_by_pod(
     pods: Sequence[Pod], instances: Sequence[PodInstance]
 ) -> Mapping[str, Sequence[PodInstance]]:
     """Group instances by pod name, matching on the instance ID or else on an address unique to the pod."""
-    by_name: dict[str, list[PodInstance]] = defaultdict(list)
-    by_host: dict[str, list[PodInstance]] = defaultdict(list)
+    instances_by_name: dict[str, list[PodInstance]] = defaultdict(list)
+    instances_by_host: dict[str, list[PodInstance]] = defaultdict(list)
     for instance in instances:
-        by_name[strip_instance_suffix(instance.id)].append(instance)
-        by_host[instance.host].append(instance)
+        instances_by_name[strip_instance_suffix(instance.id)].append(instance)
+        instances_by_host[instance.host].append(instance)
     address_counts = Counter(pod.address for pod in pods)
     instances_by_pod: dict[str, Sequence[PodInstance]] = {}
     for pod in pods:
         has_unique_address = pod.address != "" and address_counts[pod.address] == 1
-        matched_by_name = by_name[pod.name] or by_name[instance_prefix_for_pod(pod.name)]
-        instances_by_pod[pod.name] = matched_by_name or (by_host[pod.address] if has_unique_address else ())
+        matched_by_name = instances_by_name[pod.name] or instances_by_name[instance_prefix_for_pod(pod.name)]
+        instances_by_pod[pod.name] = matched_by_name or (instances_by_host[pod.address] if has_unique_address else ())
     return instances_by_pod
 
 

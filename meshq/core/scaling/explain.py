@@ -6,7 +6,7 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
-from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
+from meshq.core.scaling.queueing_model import ConsumerGroupLoad, ReplicaEstimates
 
 INITIAL_DECISION = Decision(None, "no statistics have been collected yet", stale=True)
 
@@ -54,12 +54,12 @@ def build_decision(
     limited_by: str,
     sample: Sample,
     policy: ScalingPolicy,
-    load: GroupLoad | None,
+    load: ConsumerGroupLoad | None,
     estimates: ReplicaEstimates,
     failure_ratio: float,
     stale: bool,
 ) -> Decision:
-    limited_by = limited_by or _find_limiting_rule(replicas, estimates.required, sample, policy)
+    limited_by = limited_by or _find_limiting_rule(replicas, estimates.required_replicas, sample, policy)
     terms = {
         **_sample_terms(sample),
         "replicasForArrivals": float(estimates.for_arrivals),
@@ -82,10 +82,10 @@ def build_decision(
     return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms))
 
 
-def _find_limiting_rule(replicas: int, required: int, sample: Sample, policy: ScalingPolicy) -> str:
-    if required > replicas:
+def _find_limiting_rule(replicas: int, required_replicas: int, sample: Sample, policy: ScalingPolicy) -> str:
+    if required_replicas > replicas:
         return "single" if sample.serial_queues and replicas < policy.max else "max"
-    return "min" if required < replicas == policy.min else ""
+    return "min" if required_replicas < replicas == policy.min else ""
 
 
 def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
@@ -115,28 +115,28 @@ _LIMIT_DESCRIPTIONS = {
 }
 
 
-def _describe_demand(estimates: ReplicaEstimates, load: GroupLoad | None, sample: Sample) -> str:
+def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None, sample: Sample) -> str:
     depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
-    if sample.other_work and not depth and estimates.required <= 1:
+    if sample.other_work and not depth and estimates.required_replicas <= 1:
         return sample.other_work
     if load is None:
         if not depth:
             return "there is nothing to do"
         subject = "1 message is" if depth == 1 else f"{depth} messages are"
         return f"{subject} pending, and the service time is not known yet"
-    if estimates.required == 0:
+    if estimates.required_replicas == 0:
         return "there is nothing to do"
     if estimates.for_backlog >= max(estimates.for_arrivals, estimates.for_in_flight):
         return (
-            f"{_format_waiting(load)}, the oldest for {_format_age(load)}, "
+            f"{_format_waiting_messages(load)}, the oldest for {_format_age(load)}, "
             f"and {_format_arrival_rate(load.arrival_rate)}: "
             f"{_format_replicas_with_verb(estimates.for_backlog, 'clear')} the backlog in time"
         )
     if estimates.for_in_flight > estimates.for_arrivals:
-        busy = f"{_format_replicas(estimates.for_in_flight)} busy"
+        busy_replicas_text = f"{_format_replicas(estimates.for_in_flight)} busy"
         if round(load.in_flight) == 1:
-            return f"1 message of {load.service_seconds:.3g} s keeps {busy}"
-        return f"{load.in_flight:.0f} messages of {load.service_seconds:.3g} s each keep {busy}"
+            return f"1 message of {load.service_seconds:.3g} s keeps {busy_replicas_text}"
+        return f"{load.in_flight:.0f} messages of {load.service_seconds:.3g} s each keep {busy_replicas_text}"
     return (
         f"{_format_messages(load.arrival_rate)} per second of {load.service_seconds:.3g} s each, "
         f"concurrency {load.slots:g} per replica: "
@@ -144,11 +144,11 @@ def _describe_demand(estimates: ReplicaEstimates, load: GroupLoad | None, sample
     )
 
 
-def _format_waiting(load: GroupLoad) -> str:
+def _format_waiting_messages(load: ConsumerGroupLoad) -> str:
     return "1 message is waiting" if round(load.waiting) == 1 else f"{load.waiting:.0f} messages are waiting"
 
 
-def _format_age(load: GroupLoad) -> str:
+def _format_age(load: ConsumerGroupLoad) -> str:
     return (
         f"{load.oldest_age:.1f} s (target {load.target_wait:g} s)"
         if math.isfinite(load.oldest_age)

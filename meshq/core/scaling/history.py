@@ -19,7 +19,7 @@ class ArrivalHistory:
     """The sample times at which the broker's counts were available, within the last `ARRIVAL_HISTORY_SECONDS`."""
     totals: tuple[float, ...] = ()
     """Cumulative arrivals at each of `times`. Never decreases."""
-    deficit: float = 0.0
+    overcounted_arrivals: float = 0.0
     """The number of overcounted arrivals, to be subtracted from the next arrivals.
 
     The queue depth and the dequeued count are read at slightly different moments, so a message can be counted in both.
@@ -31,7 +31,7 @@ class ArrivalHistory:
     """The cumulative number of dequeued messages in the last sample that reported it."""
     depth: int = 0
     """The number of waiting and in-flight messages in the last sample that reported a dequeued count."""
-    last_dequeued: float = 0.0
+    last_dequeued_increase: float = 0.0
     """The increase of `dequeued_total` between the last two samples."""
 
 
@@ -39,13 +39,13 @@ class ArrivalHistory:
 class ServiceTimes:
     """Exponentially decaying sums of the service times that the instances measured."""
 
-    messages: float = 0.0
+    message_count: float = 0.0
     busy_seconds: float = 0.0
     """Sum of the messages' service times, in seconds."""
     busy_squares: float = 0.0
     """Sum of the squared service times, for computing their variance."""
-    failed: float = 0.0
-    stuck_since: float | None = None
+    failed_count: float = 0.0
+    first_in_flight_at: float | None = None
     """When messages were first seen in flight. Set only until the first message completes."""
     recent_samples: tuple[tuple[float, float, float], ...] = ()
     """(Time, in-flight messages, cumulative dequeued messages) of the recent samples that had a backlog."""
@@ -57,7 +57,7 @@ class ScaleUpTrial:
 
     ready_at: float
     """Time at which the last added replica became ready."""
-    ready_before: int
+    ready_replicas_before: int
     """Number of ready replicas before the scale-up."""
     throughput_before: float
     """Throughput before the scale-up, in messages per second."""
@@ -80,7 +80,7 @@ class ScalingHistory:
     """
     backlog_recommendations: tuple[tuple[float, int], ...] = ()
     """Like `rate_recommendations`, for the replicas needed to clear the backlog."""
-    desired: int | None = None
+    desired_replicas: int | None = None
     """The replica count of the last decision."""
     scaled_down_at: float | None = None
     flapped_at: float | None = None

@@ -28,10 +28,10 @@ MAX_ERLANG_LOAD = 2000
 At such loads, queue waits are negligible and the formula is slow to compute.
 """
 BURST_WINDOWS_SECONDS = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 320.0)
-BURST_MARGIN = 1.2
+BURST_CAPACITY_MARGIN = 1.2
 
 
-class GroupLoad(NamedTuple):
+class ConsumerGroupLoad(NamedTuple):
     """The measured load of one consumer group and its scaling targets: the inputs of the queueing formulas."""
 
     arrival_rate: float
@@ -69,11 +69,11 @@ class ReplicaEstimates(NamedTuple):
     for_in_flight: int
 
     @property
-    def required(self) -> int:
+    def required_replicas(self) -> int:
         return max(self)
 
 
-def replicas_for_arrival_rate(load: GroupLoad) -> int:
+def replicas_for_arrival_rate(load: ConsumerGroupLoad) -> int:
     """Return the replicas needed so that `quantile` of the arriving messages wait at most `target_wait`.
 
     With offered load a, service time S, its squared coefficient of variation v and target wait W, this finds the fewest
@@ -89,7 +89,7 @@ def replicas_for_arrival_rate(load: GroupLoad) -> int:
     return math.ceil(_required_slots(offered_load, load) / load.slots - 1e-9)
 
 
-def _required_slots(offered_load: float, load: GroupLoad) -> float:
+def _required_slots(offered_load: float, load: ConsumerGroupLoad) -> float:
     min_slots = offered_load / MAX_UTILIZATION
     if offered_load > MAX_ERLANG_LOAD:
         return min_slots
@@ -112,7 +112,7 @@ def _required_slots(offered_load: float, load: GroupLoad) -> float:
             return float(slots)
 
 
-def replicas_for_backlog(load: GroupLoad) -> int:
+def replicas_for_backlog(load: ConsumerGroupLoad) -> int:
     """Return the replicas needed to clear the excess backlog in time, or 0 if the backlog is acceptable.
 
     The backlog is projected to the time at which new replicas would be ready. By Little's law, a queue of `arrival_rate
@@ -131,15 +131,15 @@ def replicas_for_backlog(load: GroupLoad) -> int:
         if load.oldest_age < load.target_wait
         else max(2 * load.startup_seconds, load.target_wait)
     )
-    # The acceptable queue is capped at the arrivals within `drain_seconds`. Otherwise a higher arrival rate could
+    # The acceptable queue is capped at the arrivals within `max_drain_seconds`. Otherwise a higher arrival rate could
     # require fewer replicas.
-    excess = backlog - load.arrival_rate * min(load.target_wait / 2, drain_seconds)
-    if excess <= 0:
+    excess_backlog = backlog - load.arrival_rate * min(load.target_wait / 2, drain_seconds)
+    if excess_backlog <= 0:
         return 0
-    return math.ceil((load.arrival_rate + excess / drain_seconds) / load.rate_per_replica - 1e-9)
+    return math.ceil((load.arrival_rate + excess_backlog / drain_seconds) / load.rate_per_replica - 1e-9)
 
 
-def _replicas_for_long_messages(load: GroupLoad) -> int:
+def _replicas_for_long_messages(load: ConsumerGroupLoad) -> int:
     """Return the replicas for a backlog whose service time exceeds the startup time.
 
     Rates are a poor guide in that case, so this counts one slot per message, minus the slots that free up in time.
@@ -149,24 +149,24 @@ def _replicas_for_long_messages(load: GroupLoad) -> int:
     return math.ceil((load.in_flight + max(0.0, load.waiting - freed_slots)) / load.slots - 1e-9)
 
 
-def replicas_for_past_bursts(arrivals: ArrivalHistory, load: GroupLoad, max_replicas: int) -> int:
+def replicas_for_past_bursts(arrivals: ArrivalHistory, load: ConsumerGroupLoad, max_replicas: int) -> int:
     """Return how many replicas must stay running to meet the target wait in bursts like those in the history.
 
     The model assumes that the group scales up to `max_replicas` one startup time after a burst begins. The result
-    includes `BURST_MARGIN`, and is 0 if that scale-up alone would have been fast enough.
+    includes `BURST_CAPACITY_MARGIN`, and is 0 if that scale-up alone would have been fast enough.
     """
     if not arrivals.totals:
         return 0
-    required = 0.0
+    required_replicas = 0.0
     total_work = (arrivals.totals[-1] - arrivals.totals[0]) / load.rate_per_replica
     for window in BURST_WINDOWS_SECONDS:
         scale_up_capacity = max_replicas * max(0.0, window + load.target_wait - load.startup_seconds)
         uncovered_seconds = min(load.startup_seconds, window + load.target_wait)
         if (
             total_work - scale_up_capacity
-        ) / uncovered_seconds > required:  # skip if even a single burst of all arrivals would not raise it
-            required = max(
-                required,
+        ) / uncovered_seconds > required_replicas:  # skip if even a single burst of all arrivals would not raise it
+            required_replicas = max(
+                required_replicas,
                 (count_peak_arrivals(arrivals, window) / load.rate_per_replica - scale_up_capacity) / uncovered_seconds,
             )
-    return math.ceil(BURST_MARGIN * required) if required > 0 else 0
+    return math.ceil(BURST_CAPACITY_MARGIN * required_replicas) if required_replicas > 0 else 0

@@ -25,7 +25,7 @@ from meshq.core.scaling.model import (
     Sample,
     ScalingPolicy,
 )
-from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
+from meshq.core.scaling.queueing_model import ConsumerGroupLoad, ReplicaEstimates
 from meshq.core.scaling.saturation import update_scale_up_trial
 from meshq.core.scaling.service_time import (
     compute_failure_ratio,
@@ -48,7 +48,7 @@ FLAP_RESET_SECONDS = 1800.0
 MAX_SCALE_DOWN_FRACTION = 0.5
 SCALE_DOWN_INTERVAL_SECONDS = 15.0
 """Minimum time between scale-downs. Each removes up to `MAX_SCALE_DOWN_FRACTION` of the replicas, or one."""
-TOLERANCE = 0.10
+SCALING_TOLERANCE = 0.10
 """Changes smaller than this fraction of the current replica count are skipped."""
 MAX_TREND_AGE_SECONDS = 120.0
 """How long a rising trend is extrapolated while the broker's counts are unavailable."""
@@ -75,8 +75,8 @@ def activate(history: ScalingHistory, now: float, policy: ScalingPolicy) -> tupl
 
     One replica is requested immediately. Later samples determine whether more are needed.
     """
-    replicas = _clamp(max(history.desired or 0, 1), policy)
-    history = replace(history, desired=replicas, last_busy_at=max(now, history.last_busy_at or now))
+    replicas = _clamp_replicas(max(history.desired_replicas or 0, 1), policy)
+    history = replace(history, desired_replicas=replicas, last_busy_at=max(now, history.last_busy_at or now))
     return history, explain.build_activation_decision(replicas)
 
 
@@ -137,11 +137,11 @@ def _get_current_replicas(history: ScalingHistory, sample: Sample) -> int | None
     The observed count is not used after that, because it includes a rollout's surge replicas. Adopting it would raise
     the desired count with every decision.
     """
-    return sample.replicas if history.desired is None else history.desired
+    return sample.replicas if history.desired_replicas is None else history.desired_replicas
 
 
 def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
-    busy_at = (
+    last_busy_at = (
         sample.at if history.last_busy_at is None or _was_busy(history.last_sample, sample) else history.last_busy_at
     )
     return replace(
@@ -151,21 +151,21 @@ def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
             update_service_times(history.service_times, history.last_sample, sample), sample
         ),
         last_sample=sample,
-        last_busy_at=busy_at,
+        last_busy_at=last_busy_at,
         first_sample_at=sample.at if history.first_sample_at is None else history.first_sample_at,
     )
 
 
-def _was_busy(previous: Sample | None, sample: Sample) -> bool:
+def _was_busy(previous_sample: Sample | None, sample: Sample) -> bool:
     """Return whether there is work now, or has been since the previous sample.
 
     Work that starts and ends between two samples is visible only in `dequeued`.
     """
     if sample.waiting or sample.in_flight or sample.spooled or sample.other_work != "":
         return True
-    if sample.starting or (previous is not None and previous.starting):
+    if sample.starting or (previous_sample is not None and previous_sample.starting):
         return True  # an app subscribes just after it becomes ready, so the idle timeout must not start earlier
-    return sample.dequeued is None or (previous is not None and sample.dequeued != previous.dequeued)
+    return sample.dequeued is None or (previous_sample is not None and sample.dequeued != previous_sample.dequeued)
 
 
 def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
@@ -180,7 +180,7 @@ def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
     )
 
 
-def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> GroupLoad | None:
+def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> ConsumerGroupLoad | None:
     """Return the inputs of the queueing formulas, or None if the service time or arrival rate is unknown."""
     startup_seconds = get_startup_seconds(sample, policy)
     rate = forecast_rate(history.arrivals, startup_seconds, policy.wait)
@@ -188,21 +188,21 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
     if rate is None or service_seconds is None:
         return None
     slots = max(1.0, sample.slots or 1.0)
-    ready = float(sample.ready or 0)
-    current = _get_current_replicas(history, sample) or 0
-    in_flight = min(float(sample.in_flight or 0), slots * max(1.0, ready))
-    waiting = float(sample.waiting or 0) + (sample.in_flight or 0) - in_flight + sample.spooled
+    ready_replicas = float(sample.ready or 0)
+    current_replicas = _get_current_replicas(history, sample) or 0
+    in_flight = min(float(sample.in_flight or 0), slots * max(1.0, ready_replicas))
+    waiting_count = float(sample.waiting or 0) + (sample.in_flight or 0) - in_flight + sample.spooled
     age = _estimate_age(history, sample)
-    return GroupLoad(
+    return ConsumerGroupLoad(
         rate,
         service_seconds,
         estimate_variation(history.service_times),
         slots,
-        waiting,
+        waiting_count,
         in_flight,
         math.inf if age is None else age,
-        ready,
-        max(0.0, current - ready),
+        ready_replicas,
+        max(0.0, current_replicas - ready_replicas),
         max(SAMPLE_INTERVAL_SECONDS, startup_seconds),
         policy.wait,
         policy.quantile,
@@ -217,29 +217,34 @@ def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
     return sample.oldest_call_seconds if age is None else min(age, sample.oldest_call_seconds)
 
 
-def _initial_estimates(sample: Sample, current: int) -> ReplicaEstimates:
+def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimates:
     """Return the replica estimates to use until the arrival rate and service time have been measured.
 
     If messages are pending, the existing replicas are kept, with a minimum of one to measure the service time.
     """
     if sample.waiting or sample.in_flight or sample.spooled:
-        return ReplicaEstimates(0, max(1, current), 0)
+        return ReplicaEstimates(0, max(1, current_replicas), 0)
     return ReplicaEstimates(1 if sample.other_work else 0, 0, 0)
 
 
 def _estimate_replicas(
-    load: GroupLoad, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+    load: ConsumerGroupLoad, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
 ) -> ReplicaEstimates:
-    for_arrivals = queueing_model.replicas_for_arrival_rate(load)
-    for_backlog = queueing_model.replicas_for_backlog(load)
+    replicas_for_arrivals = queueing_model.replicas_for_arrival_rate(load)
+    replicas_for_backlog = queueing_model.replicas_for_backlog(load)
     if _is_failing(history):
-        for_backlog = min(for_backlog, max(for_arrivals + 1, math.ceil(MAX_SCALE_FACTOR_WHILE_FAILING * for_arrivals)))
-    for_in_flight = math.ceil(load.in_flight / load.slots) if load.service_seconds >= LONG_SERVICE_SECONDS else 0
+        replicas_for_backlog = min(
+            replicas_for_backlog,
+            max(replicas_for_arrivals + 1, math.ceil(MAX_SCALE_FACTOR_WHILE_FAILING * replicas_for_arrivals)),
+        )
+    replicas_for_in_flight = (
+        math.ceil(load.in_flight / load.slots) if load.service_seconds >= LONG_SERVICE_SECONDS else 0
+    )
     if load.waiting > 0 or load.in_flight > 0 or sample.other_work:
-        for_arrivals = max(1, for_arrivals)
+        replicas_for_arrivals = max(1, replicas_for_arrivals)
     elif _is_idle(history, sample, policy, load.service_seconds):
-        for_arrivals = 0
-    return ReplicaEstimates(for_arrivals, for_backlog, for_in_flight)
+        replicas_for_arrivals = 0
+    return ReplicaEstimates(replicas_for_arrivals, replicas_for_backlog, replicas_for_in_flight)
 
 
 def _is_failing(history: ScalingHistory) -> bool:
@@ -258,53 +263,55 @@ def _is_idle(history: ScalingHistory, sample: Sample, policy: ScalingPolicy, ser
 def _decide_without_counts(
     history: ScalingHistory, sample: Sample, policy: ScalingPolicy
 ) -> tuple[ScalingHistory, Decision]:
-    current = _get_current_replicas(history, sample)
-    if current is None:
+    current_replicas = _get_current_replicas(history, sample)
+    if current_replicas is None:
         return history, explain.build_unknown_decision(sample)
-    replicas = _clamp(max(current, _replicas_for_trend(history, sample, policy)), policy)
-    return replace(history, desired=replicas), explain.build_stale_decision(replicas, sample)
+    replicas = _clamp_replicas(max(current_replicas, _replicas_for_trend(history, sample, policy)), policy)
+    return replace(history, desired_replicas=replicas), explain.build_stale_decision(replicas, sample)
 
 
-def _clamp(replicas: int, policy: ScalingPolicy) -> int:
+def _clamp_replicas(replicas: int, policy: ScalingPolicy) -> int:
     return min(policy.max, max(policy.min, replicas))
 
 
-def _cap_for_single_consumer_queues(replicas: int, sample: Sample) -> int:
+def _cap_for_serial_queues(replicas: int, sample: Sample) -> int:
     return min(replicas, math.ceil(sample.parallel_share * replicas) + sample.serial_queues)
 
 
 def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
-    current = _get_current_replicas(history, sample)
-    if current is None:
+    current_replicas = _get_current_replicas(history, sample)
+    if current_replicas is None:
         return history, explain.build_unknown_decision(sample)
     has_reports = _has_fresh_reports(sample)
     load = _estimate_load(history, sample, policy)
     estimates = (
-        _initial_estimates(sample, current) if load is None else _estimate_replicas(load, history, sample, policy)
+        _initial_estimates(sample, current_replicas)
+        if load is None
+        else _estimate_replicas(load, history, sample, policy)
     )
-    required = _clamp(_cap_for_single_consumer_queues(estimates.required, sample), policy)
+    required_replicas = _clamp_replicas(_cap_for_serial_queues(estimates.required_replicas, sample), policy)
     history = _expire_flap_penalty(history, sample)
     default_window = max(STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy))
     window = history.stabilization_factor * (default_window if policy.stabilization is None else policy.stabilization)
     history = _record_recommendations(history, sample, policy, estimates, window)
-    clamped_current = _clamp(current, policy)
-    if required > current:
-        replicas, limited_by = _scale_up(history, sample, current, required, estimates)
-        replicas = max(replicas, clamped_current)
+    clamped_replicas = _clamp_replicas(current_replicas, policy)
+    if required_replicas > current_replicas:
+        replicas, limited_by = _scale_up(history, sample, current_replicas, required_replicas, estimates)
+        replicas = max(replicas, clamped_replicas)
     elif not has_reports or sample.dequeued is None:
-        replicas, limited_by = clamped_current, "stale" if required < current else ""
-    elif clamped_current < current or required == current:
-        replicas, limited_by = clamped_current, ""
+        replicas, limited_by = clamped_replicas, "stale" if required_replicas < current_replicas else ""
+    elif clamped_replicas < current_replicas or required_replicas == current_replicas:
+        replicas, limited_by = clamped_replicas, ""
     else:
-        replicas, limited_by = _scale_down(history, sample, policy, load, current, required, window)
+        replicas, limited_by = _scale_down(history, sample, policy, load, current_replicas, required_replicas, window)
     if (
         not limited_by
         and load is not None
-        and estimates.required <= replicas < queueing_model.replicas_for_backlog(load)
+        and estimates.required_replicas <= replicas < queueing_model.replicas_for_backlog(load)
         and _is_failing(history)
     ):
         limited_by = "failing"
-    history = _record_decision(history, sample, current, replicas)
+    history = _record_decision(history, sample, current_replicas, replicas)
     return history, explain.build_decision(
         replicas,
         limited_by,
@@ -322,39 +329,42 @@ def _record_recommendations(
 ) -> ScalingHistory:
     """Add the replica estimates to the scale-down stabilization windows. Backlog estimates use a shorter window."""
     backlog_window = min(window, max(BACKLOG_STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy)))
-    for_rate = _clamp(
-        _cap_for_single_consumer_queues(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
+    replicas_for_rate = _clamp_replicas(
+        _cap_for_serial_queues(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
     )
-    for_backlog = _clamp(_cap_for_single_consumer_queues(estimates.for_backlog, sample), policy)
+    replicas_for_backlog = _clamp_replicas(_cap_for_serial_queues(estimates.for_backlog, sample), policy)
     return replace(
         history,
-        rate_recommendations=_append_recommendation(history.rate_recommendations, sample.at, for_rate, window),
+        rate_recommendations=_append_recommendation(history.rate_recommendations, sample.at, replicas_for_rate, window),
         backlog_recommendations=_append_recommendation(
-            history.backlog_recommendations, sample.at, for_backlog, backlog_window
+            history.backlog_recommendations, sample.at, replicas_for_backlog, backlog_window
         ),
     )
 
 
 def _append_recommendation(
-    recommendations: tuple[tuple[float, int], ...], now: float, required: int, window: float
+    recommendations: tuple[tuple[float, int], ...], now: float, required_replicas: int, window: float
 ) -> tuple[tuple[float, int], ...]:
     """Append a replica count, dropping entries that are older than `window` seconds or not larger than the new one.
 
     The first entry is therefore the window's maximum.
     """
-    return (*(entry for entry in recommendations if entry[0] > now - window and entry[1] > required), (now, required))
+    return (
+        *(entry for entry in recommendations if entry[0] > now - window and entry[1] > required_replicas),
+        (now, required_replicas),
+    )
 
 
-def _record_decision(history: ScalingHistory, sample: Sample, current: int, replicas: int) -> ScalingHistory:
-    if replicas < current and replicas != history.desired:
-        return replace(history, desired=replicas, scaled_down_at=sample.at)
+def _record_decision(history: ScalingHistory, sample: Sample, current_replicas: int, replicas: int) -> ScalingHistory:
+    if replicas < current_replicas and replicas != history.desired_replicas:
+        return replace(history, desired_replicas=replicas, scaled_down_at=sample.at)
     within_flap_window = (
         history.scaled_down_at is not None and sample.at - history.scaled_down_at <= FLAP_WINDOW_SECONDS
     )
-    if replicas <= current or not within_flap_window or history.flapped_at == history.scaled_down_at:
-        return replace(history, desired=replicas)
+    if replicas <= current_replicas or not within_flap_window or history.flapped_at == history.scaled_down_at:
+        return replace(history, desired_replicas=replicas)
     factor = min(MAX_STABILIZATION_FACTOR, history.stabilization_factor + 1.0)
-    return replace(history, desired=replicas, flapped_at=history.scaled_down_at, stabilization_factor=factor)
+    return replace(history, desired_replicas=replicas, flapped_at=history.scaled_down_at, stabilization_factor=factor)
 
 
 def _expire_flap_penalty(history: ScalingHistory, sample: Sample) -> ScalingHistory:
@@ -364,51 +374,55 @@ def _expire_flap_penalty(history: ScalingHistory, sample: Sample) -> ScalingHist
 
 
 def _scale_up(
-    history: ScalingHistory, sample: Sample, current: int, required: int, estimates: ReplicaEstimates
+    history: ScalingHistory, sample: Sample, current_replicas: int, required_replicas: int, estimates: ReplicaEstimates
 ) -> tuple[int, str]:
     if sample.at < history.saturated_until:
-        return current, "saturated"
+        return current_replicas, "saturated"
     if (
-        current == 0
-        or max(estimates.for_backlog, estimates.for_in_flight) > current
-        or required - current >= TOLERANCE * current
+        current_replicas == 0
+        or max(estimates.for_backlog, estimates.for_in_flight) > current_replicas
+        or required_replicas - current_replicas >= SCALING_TOLERANCE * current_replicas
     ):
-        return required, ""
-    return current, "stabilization"
+        return required_replicas, ""
+    return current_replicas, "stabilization"
 
 
 def _scale_down(
     history: ScalingHistory,
     sample: Sample,
     policy: ScalingPolicy,
-    load: GroupLoad | None,
-    current: int,
-    required: int,
+    load: ConsumerGroupLoad | None,
+    current_replicas: int,
+    required_replicas: int,
     window: float,
 ) -> tuple[int, str]:
     if _is_idle(history, sample, policy, 0.0 if load is None else load.service_seconds):
-        return required, ""
+        return required_replicas, ""
     if (
         history.arrivals.smoothed_rate is None
         or history.first_sample_at is None
         or history.first_sample_at > sample.at - window
     ):
-        return current, "stabilization"  # the history is still too short
-    floor, limited_by = (required, "") if required else (1, "not-idle")
-    recent_max = max(history.rate_recommendations[0][1], history.backlog_recommendations[0][1])
-    if recent_max > floor:
-        floor, limited_by = recent_max, "stabilization"
-    if load is not None and floor < current:
-        for_bursts = _cap_for_single_consumer_queues(
+        return current_replicas, "stabilization"  # the history is still too short
+    min_replicas, limited_by = (required_replicas, "") if required_replicas else (1, "not-idle")
+    max_recent_replicas = max(history.rate_recommendations[0][1], history.backlog_recommendations[0][1])
+    if max_recent_replicas > min_replicas:
+        min_replicas, limited_by = max_recent_replicas, "stabilization"
+    if load is not None and min_replicas < current_replicas:
+        replicas_for_bursts = _cap_for_serial_queues(
             min(policy.max, queueing_model.replicas_for_past_bursts(history.arrivals, load, policy.max)), sample
         )
-        if for_bursts > floor:
-            floor, limited_by = for_bursts, "burst-memory"
-    if current - floor < max(1.0, TOLERANCE * current):
-        return current, limited_by or ("stabilization" if floor < current else "")
-    if sample.replicas is not None and sample.replicas > current:
-        return current, "stabilization"  # removed replicas still exist, or a rollout is in progress
+        if replicas_for_bursts > min_replicas:
+            min_replicas, limited_by = replicas_for_bursts, "burst-memory"
+    if current_replicas - min_replicas < max(1.0, SCALING_TOLERANCE * current_replicas):
+        return current_replicas, limited_by or ("stabilization" if min_replicas < current_replicas else "")
+    if sample.replicas is not None and sample.replicas > current_replicas:
+        return current_replicas, "stabilization"  # removed replicas still exist, or a rollout is in progress
     if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
-        return current, "stabilization"
-    step_floor = current - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current))
-    return (step_floor, "stabilization") if step_floor > floor else (floor, limited_by)
+        return current_replicas, "stabilization"
+    min_replicas_this_step = current_replicas - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current_replicas))
+    return (
+        (min_replicas_this_step, "stabilization")
+        if min_replicas_this_step > min_replicas
+        else (min_replicas, limited_by)
+    )

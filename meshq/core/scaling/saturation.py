@@ -8,7 +8,7 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample
 from meshq.core.scaling.service_time import estimate_service_seconds
 
 THROUGHPUT_SMOOTHING_SECONDS = 2 * SAMPLE_INTERVAL_SECONDS
-TRIAL_SECONDS = 4 * SAMPLE_INTERVAL_SECONDS
+SCALE_UP_TRIAL_SECONDS = 4 * SAMPLE_INTERVAL_SECONDS
 """The time from a scale-up until its effect on throughput is measured. At least two service times are used."""
 MIN_THROUGHPUT_GAIN_FRACTION = 0.25
 """A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
@@ -20,38 +20,49 @@ SATURATION_HOLD_SECONDS = 300.0
 
 def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
     """Update the measured throughput, and start or finish checking whether a scale-up has raised it."""
-    previous = history.last_sample
-    if previous is None or sample.dequeued is None or previous.dequeued is None or sample.at <= previous.at:
+    previous_sample = history.last_sample
+    if (
+        previous_sample is None
+        or sample.dequeued is None
+        or previous_sample.dequeued is None
+        or sample.at <= previous_sample.at
+    ):
         return history
-    seconds = sample.at - previous.at
-    rate = max(0.0, sample.dequeued - previous.dequeued) / seconds
+    seconds = sample.at - previous_sample.at
+    rate = max(0.0, sample.dequeued - previous_sample.dequeued) / seconds
     weight = 1 - math.exp(-seconds / THROUGHPUT_SMOOTHING_SECONDS)
     throughput = rate if history.throughput is None else history.throughput + weight * (rate - history.throughput)
     history = replace(history, throughput=throughput)
     if not sample.waiting:
         return replace(history, scale_up_trial=None, saturated_until=0.0)
-    ready, ready_before = sample.ready or 0, previous.ready or 0
+    ready_replicas, ready_replicas_before = sample.ready or 0, previous_sample.ready or 0
     if history.scale_up_trial is None:
         return (
-            replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_before, throughput))
-            if ready > ready_before > 0
+            replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_replicas_before, throughput))
+            if ready_replicas > ready_replicas_before > 0
             else history
         )
-    trial = replace(history.scale_up_trial, ready_at=sample.at) if ready > ready_before else history.scale_up_trial
-    return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput, ready)
+    trial = (
+        replace(history.scale_up_trial, ready_at=sample.at)
+        if ready_replicas > ready_replicas_before
+        else history.scale_up_trial
+    )
+    return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput, ready_replicas)
 
 
 def _evaluate_scale_up_trial(
-    history: ScalingHistory, trial: ScaleUpTrial, sample: Sample, throughput: float, ready: int
+    history: ScalingHistory, trial: ScaleUpTrial, sample: Sample, throughput: float, ready_replicas: int
 ) -> ScalingHistory:
     service_seconds = estimate_service_seconds(history.service_times, sample.at)
-    if service_seconds is None or ready <= trial.ready_before:
+    if service_seconds is None or ready_replicas <= trial.ready_replicas_before:
         return replace(history, scale_up_trial=None)
-    trial_seconds = max(TRIAL_SECONDS, 2 * service_seconds)
+    trial_seconds = max(SCALE_UP_TRIAL_SECONDS, 2 * service_seconds)
     if sample.at - trial.ready_at < trial_seconds:
         return history
-    expected_gain = (ready - trial.ready_before) * max(1.0, sample.slots or 1.0) / service_seconds
+    expected_gain = (ready_replicas - trial.ready_replicas_before) * max(1.0, sample.slots or 1.0) / service_seconds
     if expected_gain * trial_seconds < MIN_TRIAL_MESSAGES:
         return replace(history, scale_up_trial=None)
-    helped = throughput - trial.throughput_before >= MIN_THROUGHPUT_GAIN_FRACTION * expected_gain
-    return replace(history, scale_up_trial=None, saturated_until=0.0 if helped else sample.at + SATURATION_HOLD_SECONDS)
+    is_effective = throughput - trial.throughput_before >= MIN_THROUGHPUT_GAIN_FRACTION * expected_gain
+    return replace(
+        history, scale_up_trial=None, saturated_until=0.0 if is_effective else sample.at + SATURATION_HOLD_SECONDS
+    )

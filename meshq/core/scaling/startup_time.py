@@ -17,29 +17,32 @@ class StartupTimeTracker:
     """Measures how long the replicas of one consumer group take to become ready after being requested."""
 
     def __init__(self) -> None:
-        self._requested_at: deque[float] = deque()
+        self._request_times: deque[float] = deque()
         self._durations: deque[float] = deque(maxlen=MAX_STARTUP_SAMPLES)
-        self._desired = 0
-        self._ready: int | None = None
+        self._desired_replicas = 0
+        self._ready_replicas: int | None = None
 
-    def record(self, now: float, desired: int | None, ready: int | None) -> None:
+    def record(self, now: float, desired_replicas: int | None, ready_replicas: int | None) -> None:
         """Record the desired and ready replica counts at monotonic time `now`. The first call sets the baseline."""
-        if self._ready is None:
-            self._ready, self._desired = ready, max(desired or 0, ready or 0)
+        if self._ready_replicas is None:
+            self._ready_replicas, self._desired_replicas = (
+                ready_replicas,
+                max(desired_replicas or 0, ready_replicas or 0),
+            )
             return
-        while self._requested_at and now - self._requested_at[0] > STARTUP_TIMEOUT_SECONDS:
-            self._requested_at.popleft()
-        if ready is not None:
-            for _ in range(min(ready - self._ready, len(self._requested_at))):
-                self._durations.append(now - self._requested_at.popleft())
-            self._ready = ready
-        if desired is not None:
-            self._requested_at.extend([now] * (desired - self._desired))
-            for _ in range(min(self._desired - desired, len(self._requested_at))):
-                self._requested_at.pop()
-            self._desired = desired
-        if self._ready >= self._desired:
-            self._requested_at.clear()  # a start is missed if another replica stops simultaneously, as in a rollout
+        while self._request_times and now - self._request_times[0] > STARTUP_TIMEOUT_SECONDS:
+            self._request_times.popleft()
+        if ready_replicas is not None:
+            for _ in range(min(ready_replicas - self._ready_replicas, len(self._request_times))):
+                self._durations.append(now - self._request_times.popleft())
+            self._ready_replicas = ready_replicas
+        if desired_replicas is not None:
+            self._request_times.extend([now] * (desired_replicas - self._desired_replicas))
+            for _ in range(min(self._desired_replicas - desired_replicas, len(self._request_times))):
+                self._request_times.pop()
+            self._desired_replicas = desired_replicas
+        if self._ready_replicas >= self._desired_replicas:
+            self._request_times.clear()  # a start is missed if another replica stops simultaneously, as in a rollout
 
     @property
     def startup_seconds(self) -> float | None:

@@ -170,7 +170,7 @@ class SubscriptionDeclaration(NamedTuple):
         return " " in self.source
 
     @property
-    def is_split(self) -> bool:
+    def has_traffic_split(self) -> bool:
         """Whether the subscription's events are distributed among major versions one by one, by traffic weight.
 
         Other modes assign whole queues to versions.
@@ -194,15 +194,19 @@ class SubscriptionDeclaration(NamedTuple):
             return []
         queue = topology.subscription_queue(service, self.name, self.source)
         if self.mode is SubscriptionMode.ORDERED and not self.is_external:
-            return [topology.partition_queue(queue, p) for p in range(topology.PARTITIONS)]
+            return [topology.partition_queue(queue, p) for p in range(topology.PARTITION_COUNT)]
         return [queue]
 
     def version_queues(self, service: str, majors: Iterable[int]) -> list[str]:
         """Return the per-version queue names for `majors`. Only `shared` and `replay` subscriptions have any."""
-        return [topology.version_queue(self.queues(service)[0], major) for major in majors] if self.is_split else []
+        return (
+            [topology.version_queue(self.queues(service)[0], major) for major in majors]
+            if self.has_traffic_split
+            else []
+        )
 
 
-def reader_id(subscription: Subscription, instance: str) -> str:
+def get_deduplication_scope(subscription: Subscription, instance: str) -> str:
     """Return the deduplication scope for events: the subscription, and in `broadcast` mode also the instance."""
     name = f"{subscription.name}.{instance}" if subscription.mode is SubscriptionMode.BROADCAST else subscription.name
     return f"{name} {subscription.source}"
@@ -216,7 +220,7 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
     events, mode = subscription.events, subscription.mode
     if mode is SubscriptionMode.BROADCAST:
         return broadcast_topology(topic_name(service, major), subscription.name, subscription.source, instance)
-    declared = Topology()
+    combined_topology = Topology()
     for partition, queue in enumerate(subscription.to_declaration(major).queues(service)):
         if mode is SubscriptionMode.REPLAY:  # one instance fills the queue from the log
             bindings = []
@@ -226,27 +230,29 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
             bindings = event_bindings(
                 queue, events.binding_pattern, partition if mode is SubscriptionMode.ORDERED else "*"
             )
-        declared += subscription_topology(
+        combined_topology += subscription_topology(
             queue, bindings, single_active_consumer=mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
         )
-    return declared
+    return combined_topology
 
 
 def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | None:
     """Return a predicate that tests an event against the subscription's filter, or None if there is no filter."""
     if not subscription.filter:
         return None
-    expected = {name.encode(): _accepted_encodings(name, value) for name, value in subscription.filter}
+    accepted_values = {name.encode(): _accepted_encodings(name, value) for name, value in subscription.filter}
     is_native = isinstance(subscription.events, ExternalSource)
-    names = {alias: name for name in expected for alias in (header_aliases(name) if is_native else (name,))}
+    filter_names_by_alias = {
+        alias: name for name in accepted_values for alias in (header_aliases(name) if is_native else (name,))
+    }
 
     def matches(event: Request) -> bool:
-        matched = set()
+        matched_names = set()
         for name, value in event.headers:
-            lowered = names.get(name.lower(), b"")
-            if value in expected.get(lowered, ()):
-                matched.add(lowered)
-        return len(matched) == len(expected)
+            filter_name = filter_names_by_alias.get(name.lower(), b"")
+            if value in accepted_values.get(filter_name, ()):
+                matched_names.add(filter_name)
+        return len(matched_names) == len(accepted_values)
 
     return matches
 
@@ -256,8 +262,8 @@ def _accepted_encodings(name: str, value: str) -> tuple[bytes, ...]:
 
     A CloudEvents attribute matches both plain and percent-encoded, because not all publishers encode it.
     """
-    raw = value.encode()
-    return (raw, percent_encode(value).encode()) if name.startswith("ce-") else (raw,)
+    plain_value = value.encode()
+    return (plain_value, percent_encode(value).encode()) if name.startswith("ce-") else (plain_value,)
 
 
 Offset = int | datetime | Literal["first", "next"]
@@ -268,18 +274,18 @@ it. "next" selects new messages only.
 """
 
 
-def parse_offset(raw: int | str | None) -> Offset:
+def parse_offset(raw_offset: int | str | None) -> Offset:
     """Parse the offset passed to `interfaces.Broker.subscribe`; None means "next". Raise ValueError if invalid."""
-    if raw is None or raw == "next":
+    if raw_offset is None or raw_offset == "next":
         return "next"
-    if raw == "first":
+    if raw_offset == "first":
         return "first"
-    if isinstance(raw, str):
+    if isinstance(raw_offset, str):
         with suppress(ValueError):
-            moment = datetime.fromisoformat(raw)
+            moment = datetime.fromisoformat(raw_offset)
             return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-    elif raw >= 0:
-        return raw
+    elif raw_offset >= 0:
+        return raw_offset
     raise ValueError(
-        f"offset {raw!r} is invalid: expected a message number, first, next or a time such as 2026-11-01T00:00:00Z"
+        f"offset {raw_offset!r} is invalid: expected a message number, first, next or a time such as 2026-11-01T00:00:00Z"
     )

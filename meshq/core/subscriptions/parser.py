@@ -28,8 +28,8 @@ MAX_NAME_LENGTH = 63
 MAX_FILTER_HEADERS = 20
 MAX_PATH_LENGTH = 2000
 
-_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", re.ASCII)
+_SUBSCRIPTION_NAME_REGEX = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
+_EVENT_LABEL_REGEX = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", re.ASCII)
 
 
 SUBSCRIPTION_KEYS = (
@@ -45,10 +45,10 @@ SUBSCRIPTION_KEYS = (
     "celery",
     "deadLetters",
 )
-METHODS = ("POST", "PUT", "PATCH", "DELETE", "GET")
+SUPPORTED_METHODS = ("POST", "PUT", "PATCH", "DELETE", "GET")
 
 
-def parse_subscription(raw: object, name: str | None = None) -> Subscription:
+def parse_subscription(raw_subscription: object, name: str | None = None) -> Subscription:
     """Parse one subscription from decoded JSON or YAML.
 
     Args:
@@ -58,25 +58,29 @@ def parse_subscription(raw: object, name: str | None = None) -> Subscription:
     Raises:
         MappingValidationError: The subscription is invalid. All errors are listed.
     """
-    reader = MappingReader(raw, SUBSCRIPTION_KEYS, "{event: payments.settled@1, path: /on/settled}")
-    read, is_valid, errors = reader.get, reader.is_valid, reader.errors
-    assert isinstance(raw, Mapping)
-    is_external = isinstance(raw.get("from"), Mapping)
-    events: EventPattern | ExternalSource | None = read("from", parse_external_source, None) if is_external else None
-    events = events or read("event", _parse_exact_event, None) or read("events", parse_pattern, None)
-    path = read("path", validate_path_template if is_external else validate_path, "")
+    reader = MappingReader(raw_subscription, SUBSCRIPTION_KEYS, "{event: payments.settled@1, path: /on/settled}")
+    read_key, is_valid, errors = reader.get, reader.is_valid, reader.errors
+    assert isinstance(raw_subscription, Mapping)
+    is_external = isinstance(raw_subscription.get("from"), Mapping)
+    events: EventPattern | ExternalSource | None = (
+        read_key("from", parse_external_source, None) if is_external else None
+    )
+    events = events or read_key("event", _parse_exact_event, None) or read_key("events", parse_pattern, None)
+    path = read_key("path", validate_path_template if is_external else validate_path, "")
     is_stream = isinstance(events, ExternalSource) and bool(events.stream)
-    mode = read("mode", parse_mode, SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
-    header_filter = read("filter", parse_filter, _NO_FILTER)
-    start = read("from", _parse_offset if is_external else parse_replay_start, None)
-    method = read("method", parse_method if is_external else _reject_method, "POST")
-    sends_replies = read("answers", parse_flag if is_external else _reject_external_option, True)
-    celery = read("celery", parse_flag if is_external else _reject_external_option, False)
-    dead_letters = read("deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, None)
-    parsed_name = read("name", validate_subscription_name, name)
+    mode = read_key("mode", parse_mode, SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
+    header_filter = read_key("filter", parse_filter, _NO_FILTER)
+    replay_start = read_key("from", _parse_offset if is_external else parse_replay_start, None)
+    method = read_key("method", parse_method if is_external else _reject_method, "POST")
+    sends_replies = read_key("answers", parse_flag if is_external else _reject_external_option, True)
+    is_celery = read_key("celery", parse_flag if is_external else _reject_external_option, False)
+    dead_letter_destination = read_key(
+        "deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, None
+    )
+    parsed_name = read_key("name", validate_subscription_name, name)
     if name is not None and parsed_name != name:
         errors.append(("name", f"the name is {parsed_name!r} in the body but {name!r} in the URL"))
-    if raw.get("event") is not None and raw.get("events") is not None:
+    if raw_subscription.get("event") is not None and raw_subscription.get("events") is not None:
         errors.append(("events", "set event or events, not both"))
     elif events is None and is_valid("event") and is_valid("events") and is_valid("from"):
         errors.append(("event", "is required"))
@@ -84,10 +88,10 @@ def parse_subscription(raw: object, name: str | None = None) -> Subscription:
         errors.append(("path", "is required"))
     if mode is SubscriptionMode.REPLAY and isinstance(events, EventPattern) and events.has_wildcard:
         errors.append(("events", "replay mode reads the log of one event: use an event name without wildcards"))
-    if start is not None and mode is not SubscriptionMode.REPLAY and is_valid("mode"):
+    if replay_start is not None and mode is not SubscriptionMode.REPLAY and is_valid("mode"):
         errors.append(("from", "a start position needs mode: replay"))
     if isinstance(events, ExternalSource):
-        errors += _validate_external(raw, events, mode, header_filter)
+        errors += _validate_external_subscription(raw_subscription, events, mode, header_filter)
     if errors or events is None:
         raise MappingValidationError(errors)
     return Subscription(
@@ -96,29 +100,29 @@ def parse_subscription(raw: object, name: str | None = None) -> Subscription:
         path,
         mode,
         header_filter,
-        "first" if start is None else start,
+        "first" if replay_start is None else replay_start,
         method,
         sends_replies,
-        celery,
-        dead_letters,
+        is_celery,
+        dead_letter_destination,
     )
 
 
-def _validate_external(
-    raw: Mapping[str, object],
+def _validate_external_subscription(
+    raw_subscription: Mapping[str, object],
     source: ExternalSource,
     mode: SubscriptionMode,
     header_filter: tuple[tuple[str, str], ...],
 ) -> Iterator[tuple[str, str]]:
-    if raw.get("event") is not None or raw.get("events") is not None:
+    if raw_subscription.get("event") is not None or raw_subscription.get("events") is not None:
         yield "from", "an external queue or exchange cannot be combined with an event: remove the event"
     if source.stream and mode is not SubscriptionMode.REPLAY:
         yield "mode", "a stream is always consumed in replay mode: remove mode"
-    if source.stream and raw.get("celery"):
+    if source.stream and raw_subscription.get("celery"):
         yield "from", "Celery tasks cannot be read from a stream: remove celery"
-    if raw.get("deadLetters") and raw.get("celery"):
+    if raw_subscription.get("deadLetters") and raw_subscription.get("celery"):
         yield "deadLetters", "is not supported for Celery tasks: remove deadLetters"
-    if raw.get("deadLetters") in _looping_destinations(source):
+    if raw_subscription.get("deadLetters") in _looping_destinations(source):
         yield "deadLetters", "dead letters would loop back to this subscription: use another destination or key"
     if not source.stream and mode not in (SubscriptionMode.SHARED, SubscriptionMode.ORDERED):
         yield "mode", "must be shared or ordered for an external queue or exchange"
@@ -170,14 +174,14 @@ def validate_path_template(value: object) -> str:
     return PathTemplate(validate_path(value)).text
 
 
-def parse_subscriptions(raw: object) -> tuple[Subscription, ...]:
+def parse_subscriptions(raw_subscriptions: object) -> tuple[Subscription, ...]:
     """Parse MESHQ_SUBSCRIBE (the short form or a JSON list) or a YAML list. Raise ValueError listing all errors."""
     entries: Iterable[object]
-    if isinstance(raw, str):
-        short_forms = (item.strip() for item in raw.split(",") if item.strip())
-        entries = _parse_json_list(raw) if raw.lstrip().startswith("[") else short_forms
-    elif isinstance(raw, list | tuple):
-        entries = raw
+    if isinstance(raw_subscriptions, str):
+        short_forms = (item.strip() for item in raw_subscriptions.split(",") if item.strip())
+        entries = _parse_json_list(raw_subscriptions) if raw_subscriptions.lstrip().startswith("[") else short_forms
+    elif isinstance(raw_subscriptions, list | tuple):
+        entries = raw_subscriptions
     else:
         raise ValueError("expected a list, or text such as settled:payments.settled@1=/on/settled")  # noqa: TRY004
     return parse_each(
@@ -235,7 +239,7 @@ def _parse_json_list(text: str) -> list[object]:
 
 
 def validate_subscription_name(value: object) -> str:
-    if not isinstance(value, str) or _NAME.fullmatch(value) is None:
+    if not isinstance(value, str) or _SUBSCRIPTION_NAME_REGEX.fullmatch(value) is None:
         raise ValueError(
             f"{str(value)[:80]!r} is not a subscription name: "
             f"use up to {MAX_NAME_LENGTH} lower-case letters, digits and hyphens, "
@@ -273,15 +277,17 @@ def parse_pattern(value: object) -> EventPattern:
     """Parse an event pattern such as `payments.*` or `payments.#@2`. Raise ValueError if it is invalid."""
     if not isinstance(value, str):
         raise ValueError("expected a pattern such as payments.*")  # noqa: TRY004
-    text, at, major = value.partition("@")
+    text, at_sign, major = value.partition("@")
     labels = text.split(".")
-    is_valid = all(label == "*" or label in MULTI_LABEL_WILDCARDS or _LABEL.fullmatch(label) for label in labels)
+    is_valid = all(
+        label == "*" or label in MULTI_LABEL_WILDCARDS or _EVENT_LABEL_REGEX.fullmatch(label) for label in labels
+    )
     if not is_valid or len(text) > names.MAX_EVENT_NAME_LENGTH:
         raise InvalidNameError(
             f"{text[:130]!r} is not an event pattern: use dotted lower-case labels, * for one label, "
             f"** or # for any number of labels, and at most {names.MAX_EVENT_NAME_LENGTH} characters"
         )
-    return EventPattern(text, names.parse_major(major) if at else 1)
+    return EventPattern(text, names.parse_major(major) if at_sign else 1)
 
 
 def _has_wildcard(text: str) -> bool:
@@ -307,8 +313,8 @@ def parse_mode(value: object) -> SubscriptionMode:
 
 
 def parse_method(value: object) -> str:
-    if value not in METHODS:
-        raise ValueError(f"{str(value)[:40]!r} is not a supported method; choose from {', '.join(METHODS)}")
+    if value not in SUPPORTED_METHODS:
+        raise ValueError(f"{str(value)[:40]!r} is not a supported method; choose from {', '.join(SUPPORTED_METHODS)}")
     return str(value)
 
 
@@ -327,15 +333,15 @@ def parse_filter(value: object) -> tuple[tuple[str, str], ...]:
     if not isinstance(value, Mapping) or len(value) > MAX_FILTER_HEADERS:
         raise ValueError(f"expected a map of at most {MAX_FILTER_HEADERS} header names to their required values")
     filters: dict[str, str] = {}
-    for name, expected in value.items():
-        lowered = str(name).lower()
-        if not (lowered.isascii() and are_valid_header_names([lowered.encode()])):
+    for name, required_value in value.items():
+        lowercase_name = str(name).lower()
+        if not (lowercase_name.isascii() and are_valid_header_names([lowercase_name.encode()])):
             raise ValueError(f"{str(name)[:80]!r} is not a valid header name")
-        if lowered.startswith("meshq-"):
-            raise ValueError(f"cannot filter on {lowered}: the sidecar adds this header only at delivery")
-        if lowered in filters:
-            raise ValueError(f"header {lowered} is named twice in the filter")
-        filters[lowered] = _filter_value(lowered, expected)
+        if lowercase_name.startswith("meshq-"):
+            raise ValueError(f"cannot filter on {lowercase_name}: the sidecar adds this header only at delivery")
+        if lowercase_name in filters:
+            raise ValueError(f"header {lowercase_name} is named twice in the filter")
+        filters[lowercase_name] = _filter_value(lowercase_name, required_value)
     return tuple(filters.items())
 
 

@@ -51,9 +51,13 @@ def record_as_json(record: SubscriptionRecord) -> dict[str, Any]:
     return {"major": record.major, "byApp": record.created_by_app, **record.subscription.as_json()}
 
 
-def parse_record(raw: object, idle_ms: int = 0) -> SubscriptionRecord:
+def parse_record(raw_record: object, idle_ms: int = 0) -> SubscriptionRecord:
     """Parse the result of `record_as_json`. Raise ValueError if it is malformed."""
-    if not isinstance(raw, dict) or type(raw.get("major")) is not int or type(raw.get("byApp")) is not bool:
+    if (
+        not isinstance(raw_record, dict)
+        or type(raw_record.get("major")) is not int
+        or type(raw_record.get("byApp")) is not bool
+    ):
         raise ValueError("the record lacks its major version or its origin (major, byApp)")
-    fields = {key: value for key, value in raw.items() if key not in ("major", "byApp")}
-    return SubscriptionRecord(raw["major"], parse_subscription(fields), raw["byApp"], idle_ms)
+    fields = {key: value for key, value in raw_record.items() if key not in ("major", "byApp")}
+    return SubscriptionRecord(raw_record["major"], parse_subscription(fields), raw_record["byApp"], idle_ms)

@@ -23,7 +23,7 @@ from meshq.core.registry.current_version import UNAVAILABLE_STATES, get_default_
 from meshq.core.registry.instances import LIVE_STATES, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, WhenAbsent
 from meshq.core.subscriptions.model import SubscriptionDeclaration, SubscriptionMode
-from meshq.core.traffic.routing import DRAW_RANGE, WeightedPicker
+from meshq.core.traffic.routing import RANDOM_DRAW_RANGE, WeightedPicker
 
 Weights = Mapping[int, int]
 """Maps a major version to its positive weight. Sorted by major version."""
@@ -40,7 +40,7 @@ def primary_major(weights: Weights) -> int:
     return max(weights, key=lambda major: (weights[major], major))
 
 
-def present_versions(service: ServiceRecord) -> set[int]:
+def majors_with_instances(service: ServiceRecord) -> set[int]:
     """Return the major versions with an instance that is consuming events or expected to soon."""
     return {instance.version.major for instance in service.instances if instance.state not in UNAVAILABLE_STATES}
 
@@ -51,18 +51,18 @@ class EventRoutes:
     Args:
         service: The service, with its instances and subscription declarations.
         policy: The service's route policy.
-        stopped: Versions whose events have waited for longer than `ACTIVATION_TIMEOUT_SECONDS` (see `StoppedVersions`).
+        stopped_majors: Versions whose events have waited for longer than `ACTIVATION_TIMEOUT_SECONDS` (see `StoppedVersions`).
     """
 
-    def __init__(self, service: ServiceRecord, policy: Policy, stopped: Collection[int] = ()) -> None:
+    def __init__(self, service: ServiceRecord, policy: Policy, stopped_majors: Collection[int] = ()) -> None:
         self._service = service
         self._policy = policy
-        self._stopped = frozenset(stopped)
-        self._present = present_versions(service)
-        self._declared: dict[str, list[SubscriptionDeclaration]] = defaultdict(list)
+        self._stopped_majors = frozenset(stopped_majors)
+        self._majors_with_instances = majors_with_instances(service)
+        self._declarations_by_queue: dict[str, list[SubscriptionDeclaration]] = defaultdict(list)
         for declaration in service.subscriptions:
             for queue in declaration.queues(service.name) if declaration.major in service.majors else ():
-                self._declared[queue].append(declaration)
+                self._declarations_by_queue[queue].append(declaration)
         self._weights_cache: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
 
     def consumers(self, queue: str) -> Weights:
@@ -71,67 +71,86 @@ class EventRoutes:
         A queue that no version declares is assigned as if all did: the registry may have lost the declarations. The
         result is empty only for another kind of queue, or if the service has no major version.
         """
-        parsed = topology.parse_subscription_queue(queue)
-        if parsed is None or not self._service.majors:
+        parsed_name = topology.parse_subscription_queue(queue)
+        if parsed_name is None or not self._service.majors:
             return {}
-        declared = self._declared.get(queue if parsed.major is None else parsed.base, ())
-        declaring = frozenset(declaration.major for declaration in declared) or frozenset(self._service.majors)
-        weights = self._weights(declaring, self._stopped)
-        if parsed.partition is not None:
+        declarations = self._declarations_by_queue.get(
+            queue if parsed_name.major is None else parsed_name.base_name, ()
+        )
+        declaring_majors = frozenset(declaration.major for declaration in declarations) or frozenset(
+            self._service.majors
+        )
+        weights = self._get_weights(declaring_majors, self._stopped_majors)
+        if parsed_name.partition is not None:
             # Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
             # sidecars could leave a partition to each other forever.
-            draw = (2 * parsed.partition + 1) * DRAW_RANGE // (2 * topology.PARTITIONS)
-            owner = WeightedPicker(self._weights(declaring, frozenset())).pick_by_draw(draw)
-            return {owner if owner in weights else primary_major(weights): 1}
-        if parsed.major is not None and parsed.major in weights:
-            return {parsed.major: 1}
-        if parsed.major is None and all(declaration.is_split for declaration in declared):
+            draw = (2 * parsed_name.partition + 1) * RANDOM_DRAW_RANGE // (2 * topology.PARTITION_COUNT)
+            owner_major = WeightedPicker(self._get_weights(declaring_majors, frozenset())).pick_by_draw(draw)
+            return {owner_major if owner_major in weights else primary_major(weights): 1}
+        if parsed_name.major is not None and parsed_name.major in weights:
+            return {parsed_name.major: 1}
+        if parsed_name.major is None and all(declaration.has_traffic_split for declaration in declarations):
             return weights
         return {primary_major(weights): 1}
 
     def absent_consumers(self, queue: str) -> set[int]:
         """Return the major versions that are assigned to consume the queue, but have no instance."""
-        return self.consumers(queue).keys() - self._present
+        return self.consumers(queue).keys() - self._majors_with_instances
 
-    def _weights(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
-        if (weights := self._weights_cache.get((declaring, stopped))) is None:
-            weights = self._weights_cache[declaring, stopped] = dict(sorted(self._select(declaring, stopped).items()))
+    def _get_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
+        if (weights := self._weights_cache.get((declaring_majors, stopped_majors))) is None:
+            weights = self._weights_cache[declaring_majors, stopped_majors] = dict(
+                sorted(self._select_weights(declaring_majors, stopped_majors).items())
+            )
         return weights
 
-    def _select(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
+    def _select_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
         service, policy = self._service, self._policy
         # A newer version that also serves an older one (MESHQ_SERVES) has replaced it.
-        served_by = {
+        serving_major_by_major = {
             major: instance.version.major
             for instance in service.instances
             if instance.state not in UNAVAILABLE_STATES
             for major in instance.majors
         }
-        running = declaring - {*stopped, *served_by} | declaring & self._present
-        if weighted := {major: weight for major, weight in policy.weights.items() if weight and major in declaring}:
+        running_majors = (
+            declaring_majors - {*stopped_majors, *serving_major_by_major}
+            | declaring_majors & self._majors_with_instances
+        )
+        if policy_weights := {
+            major: weight for major, weight in policy.weights.items() if weight and major in declaring_majors
+        }:
             # A version without a weight gets nothing even if all others have stopped: it may be a failed canary.
-            successors = _restrict({served_by[major]: 1 for major in weighted if major in served_by}, declaring)
-            return self._with_fallback(_restrict(weighted, running) or successors or weighted, declaring)
+            successor_weights = _restrict_weights(
+                {serving_major_by_major[major]: 1 for major in policy_weights if major in serving_major_by_major},
+                declaring_majors,
+            )
+            return self._with_fallback(
+                _restrict_weights(policy_weights, running_majors) or successor_weights or policy_weights,
+                declaring_majors,
+            )
         if service.current is not None and service.current.scaled_to_zero:  # the scaling signals time its activation
-            running |= declaring & {service.current.major}
-        current = _restrict(get_default_weights(service, policy.current), running)
-        return self._with_fallback(current or {highest_major(service, running or declaring): 1}, declaring)
+            running_majors |= declaring_majors & {service.current.major}
+        default_weights = _restrict_weights(get_default_weights(service, policy.current), running_majors)
+        return self._with_fallback(
+            default_weights or {highest_major(service, running_majors or declaring_majors): 1}, declaring_majors
+        )
 
-    def _with_fallback(self, weights: Weights, declaring: frozenset[int]) -> Weights:
+    def _with_fallback(self, weights: Weights, declaring_majors: frozenset[int]) -> Weights:
         if self._policy.when_absent is not WhenAbsent.FALLBACK:
             return weights
-        live = declaring & {
+        live_majors = declaring_majors & {
             candidate.version.major for candidate in self._service.instances if candidate.state in LIVE_STATES
         }
-        moved: dict[int, int] = defaultdict(int)
+        weights_after_fallback: dict[int, int] = defaultdict(int)
         for major, weight in weights.items():
-            moved[next((candidate for candidate in (major, *self._policy.fallback) if candidate in live), major)] += (
-                weight
-            )
-        return moved
+            weights_after_fallback[
+                next((candidate for candidate in (major, *self._policy.fallback) if candidate in live_majors), major)
+            ] += weight
+        return weights_after_fallback
 
 
-def _restrict(weights: Weights, majors: Collection[int]) -> Weights:
+def _restrict_weights(weights: Weights, majors: Collection[int]) -> Weights:
     return {major: weight for major, weight in weights.items() if major in majors}
 
 
@@ -146,21 +165,23 @@ class StoppedVersions:
         """The stopped versions. A version stays here until it has an instance again."""
         self._waiting_since: dict[int, float] = {}
 
-    def update(self, service: ServiceRecord, awaited: Collection[int], now: float) -> None:
+    def update(self, service: ServiceRecord, awaited_majors: Collection[int], now: float) -> None:
         """Mark versions as stopped if events have waited for them too long, and unmark those that have an instance.
 
         Args:
             service: The service in the latest snapshot.
-            awaited: The versions without instances for which events are queued.
+            awaited_majors: The versions without instances for which events are queued.
             now: Monotonic time, in seconds.
         """
-        self._waiting_since = {major: self._waiting_since.get(major, now) for major in awaited}
-        timed_out = {major for major, since in self._waiting_since.items() if now - since >= ACTIVATION_TIMEOUT_SECONDS}
-        self.majors |= timed_out
-        self.discard_present(service)
+        self._waiting_since = {major: self._waiting_since.get(major, now) for major in awaited_majors}
+        timed_out_majors = {
+            major for major, since in self._waiting_since.items() if now - since >= ACTIVATION_TIMEOUT_SECONDS
+        }
+        self.majors |= timed_out_majors
+        self.discard_running_versions(service)
 
-    def discard_present(self, service: ServiceRecord) -> None:
-        self.majors -= present_versions(service)
+    def discard_running_versions(self, service: ServiceRecord) -> None:
+        self.majors -= majors_with_instances(service)
 
 
 class EventSplitter:
@@ -182,11 +203,11 @@ class EventSplitter:
         self._major = major
         self._weights: Weights = {}
         self._credits: dict[int, int] = {}
-        self._sticky = b""
+        self._sticky_header = b""
 
-    def set_weights(self, weights: Weights, sticky: str) -> None:
+    def set_weights(self, weights: Weights, sticky_header: str) -> None:
         """Set the traffic weight of each major version, and the header used for sticky routing ("" for none)."""
-        self._sticky = sticky.encode()
+        self._sticky_header = sticky_header.encode()
         if weights != self._weights:
             self._weights, self._credits = weights, dict.fromkeys(weights, 0)
 
@@ -195,49 +216,57 @@ class EventSplitter:
         weights = self._weights
         if len(weights) < 2:
             return ""
-        if self._sticky and (value := get_header(headers, self._sticky)):
+        if self._sticky_header and (value := get_header(headers, self._sticky_header)):
             major = WeightedPicker(weights).pick_by_hash(value)
         else:
             self._credits = {version: credit + weights[version] for version, credit in self._credits.items()}
-            eligible = WeightedPicker({version: credit for version, credit in self._credits.items() if credit > 0})
-            major = eligible.pick_by_draw(int(self._random() * (DRAW_RANGE - 1)))
+            eligible_picker = WeightedPicker(
+                {version: credit for version, credit in self._credits.items() if credit > 0}
+            )
+            major = eligible_picker.pick_by_draw(int(self._random() * (RANDOM_DRAW_RANGE - 1)))
             self._credits[major] -= sum(weights.values())
         return "" if major == self._major else topology.version_queue(self._queue, major)
 
 
 def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
     """Return the major versions that consume a subscription queue, with their weights; empty for an unknown service."""
-    parsed = topology.parse_subscription_queue(queue)
-    if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
+    parsed_name = topology.parse_subscription_queue(queue)
+    if parsed_name is None or (service := snapshot.services.get(parsed_name.service)) is None:
         return {}
-    declarations = tuple(declaration for declaration in service.subscriptions if declaration.name == parsed.name)
+    declarations = tuple(declaration for declaration in service.subscriptions if declaration.name == parsed_name.name)
     return EventRoutes(replace(service, subscriptions=declarations), snapshot.get_policy(service.name)).consumers(queue)
 
 
 def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> Iterator[str]:
     """Yield the subscription queues that receive this event and whose consumer must be scaled up from zero."""
     for name, service in snapshot.services.items():
-        matching = [item for item in service.subscriptions if _matches(item.source, event_topic)]
-        if not matching or {item.major for item in matching} <= present_versions(service):
+        matching_declarations = [
+            item for item in service.subscriptions if _matches_binding_pattern(item.source, event_topic)
+        ]
+        if not matching_declarations or {item.major for item in matching_declarations} <= majors_with_instances(
+            service
+        ):
             continue
         routes = EventRoutes(service, snapshot.get_policy(name))
-        queues = (item.queues(name) for item in matching if item.mode is not SubscriptionMode.BROADCAST)
+        queues = (item.queues(name) for item in matching_declarations if item.mode is not SubscriptionMode.BROADCAST)
         yield from filter(routes.absent_consumers, {item[partition % len(item)] for item in queues})
 
 
 @lru_cache(maxsize=16384)
-def _matches(pattern: str, event_topic: str) -> bool:
+def _matches_binding_pattern(pattern: str, event_topic: str) -> bool:
     """Return whether an event topic matches a binding pattern, by the rules of an AMQP topic exchange.
 
     Any service can supply a pattern, so the algorithm avoids backtracking, which a crafted pattern could exploit.
     """
     labels = event_topic.split(".")
-    matched = {0}  # the numbers of labels that the words so far can match
+    matched_label_counts = {0}  # the numbers of labels that the words so far can match
     for word in pattern.split("."):
         if word == "#":
-            matched = set(range(min(matched), len(labels) + 1))
+            matched_label_counts = set(range(min(matched_label_counts), len(labels) + 1))
         else:
-            matched = {count + 1 for count in matched if count < len(labels) and word in ("*", labels[count])}
-        if not matched:
+            matched_label_counts = {
+                count + 1 for count in matched_label_counts if count < len(labels) and word in ("*", labels[count])
+            }
+        if not matched_label_counts:
             return False
-    return len(labels) in matched
+    return len(labels) in matched_label_counts

@@ -16,7 +16,7 @@ INITIAL_LIMIT = 3
 """The concurrency limit until the first message completes, assuming that each takes a third of the timeout."""
 UNCONTENDED_LATENCY_FACTOR = 1.5
 """A message that takes at most this multiple of the baseline latency is assumed not to have queued in the app."""
-PROBE_INCREMENT = 1 / 32
+ADDITIVE_INCREASE_STEP = 1 / 32
 """How much each promptly processed message raises the concurrency limit when slow start does not apply."""
 SMOOTHING_SAMPLES = 8
 """The approximate number of responses in the moving averages."""
@@ -75,11 +75,11 @@ class AdaptiveConcurrencyLimit:
         self._in_flight -= 1
         timed_out = seconds is None
         seconds = self._timeout if seconds is None else seconds
-        per_message = seconds / in_flight
-        self._seconds_per_message = per_message = (
-            per_message
+        seconds_per_message = seconds / in_flight
+        self._seconds_per_message = seconds_per_message = (
+            seconds_per_message
             if self._seconds_per_message is None
-            else self._seconds_per_message + (per_message - self._seconds_per_message) / SMOOTHING_SAMPLES
+            else self._seconds_per_message + (seconds_per_message - self._seconds_per_message) / SMOOTHING_SAMPLES
         )
         if in_flight == 1:
             self._baseline_seconds = (
@@ -87,17 +87,22 @@ class AdaptiveConcurrencyLimit:
                 if self._baseline_seconds is None
                 else self._baseline_seconds + (seconds - self._baseline_seconds) / SMOOTHING_SAMPLES
             )
-        baseline = per_message if self._baseline_seconds is None else self._baseline_seconds
+        baseline_seconds = seconds_per_message if self._baseline_seconds is None else self._baseline_seconds
         if timed_out:
             if in_flight > 1:
-                reduced = min(in_flight - 1, ceil(in_flight * baseline / seconds))
-                self._proven_concurrency = self._overload_threshold = min(self._proven_concurrency, float(reduced))
-        elif seconds <= UNCONTENDED_LATENCY_FACTOR * baseline and seconds * self._max_concurrency > self._timeout / 2:
+                reduced_concurrency = min(in_flight - 1, ceil(in_flight * baseline_seconds / seconds))
+                self._proven_concurrency = self._overload_threshold = min(
+                    self._proven_concurrency, float(reduced_concurrency)
+                )
+        elif (
+            seconds <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
+            and seconds * self._max_concurrency > self._timeout / 2
+        ):
             self._proven_concurrency += (
-                1.0 if in_flight > 1 and self._proven_concurrency < self._overload_threshold else PROBE_INCREMENT
+                1.0 if in_flight > 1 and self._proven_concurrency < self._overload_threshold else ADDITIVE_INCREASE_STEP
             )
             self._proven_concurrency = min(self._proven_concurrency, float(self._max_concurrency))
-        throughput_limit = self._timeout / 2 / per_message if per_message > 0 else self._max_concurrency
+        throughput_limit = self._timeout / 2 / seconds_per_message if seconds_per_message > 0 else self._max_concurrency
         self.limit = (
             self._max_concurrency
             if throughput_limit >= self._max_concurrency

@@ -14,7 +14,7 @@ from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, Request
 from meshq.core.protocol.message_codec import DecodeError, decode, encode
 from meshq.core.registry.instances import LIVE_STATES, Snapshot
 
-GROWTH_MARGIN_BYTES = 16 * 1024
+MESSAGE_GROWTH_MARGIN_BYTES = 16 * 1024
 """The space reserved for a durable message to grow when it is retried or dead-lettered."""
 
 
@@ -24,7 +24,7 @@ def fits_broker_limit(size: int, max_bytes: int | None) -> bool:
     A margin is added, because the message grows when it is retried or dead-lettered. `max_bytes` is the broker's limit,
     or None if it is unknown.
     """
-    return max_bytes is None or size + GROWTH_MARGIN_BYTES <= max_bytes
+    return max_bytes is None or size + MESSAGE_GROWTH_MARGIN_BYTES <= max_bytes
 
 
 def request_too_large(size: int, max_bytes: int) -> Problem:
@@ -55,13 +55,13 @@ def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
             return error_reply._replace(tracestate=record.tracestate, baggage=record.baggage)
         case DeadLetter():
             with suppress(DecodeError):
-                if len(smaller := _without_unwrapped_bodies(record.body)) < len(record.body):
-                    return record._replace(body=smaller)
+                if len(smaller_body := _without_unwrapped_bodies(record.body)) < len(record.body):
+                    return record._replace(body=smaller_body)
             original_size = len(record.body)
             detail = f"{record.detail} (truncated from {original_size} bytes: {_describe_limit(max_bytes)})"
             return record._replace(
                 detail=detail,
-                body=_truncate_message(record.body, original_size - (size - max_bytes) - GROWTH_MARGIN_BYTES),
+                body=_truncate_message(record.body, original_size - (size - max_bytes) - MESSAGE_GROWTH_MARGIN_BYTES),
                 original_size=original_size,
             )
         case _:
@@ -107,20 +107,20 @@ low limit receives its calls one by one.
 """
 
 
-def split_into_batches(items: Iterable[T], size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
+def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
     """Yield `items` in order, in batches of at most `max_items` items and `MAX_BATCH_BYTES` bytes.
 
     An item that exceeds `MAX_BATCH_BYTES` forms a batch of its own.
     """
     batch: list[T] = []
-    total = 0
+    batch_bytes = 0
     for item in items:
-        length = size(item)
-        if batch and (len(batch) == max_items or total + length > MAX_BATCH_BYTES):
+        item_bytes = get_size(item)
+        if batch and (len(batch) == max_items or batch_bytes + item_bytes > MAX_BATCH_BYTES):
             yield batch
-            batch, total = [], 0
+            batch, batch_bytes = [], 0
         batch.append(item)
-        total += length
+        batch_bytes += item_bytes
     if batch:
         yield batch
 

@@ -33,7 +33,7 @@ class LoadShedder:
 
     def __init__(self, now: float) -> None:
         self._window_start = now
-        self._pending_at_window_start = 0
+        self._pending_calls_at_window_start = 0
         self._window_replies = 0
         self._reply_rate = 0.0
         """Replies per second, or 0 if unknown."""
@@ -52,11 +52,11 @@ class LoadShedder:
         self._last_latency = seconds
         self._min_latency = min(self._min_latency, seconds)
 
-    def get_retry_after(self, pending: int, remaining_seconds: float, now: float) -> int:
+    def get_retry_after(self, pending_calls: int, remaining_seconds: float, now: float) -> int:
         """Return 0 if a new call can meet its deadline, otherwise the `Retry-After` seconds for rejecting it.
 
         Args:
-            pending: The number of earlier calls that are waiting for a reply.
+            pending_calls: The number of earlier calls that are waiting for a reply.
             remaining_seconds: The time until the call's deadline. It bounds the result, because by then the pending
                 calls have completed or timed out.
             now: The current time.
@@ -66,16 +66,16 @@ class LoadShedder:
             elapsed >= MIN_WINDOW_SECONDS and self._window_replies >= MIN_WINDOW_REPLIES
         ):
             # The service was never idle if every call that completed was already pending at the window's start.
-            busy = pending > 0 and self._window_replies <= self._pending_at_window_start
-            self._reply_rate = self._window_replies / elapsed if busy else 0.0
-            if not busy:
+            was_busy = pending_calls > 0 and self._window_replies <= self._pending_calls_at_window_start
+            self._reply_rate = self._window_replies / elapsed if was_busy else 0.0
+            if not was_busy:
                 self._is_queueing, self._min_latency = False, inf
-            self._window_start, self._pending_at_window_start, self._window_replies = now, pending, 0
+            self._window_start, self._pending_calls_at_window_start, self._window_replies = now, pending_calls, 0
         self._is_queueing = (
             self._is_queueing or self._last_latency - self._min_latency > QUEUEING_THRESHOLD * remaining_seconds
         )
         excess_seconds = (
-            pending / self._reply_rate - MAX_WAIT_FRACTION * remaining_seconds
+            pending_calls / self._reply_rate - MAX_WAIT_FRACTION * remaining_seconds
             if self._reply_rate and self._is_queueing
             else 0.0
         )

@@ -46,9 +46,9 @@ class MemoryBudget:
         """Return whether `size` more bytes fit. An unnamed client ("") is exempt from the per-client share."""
         if not self.reserved_bytes:
             return True
-        free = self.max_bytes - self.reserved_bytes - size
+        free_bytes = self.max_bytes - self.reserved_bytes - size
         client_bytes = self._bytes_by_client.get(client, 0) if client else 0
-        return free >= (client_bytes + size if client_bytes else 0)
+        return free_bytes >= (client_bytes + size if client_bytes else 0)
 
     def reserve(self, size: int, client: str) -> None:
         self.reserved_bytes += size
@@ -72,11 +72,11 @@ class MemoryBudget:
                 del self._bytes_by_client[client]
         if self._waiters:
             waiters, self._waiters = self._waiters, []
-            for needed, waiting_client, callback in waiters:
-                if self.has_capacity(needed, waiting_client):
+            for needed_bytes, waiting_client, callback in waiters:
+                if self.has_capacity(needed_bytes, waiting_client):
                     callback()
                 else:
-                    self._waiters.append((needed, waiting_client, callback))
+                    self._waiters.append((needed_bytes, waiting_client, callback))
 
 
 class ResponseRecipient(Protocol):
@@ -131,9 +131,9 @@ class ResponseBufferBudget(MemoryBudget):
             f"this app has not yet read {self.reserved_bytes} bytes of earlier responses (MESHQ_MAX_MEMORY)"
         )
         retryable = request.method.decode("latin-1") in IDEMPOTENT_METHODS
-        problem = Problem(Code.BAD_GATEWAY, detail, retryable=retryable).as_response()
-        problem.headers.extend(pair for pair in response.headers if pair[0] == b"Meshq-Message-Id")
-        return problem, None
+        problem_response = Problem(Code.BAD_GATEWAY, detail, retryable=retryable).as_response()
+        problem_response.headers.extend(pair for pair in response.headers if pair[0] == b"Meshq-Message-Id")
+        return problem_response, None
 
     def _evict_slow_readers(self, size: int, client: str) -> bool:
         while self.recipients and not self.has_capacity(size, client):
@@ -142,9 +142,9 @@ class ResponseBufferBudget(MemoryBudget):
             candidates = [
                 recipient for recipient in self.recipients if not only_client or recipient.client == only_client
             ]
-            slowest = max(candidates, key=lambda recipient: recipient.unread_bytes, default=None)
-            if slowest is None or slowest.unread_bytes <= 2 * size:
+            slowest_reader = max(candidates, key=lambda recipient: recipient.unread_bytes, default=None)
+            if slowest_reader is None or slowest_reader.unread_bytes <= 2 * size:
                 return False
-            del self.recipients[slowest]
-            slowest.evict()
+            del self.recipients[slowest_reader]
+            slowest_reader.evict()
         return self.has_capacity(size, client)

@@ -68,8 +68,8 @@ def add_deprecation_headers(headers: Headers, extra_headers: HeaderPairs) -> Non
     """
     if not extra_headers:
         return
-    present = {name.lower() for name, _ in headers}
-    headers += [pair for pair in extra_headers if pair[0] == b"Link" or pair[0].lower() not in present]
+    existing_names = {name.lower() for name, _ in headers}
+    headers += [pair for pair in extra_headers if pair[0] == b"Link" or pair[0].lower() not in existing_names]
 
 
 MAX_CACHED_ROUTES = 10_000
@@ -82,17 +82,17 @@ MAX_SELECTOR_MISSES = 3
 
 
 class MirrorRoute(NamedTuple):
-    """The topic that receives mirrored calls. The mirrored fraction of calls is `threshold / DRAW_RANGE`."""
+    """The topic that receives mirrored calls. The mirrored fraction of calls is `threshold / RANDOM_DRAW_RANGE`."""
 
     topic: str
     threshold: int
 
-    def should_mirror(self, random: bytes) -> bool:
+    def should_mirror(self, random_bytes: bytes) -> bool:
         """Return whether to mirror a call, given its 16 random bytes.
 
         This uses different bytes than traffic splitting does, so that the two choices are independent.
         """
-        return int.from_bytes(random[8:12], "big") < self.threshold
+        return int.from_bytes(random_bytes[8:12], "big") < self.threshold
 
 
 class Route(NamedTuple):
@@ -126,24 +126,26 @@ class NoInstanceProblem(Problem):
 class WeightedRoutes:
     """The routes of an address whose traffic is split among several versions."""
 
-    __slots__ = ("_outcomes", "_picker", "_sticky", "primary")
+    __slots__ = ("_picker", "_routes_by_major", "_sticky_header", "primary_route")
 
-    def __init__(self, weights: Mapping[int, int], outcomes: Mapping[int, Route | Problem], sticky: str) -> None:
+    def __init__(
+        self, weights: Mapping[int, int], routes_by_major: Mapping[int, Route | Problem], sticky_header: str
+    ) -> None:
         self._picker = WeightedPicker(weights)
-        self._outcomes = outcomes
-        self._sticky = sticky.encode()
-        self.primary = outcomes[max(weights, key=lambda major: (weights[major], major))]
+        self._routes_by_major = routes_by_major
+        self._sticky_header = sticky_header.encode()
+        self.primary_route = routes_by_major[max(weights, key=lambda major: (weights[major], major))]
         """The route with the largest weight."""
 
-    def pick(self, call: Call, random: bytes) -> Route | Problem:
-        value = get_header(call.headers, self._sticky) if self._sticky else None
+    def pick(self, call: Call, random_bytes: bytes) -> Route | Problem:
+        value = get_header(call.headers, self._sticky_header) if self._sticky_header else None
         if not value and call.key:  # messages with the same ordering key must go to the same version
             value = call.key.encode()
         if not value:  # a retry must reach the version that handled the original request
             value = get_header(call.headers, b"idempotency-key")
         if value:
-            return self._outcomes[self._picker.pick_by_hash(value)]
-        return self._outcomes[self._picker.pick_by_draw(int.from_bytes(random[:4], "big"))]
+            return self._routes_by_major[self._picker.pick_by_hash(value)]
+        return self._routes_by_major[self._picker.pick_by_draw(int.from_bytes(random_bytes[:4], "big"))]
 
 
 class RouteTable:
@@ -158,16 +160,16 @@ class RouteTable:
         self._snapshot: Snapshot | None = None
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
 
-    def find(self, call: Call, snapshot: Snapshot, random: bytes) -> Route | Problem:
-        """Return the route of `call`, or the error to respond with. `random` is the message id's 16 random bytes."""
+    def find(self, call: Call, snapshot: Snapshot, random_bytes: bytes) -> Route | Problem:
+        """Return the route of `call`, or the error to respond with. `random_bytes` is the message id's 16 random bytes."""
         if snapshot is not self._snapshot:
             self._snapshot, self._cache = snapshot, {**self._worker_routes}
-        resolved = self._cache.get(call.address)
-        if resolved is None:
-            resolved = _check_access(call.address, snapshot, self._caller) or _resolve(call.address, snapshot)
+        resolved_route = self._cache.get(call.address)
+        if resolved_route is None:
+            resolved_route = _check_access(call.address, snapshot, self._caller) or _resolve(call.address, snapshot)
             if len(self._cache) < MAX_CACHED_ROUTES:
-                self._cache[call.address] = resolved
-        return resolved.pick(call, random) if type(resolved) is WeightedRoutes else resolved  # type: ignore[return-value]
+                self._cache[call.address] = resolved_route
+        return resolved_route.pick(call, random_bytes) if type(resolved_route) is WeightedRoutes else resolved_route  # type: ignore[return-value]
 
 
 def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
@@ -175,8 +177,8 @@ def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
 
     If traffic is split, the version with the largest weight is used. The route policy's `allow` list is not checked.
     """
-    resolved = _resolve(address, snapshot)
-    return resolved.primary if isinstance(resolved, WeightedRoutes) else resolved
+    resolved_route = _resolve(address, snapshot)
+    return resolved_route.primary_route if isinstance(resolved_route, WeightedRoutes) else resolved_route
 
 
 def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, durable: bool = False) -> Problem:
@@ -266,18 +268,22 @@ def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Proble
 def _route_by_weight(
     service: ServiceRecord, policy: Policy, weights: Mapping[int, int]
 ) -> Route | Problem | WeightedRoutes:
-    outcomes = {major: _route_with_fallback(service, policy, major) for major in weights}
-    return WeightedRoutes(weights, outcomes, policy.sticky) if len(outcomes) > 1 else next(iter(outcomes.values()))
+    routes_by_major = {major: _route_with_fallback(service, policy, major) for major in weights}
+    return (
+        WeightedRoutes(weights, routes_by_major, policy.sticky)
+        if len(routes_by_major) > 1
+        else next(iter(routes_by_major.values()))
+    )
 
 
 def _route_to_current(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
     """Route to the current major version, or to other versions during a rolling update or while it is unavailable."""
-    current = current_major(service, policy.current)
+    current_major_version = current_major(service, policy.current)
     weights = get_default_weights(service, policy.current)
-    resolved = _route_by_weight(service, policy, weights)
-    if isinstance(resolved, Route) and current not in weights:
-        return resolved._replace(topic_to_activate=_get_topic_to_activate(service, current))
-    return resolved
+    resolved_route = _route_by_weight(service, policy, weights)
+    if isinstance(resolved_route, Route) and current_major_version not in weights:
+        return resolved_route._replace(topic_to_activate=_get_topic_to_activate(service, current_major_version))
+    return resolved_route
 
 
 def _route_with_fallback(service: ServiceRecord, policy: Policy, major: int) -> Route | Problem:
@@ -286,16 +292,16 @@ def _route_with_fallback(service: ServiceRecord, policy: Policy, major: int) -> 
     A version with a ready instance is preferred over one whose instances' leases have expired.
     """
     if policy.when_absent is WhenAbsent.FALLBACK:
-        choices = (major, *policy.fallback)
-        available = (
-            other
+        candidate_majors = (major, *policy.fallback)
+        available_majors = (
+            other_major
             for states in (READY_STATES, LIVE_STATES)
-            for other in choices
-            if _has_instance_in(service, other, states)
+            for other_major in candidate_majors
+            if _has_instance_in(service, other_major, states)
         )
-        selected = next(available, major)
-        if selected != major:
-            return _build_route(service, policy, selected, metric_event="fallback")._replace(
+        selected_major = next(available_majors, major)
+        if selected_major != major:
+            return _build_route(service, policy, selected_major, metric_event="fallback")._replace(
                 topic_to_activate=_get_topic_to_activate(service, major)
             )
     return _route_to_major(service, policy, major)
@@ -341,7 +347,7 @@ def _build_mirror_route(service: ServiceRecord, policy: Policy, major: int) -> M
     # Without a ready instance, mirrored calls would pile up and be stale by the time one starts.
     if not _has_instance_in(service, mirror.to, READY_STATES):
         return None
-    return MirrorRoute(topic_name(service.name, mirror.to), round(mirror.percent / 100 * DRAW_RANGE))
+    return MirrorRoute(topic_name(service.name, mirror.to), round(mirror.percent / 100 * RANDOM_DRAW_RANGE))
 
 
 def _has_instance_in(service: ServiceRecord, major: int, states: frozenset[InstanceState]) -> bool:
@@ -382,8 +388,8 @@ def _find_matching_major(service: ServiceRecord, selector: Selector) -> int | No
             versions = [i.version for i in service.get_instances(major) if i.state in states]
             if versions and all(selector.matches(version) for version in versions):
                 return major
-    scaled_to_zero = (major for major in service.majors if not _has_instance_in(service, major, LIVE_STATES))
-    return max((major for major in scaled_to_zero if selector.matches(service.majors[major])), default=None)
+    scaled_to_zero_majors = (major for major in service.majors if not _has_instance_in(service, major, LIVE_STATES))
+    return max((major for major in scaled_to_zero_majors if selector.matches(service.majors[major])), default=None)
 
 
 def _describe_versions(service: ServiceRecord) -> str:
@@ -398,7 +404,7 @@ def _describe_states(service: ServiceRecord, major: int) -> str:
     return ", ".join(f"{states.count(state)} {state}" for state in sorted(set(states))) or "there is none"
 
 
-DRAW_RANGE = 2**32
+RANDOM_DRAW_RANGE = 2**32
 """The exclusive upper bound of the random numbers used for traffic splitting and mirroring."""
 
 
@@ -408,22 +414,22 @@ class WeightedPicker:
     def __init__(self, weights: Mapping[int, int]) -> None:
         total = sum(weights.values())
         self._majors = tuple(weights)
-        self._upper_bounds = tuple(end * DRAW_RANGE // total for end in accumulate(weights.values()))
+        self._upper_bounds = tuple(end * RANDOM_DRAW_RANGE // total for end in accumulate(weights.values()))
         self._hash_inputs = tuple((major, major.to_bytes(8, "big"), -1 / weight) for major, weight in weights.items())
 
     def pick_by_draw(self, draw: int) -> int:
-        """Return the major version for `draw`, a random number below `DRAW_RANGE`."""
+        """Return the major version for `draw`, a random number below `RANDOM_DRAW_RANGE`."""
         return self._majors[bisect_right(self._upper_bounds, draw)]
 
     def pick_by_hash(self, value: bytes) -> int:
         """Return the major version for `value`, by weighted rendezvous hashing."""
-        best, best_score = self._majors[0], float("inf")
+        best_major, best_score = self._majors[0], float("inf")
         for major, salt, scale in self._hash_inputs:
-            hashed = int.from_bytes(blake2b(value, digest_size=8, salt=salt).digest(), "big")
-            score = log((hashed + 0.5) / 2**64) * scale
+            hash_value = int.from_bytes(blake2b(value, digest_size=8, salt=salt).digest(), "big")
+            score = log((hash_value + 0.5) / 2**64) * scale
             if score < best_score:
-                best, best_score = major, score
-        return best
+                best_major, best_score = major, score
+        return best_major
 
 
 def find_unready_addresses(addresses: Iterable[Address], snapshot: Snapshot) -> tuple[Address, ...]:

@@ -76,25 +76,25 @@ _Target = TypeVar("_Target", EventSink, ExternalWorker)
 _ExchangeAndKey = tuple[str, KeyTemplate]
 
 
-def parse_sinks(raw: object) -> tuple[EventSink, ...]:
+def parse_sinks(raw_config: object) -> tuple[EventSink, ...]:
     """Parse MESHQ_PUBLISH from a YAML list or JSON text. Raise ValueError listing all errors."""
-    return _parse_list(raw, _parse_sink, SINK_EXAMPLE)
+    return _parse_list(raw_config, _parse_sink, SINK_EXAMPLE)
 
 
-def parse_workers(raw: object) -> tuple[ExternalWorker, ...]:
+def parse_workers(raw_config: object) -> tuple[ExternalWorker, ...]:
     """Parse MESHQ_CALL from a YAML list or JSON text. Raise ValueError listing all errors."""
-    return _parse_list(raw, _parse_worker, WORKER_EXAMPLE)
+    return _parse_list(raw_config, _parse_worker, WORKER_EXAMPLE)
 
 
-def _parse_list(raw: object, parse_entry: Callable[[object], _Target], example: str) -> tuple[_Target, ...]:
-    if isinstance(raw, str):
+def _parse_list(raw_config: object, parse_entry: Callable[[object], _Target], example: str) -> tuple[_Target, ...]:
+    if isinstance(raw_config, str):
         try:
-            raw = json.loads(raw)
+            raw_config = json.loads(raw_config)
         except (ValueError, RecursionError) as error:
             raise ValueError(f"the value is not JSON: {error}") from error
-    if not isinstance(raw, list):
+    if not isinstance(raw_config, list):
         raise ValueError(f"expected a list such as [{example}]")  # noqa: TRY004
-    return parse_each(raw, parse_entry, _find_duplicates, lambda number, entry: f"entry {number}: ")
+    return parse_each(raw_config, parse_entry, _find_duplicates, lambda number, entry: f"entry {number}: ")
 
 
 def _find_duplicates(targets: list[_Target]) -> list[str]:
@@ -102,19 +102,19 @@ def _find_duplicates(targets: list[_Target]) -> list[str]:
     return [f"{name} has {count} destinations: keep only one" for name, count in counts.items() if count > 1]
 
 
-def _parse_sink(raw: object) -> EventSink:
-    reader = MappingReader(raw, SINK_KEYS, SINK_EXAMPLE)
+def _parse_sink(raw_config: object) -> EventSink:
+    reader = MappingReader(raw_config, SINK_KEYS, SINK_EXAMPLE)
     cloudevents = reader.get("cloudEvents", parse_flag, False)
-    celery = reader.get("celery", parse_flag, False)
+    is_celery = reader.get("celery", parse_flag, False)
     event = reader.get("event", _parse_event_address, EventAddress(""))
-    return EventSink(event, *_parse_destination(reader, "event"), cloudevents, celery)
+    return EventSink(event, *_parse_destination(reader, "event"), cloudevents, is_celery)
 
 
-def _parse_worker(raw: object) -> ExternalWorker:
-    reader = MappingReader(raw, WORKER_KEYS, WORKER_EXAMPLE)
-    celery = reader.get("celery", parse_flag, False)
+def _parse_worker(raw_config: object) -> ExternalWorker:
+    reader = MappingReader(raw_config, WORKER_KEYS, WORKER_EXAMPLE)
+    is_celery = reader.get("celery", parse_flag, False)
     service = reader.get("service", lambda value: validate_service_name(str(value)), "")
-    return ExternalWorker(service, *_parse_destination(reader, "service"), celery)
+    return ExternalWorker(service, *_parse_destination(reader, "service"), is_celery)
 
 
 def _parse_destination(reader: MappingReader, key: str) -> _ExchangeAndKey:
@@ -191,7 +191,7 @@ def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: 
             attributes[name[3:].lower()] = unquote_to_bytes(value.strip().strip(b'"'))
         else:
             http_headers.append((name, value))
-    _check_size(event.headers)
+    _check_header_size(event.headers)
     defaults = {b"Amqp-Message-Id": attributes[b"id"], b"Amqp-Type": attributes[b"type"]}
     http_headers = _with_default_properties(http_headers, defaults, service, now_ms)
     try:
@@ -218,7 +218,7 @@ def to_native_request(
     if len(message_type) > MAX_TYPE_BYTES:
         detail = f"{worker.service} receives the path as the AMQP type, which is limited to {MAX_TYPE_BYTES} bytes"
         raise problem_error(Code.BAD_REQUEST, detail)
-    _check_size(headers)
+    _check_header_size(headers)
     http_headers = _with_default_properties(
         headers, {b"Amqp-Type": message_type} if message_type else {}, service, now_ms
     )
@@ -254,11 +254,11 @@ def to_native_dead_letter(
         properties are undecodable or do not fit a frame.
     """
     names = (b"amqp-exchange", b"amqp-routing-key")
-    published = [decode_value(get_header(request.headers, name) or b"") for name in names]
-    if request.native is None or request.native.error or max(map(len, published)) > 255:
+    original_exchange_and_key = [decode_value(get_header(request.headers, name) or b"") for name in names]
+    if request.native is None or request.native.error or max(map(len, original_exchange_and_key)) > 255:
         return None
-    exchange, key = map(as_text, published)
-    added: dict[bytes, str | int] = {
+    exchange, key = map(as_text, original_exchange_and_key)
+    added_headers: dict[bytes, str | int] = {
         b"meshq-reason": reason,
         b"meshq-detail": detail[:MAX_DETAIL_LENGTH],
         b"meshq-attempts": attempts,
@@ -266,18 +266,22 @@ def to_native_dead_letter(
         b"meshq-routing-key": key,
     }
     if status is not None:
-        added[b"meshq-status"] = status
+        added_headers[b"meshq-status"] = status
     try:
-        edited = AmqpProperties(request.native.properties)
-        edited.remove("user_id", "expiration")
-        edited.make_persistent()
-        edited.edit_headers({*DELIVERY_HEADERS, *ROUTING_HEADERS, b"meshq-status"}, added)
-        return destination.queue or destination.key or key, edited.encode(), request.with_native_body().body or b""
+        edited_properties = AmqpProperties(request.native.properties)
+        edited_properties.remove("user_id", "expiration")
+        edited_properties.make_persistent()
+        edited_properties.edit_headers({*DELIVERY_HEADERS, *ROUTING_HEADERS, b"meshq-status"}, added_headers)
+        return (
+            destination.queue or destination.key or key,
+            edited_properties.encode(),
+            request.with_native_body().body or b"",
+        )
     except ValueError:
         return None
 
 
-def _check_size(headers: Headers) -> None:
+def _check_header_size(headers: Headers) -> None:
     if not is_within_header_limit(headers):
         raise problem_error(
             Code.BAD_HEADER, f"a native AMQP message may have at most {MAX_TOTAL_HEADER_BYTES} bytes of headers"

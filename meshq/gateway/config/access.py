@@ -68,5 +68,5 @@ class AccessRules(StrictModel):
     @property
     def files(self) -> list[Path]:
         """The API key file and JWKS file that this section references."""
-        keys = [] if self.tokens is None or "://" in self.tokens.jwks else [Path(self.tokens.jwks)]
-        return keys if self.clients is None else [self.clients, *keys]
+        jwks_files = [] if self.tokens is None or "://" in self.tokens.jwks else [Path(self.tokens.jwks)]
+        return jwks_files if self.clients is None else [self.clients, *jwks_files]

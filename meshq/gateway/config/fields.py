@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import AfterValidator
 
 from meshq.core.http import has_control_chars, is_valid_path, split_headers
-from meshq.formats.types import Text, duration, matching, parsed_by
+from meshq.formats.types import Text, duration, matching_pattern, parsed_by
 from meshq.gateway.matching import normalize_path
 
 _HOSTNAME = re.compile(r"(\*\.)?[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
@@ -32,7 +32,7 @@ def _validate_path(text: str) -> str:
     return text
 
 
-def _validate_replacement(text: str) -> str:
+def _validate_path_replacement(text: str) -> str:
     return text and _validate_path(text)
 
 
@@ -64,9 +64,9 @@ def _parse_network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network"
 
 Hostname = Annotated[Text, AfterValidator(_validate_hostname)]
 ExactHostname = Annotated[Text, AfterValidator(_validate_exact_hostname)]
-HttpToken = Annotated[Text, matching(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", "the name of a method or a header")]
+HttpToken = Annotated[Text, matching_pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", "the name of a method or a header")]
 UrlPath = Annotated[Text, AfterValidator(_validate_path)]
-PathReplacement = Annotated[Text, AfterValidator(_validate_replacement)]
+PathReplacement = Annotated[Text, AfterValidator(_validate_path_replacement)]
 HeaderName = Annotated[Text, AfterValidator(_validate_header_name)]
 HeaderValue = Annotated[Text, AfterValidator(_validate_header_value)]
 DurationMs = Annotated[int, duration("24h")]

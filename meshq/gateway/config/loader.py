@@ -64,31 +64,35 @@ def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
             ("kubernetes",),
             "listeners and routes come from Kubernetes when this is set, so remove them from the file",
         )
-    first_index: dict[tuple[int, str], int] = {}
-    first_by_port = {entry.port: entry for entry in reversed(config.listeners)}
+    first_index_by_address: dict[tuple[int, str], int] = {}
+    first_listener_by_port = {entry.port: entry for entry in reversed(config.listeners)}
     for index, listener in enumerate(config.listeners):
         location = ("listeners", index)
-        if first_index.setdefault((listener.port, listener.hostname), index) != index:
+        if first_index_by_address.setdefault((listener.port, listener.hostname), index) != index:
             yield location, f"another listener has port {listener.port} and the same hostname"
-        other = first_by_port[listener.port]
-        if (listener.tls is None) is not (other.tls is None):
+        first_on_port = first_listener_by_port[listener.port]
+        if (listener.tls is None) is not (first_on_port.tls is None):
             yield location, f"either all listeners on port {listener.port} must set tls, or none"
-        elif listener.tls is not None and other.tls is not None and listener.tls.client_ca != other.tls.client_ca:
+        elif (
+            listener.tls is not None
+            and first_on_port.tls is not None
+            and listener.tls.client_ca != first_on_port.tls.client_ca
+        ):
             # Otherwise a client could pass the handshake for one host and then request another.
             yield location, f"all listeners on port {listener.port} must have the same clientCa"
-        if listener.proxy_protocol is not other.proxy_protocol:
+        if listener.proxy_protocol is not first_on_port.proxy_protocol:
             yield location, f"either all listeners on port {listener.port} must set proxyProtocol, or none"
-        if listener.http2 is not other.http2:
+        if listener.http2 is not first_on_port.http2:
             yield location, f"all listeners on port {listener.port} must have the same http2 setting"
         if listener.proxy_protocol and not config.trusted_proxies:
             yield (
                 location,
                 "proxyProtocol requires trustedProxies: list the load balancers' addresses there",
             )
-    names = {entry.name for entry in config.listeners if entry.name}
+    listener_names = {entry.name for entry in config.listeners if entry.name}
     for index, route in enumerate(config.routes):
         for name in route.listeners:
-            if name not in names:
+            if name not in listener_names:
                 yield ("routes", index, "listeners"), f"there is no listener with the name {name[:80]!r}"
         for rule_index, rule in enumerate(route.rules):
             for key in _find_keys_ignored_by_redirect(rule):
@@ -100,10 +104,10 @@ def _find_keys_ignored_by_redirect(rule: Rule) -> list[str]:
     """Return the settings of a redirect rule that have no effect, because they apply only to forwarded requests."""
     if not any(rule_filter.request_redirect for rule_filter in rule.filters):
         return []
-    is_set = {
+    is_set_by_key = {
         "access": rule.access not in (None, AccessRules()),
         "maxBody": rule.max_body is not None,
         "mode": rule.mode is ResponseMode.ASYNC,
         "timeouts": rule.timeouts.effective_ms is not None,
     }
-    return [key for key, value in is_set.items() if value]
+    return [key for key, value in is_set_by_key.items() if value]

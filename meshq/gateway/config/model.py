@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from meshq.formats.model import StrictModel
-from meshq.formats.types import Port, Text, integer, matching
+from meshq.formats.types import Port, Text, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import FilePath, Hostname, Network, UrlPath
 from meshq.gateway.config.routes import HttpRoute
@@ -65,7 +65,7 @@ class GatewayLimits(StrictModel):
 class KubernetesSettings(StrictModel):
     """Settings for reading listeners and routes from Kubernetes objects."""
 
-    service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
+    service: Annotated[Text, matching_pattern("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
     """The Kubernetes Service that exposes the gateway, as `namespace/name`."""
     service_per_gateway: bool = False
     """Whether to create a separate Kubernetes Service, with its own address, for each Gateway object."""
@@ -86,7 +86,7 @@ class GatewayFile(StrictModel):
     """The addresses of load balancers whose forwarding headers are trusted."""
     limits: GatewayLimits = GatewayLimits()
     """Limits that apply across all routes."""
-    status_path: Annotated[UrlPath, matching(".*/", "a path that ends with /")] = DEFAULT_STATUS_PATH
+    status_path: Annotated[UrlPath, matching_pattern(".*/", "a path that ends with /")] = DEFAULT_STATUS_PATH
     """The path prefix of the URLs at which clients fetch the results of `mode: async` requests."""
 
     @property
@@ -123,11 +123,11 @@ class LoadedConfig:
     @property
     def files(self) -> list[Path]:
         """The configuration file and every file that it references."""
-        referenced = [
+        referenced_files = [
             file for listener in self.config.listeners if listener.tls is not None for file in listener.tls.files
         ]
-        referenced += [file for access in self.config.access_rules for file in access.files]
-        return [self.file, *map(self.resolve_path, dict.fromkeys(referenced))]
+        referenced_files += [file for access in self.config.access_rules for file in access.files]
+        return [self.file, *map(self.resolve_path, dict.fromkeys(referenced_files))]
 
     def resolve_path(self, file: Path) -> Path:
         """Resolve a path relative to the directory of the configuration file."""

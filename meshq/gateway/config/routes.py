@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from meshq.core.protocol.call import MAX_TIMEOUT_MS
 from meshq.core.selectors import Address
 from meshq.formats.model import StrictModel
-from meshq.formats.types import ADDRESS, Port, ServiceAddress, Size, Text, integer, matching
+from meshq.formats.types import ADDRESS_ANNOTATION, Port, ServiceAddress, Size, Text, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import (
     DurationMs,
@@ -64,7 +64,7 @@ class Match(StrictModel):
 
     path: Annotated[PathMatch, _string_shorthand(PathMatch, "value")] = PathMatch()
     """A path prefix such as `/orders`, or `{type: Exact, value: /orders}`."""
-    method: Annotated[str, matching("[A-Z]{1,32}", "a method such as POST")] = ""
+    method: Annotated[str, matching_pattern("[A-Z]{1,32}", "a method such as POST")] = ""
     """The HTTP method, such as `POST`."""
     headers: tuple[ValueMatch, ...] = ()
     """The headers that the request must have."""
@@ -107,10 +107,12 @@ class PathModifier(StrictModel):
 
     @model_validator(mode="after")
     def _check_single_modifier(self) -> Self:
-        set_keys = [key for key in ("replace_full_path", "replace_prefix_match") if getattr(self, key) is not None]
-        if len(set_keys) != 1:
+        configured_keys = [
+            key for key in ("replace_full_path", "replace_prefix_match") if getattr(self, key) is not None
+        ]
+        if len(configured_keys) != 1:
             raise ValueError("set exactly one of replaceFullPath and replacePrefixMatch")
-        if self.type is not None and self.type.lower() != set_keys[0].replace("_", ""):
+        if self.type is not None and self.type.lower() != configured_keys[0].replace("_", ""):
             raise ValueError(f"type {self.type} does not match the replacement key that is set")
         return self
 
@@ -214,19 +216,19 @@ class BackendFilter(StrictModel):
 
     @model_validator(mode="after")
     def _check_single_filter(self) -> Self:
-        if len(self._get_set_filters()) != 1:
+        if len(self._get_configured_filter_names()) != 1:
             raise ValueError("each list item must contain exactly one filter")
         if self.type and self.type.lower() != self.kind.replace("_", ""):
             raise ValueError(f"type {self.type[:80]} does not match the filter that is set")
         return self
 
-    def _get_set_filters(self) -> list[str]:
+    def _get_configured_filter_names(self) -> list[str]:
         return [name for name in type(self).model_fields if name != "type" and getattr(self, name) is not None]
 
     @property
     def kind(self) -> str:
         """The field name of the one filter that is set, such as `url_rewrite`."""
-        return self._get_set_filters()[0]
+        return self._get_configured_filter_names()[0]
 
 
 class Filter(BackendFilter):
@@ -254,7 +256,7 @@ class BackendRef(StrictModel):
 
     # The name is None only for an unresolved Kubernetes backend. Its requests get a 500 response, as the Gateway API
     # requires for a Service that does not exist.
-    name: Annotated[Address | None, ADDRESS]
+    name: Annotated[Address | None, ADDRESS_ANNOTATION]
     """The address of the service, such as `orders` or `orders@^2.1`."""
     weight: Annotated[int, integer(0, 1_000_000)] = 1
     """The backend's share of the requests, relative to the other weights."""
@@ -315,10 +317,10 @@ class Rule(StrictModel):
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
         kinds = {rule_filter.kind for rule_filter in self.filters}
-        redirects, rewrites = "request_redirect" in kinds, "url_rewrite" in kinds
-        if redirects and (rewrites or self.backend_refs):
+        has_redirect, has_rewrite = "request_redirect" in kinds, "url_rewrite" in kinds
+        if has_redirect and (has_rewrite or self.backend_refs):
             raise ValueError("requestRedirect cannot be combined with backendRefs or urlRewrite: remove them")
-        if not redirects and self.backend_refs is None:
+        if not has_redirect and self.backend_refs is None:
             raise ValueError("list the services to forward requests to, as in backendRefs: [orders]")
         if any(match.path.type == "Exact" for match in self.matches) and any(self._iter_prefix_replacements()):
             raise ValueError("replacePrefixMatch requires every match to have the path type PathPrefix")

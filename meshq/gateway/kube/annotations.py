@@ -12,11 +12,11 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 
-def _any_of(patterns: str) -> str:
+def _join_alternatives(patterns: str) -> str:
     return f"(?:{'|'.join(patterns.split())})"
 
 
-_TOOL_DOMAINS = _any_of(r"""
+_TOOL_DOMAINS = _join_alternatives(r"""
     kubectl\.kubernetes\.io app\.kubernetes\.io config\.kubernetes\.io config\.k8s\.io helm\.sh argoproj\.io fluxcd\.io
     kapp\.k14s\.io werf\.io pulumi\.com skaffold\.dev tilt\.dev spinnaker\.io cattle\.io gitlab\.com
     configmanagement\.gke\.io configsync\.gke\.io crossplane\.io kyverno\.io cert-manager\.io certmanager\.k8s\.io
@@ -25,7 +25,7 @@ _TOOL_DOMAINS = _any_of(r"""
     telepresence\.getambassador\.io
 """)
 _TOOL_METADATA_KEY = re.compile(
-    _any_of(rf"""
+    _join_alternatives(rf"""
         ([^/]+\.)?{_TOOL_DOMAINS}/.+
         kubernetes\.io/(change-cause|description|tls-acme)
         ingressclass\.kubernetes\.io/is-default-class
@@ -39,39 +39,43 @@ _INGRESS_CONTROLLER_KEY = re.compile(
     r"|.*/(backend-config|skipper-.*)"
 )
 """Annotation keys of well-known ingress controllers."""
-_EDGE_DOMAINS = _any_of(r"""
+_EDGE_PROXY_DOMAINS = _join_alternatives(r"""
     kubernetes\.io k8s\.io gke\.io google\.com amazonaws\.com k8s\.aws azure\.com azure\.io oraclecloud\.com
     alibabacloud\.com ibm\.com openshift\.io vmware\.com cloudflare\.com tailscale\.com istio\.io cilium\.io
     envoyproxy\.io solo\.io kgateway\.dev higress\.io kuadrant\.io tyk\.io gravitee\.io bunkerweb\.io appscode\.com
     zalando\.org openappsec\.io
 """)
-_EDGE_PROXY_KEY = re.compile(rf"([^/]+\.)?{_EDGE_DOMAINS}/.+")
+_EDGE_PROXY_KEY = re.compile(rf"([^/]+\.)?{_EDGE_PROXY_DOMAINS}/.+")
 """Annotation keys of load balancers, service meshes and API gateways.
 
 They are ignored on a Service, where they apply only to traffic that does not pass through this gateway.
 """
-_DESCRIPTIVE_NAMES = _any_of("""
+_DESCRIPTIVE_NAMES = _join_alternatives("""
     owners? team (.*-)?contact maintainers? description docs documentation runbook revision version
     (created|generated|managed)-by
 """)
 _DESCRIPTIVE_KEY = re.compile(f".*/{_DESCRIPTIVE_NAMES}")
 """Annotation keys that are harmless under any prefix, such as `security.example.com/owner`."""
-_ACCESS_STEMS = _any_of(r"""
+_ACCESS_CONTROL_WORD_STEMS = _join_alternatives(r"""
     auth(?!or(s|ed)?\b) allow deny white-?list black-?list block-?list cidr source-?range oidc openid jwt saml ldap
     log-?in sign-?in passw credential api-?key tls ssl https firewall secur protect guard restrict permi enforce
     middleware snippet rewrite redirect captcha entrypoint
 """)
-_ACCESS_WORDS = _any_of("access acls? sso mfa iap waf vpn csrf hmac rbac polic(y|ies) (rate)?limits?")
-_ACCESS_NAME_WORDS = _any_of("""
+_ACCESS_CONTROL_WORDS = _join_alternatives(
+    "access acls? sso mfa iap waf vpn csrf hmac rbac polic(y|ies) (rate)?limits?"
+)
+_ACCESS_CONTROL_NAME_WORDS = _join_alternatives("""
     ips? roles? users groups secrets? tokens? certs? certificates? ca private internal public exposed? visibility
     scheme plugins? filters? block(ed)? require[sd]? verify trusted geo countries networks? only
 """)
 """Words that suggest access control in an annotation's name, but not in its domain (`internal.example.ca`)."""
-_ACCESS_KEY = re.compile(rf"{_ACCESS_STEMS}|\b{_ACCESS_WORDS}\b|\b{_ACCESS_NAME_WORDS}\b(?!.*/)")
+_ACCESS_CONTROL_KEY = re.compile(
+    rf"{_ACCESS_CONTROL_WORD_STEMS}|\b{_ACCESS_CONTROL_WORDS}\b|\b{_ACCESS_CONTROL_NAME_WORDS}\b(?!.*/)"
+)
 _ADDRESS_RANGE = re.compile(r"\b([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]|::/[0-9]")
 _WORD_BREAK = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
 _TUNING_SETTING = re.compile(
-    _any_of(r"""
+    _join_alternatives(r"""
         (proxy-)?(connect|read|send|request|response|write)-timeout=.* timeout-(connect|server|client|tunnel|queue)=.*
         proxy-buffer.* proxy-(request-buffering|busy-buffers-size|max-temp-file-size|http-version|next-upstream.*)=.*
         (proxy|client-max)-body-size=.* client-body-buffer-size=.* (num-)?retries=.* retry-on=.*
@@ -91,7 +95,7 @@ _TUNING_SETTING = re.compile(
 cert-manager sets the last one, an allow list of all addresses, on its HTTP-01 solvers.
 """
 _HTTPS_ONLY_SETTING = re.compile(
-    _any_of(r"""
+    _join_alternatives(r"""
         (force-)?ssl-redirect=true redirect-to-https=true ingress\.allow-http=false
         router\.tls=true router\.entrypoints=websecure
     """)
@@ -101,25 +105,25 @@ _HTTPS_ONLY_SETTING = re.compile(
 class AnnotationReview(NamedTuple):
     """An object's annotation keys, grouped by how the gateway treats them."""
 
-    ignored: list[str]
+    ignored_keys: list[str]
     """Unsupported annotations that are safe to ignore."""
-    unsupported: list[str]
+    unsupported_keys: list[str]
     """Unsupported annotations that may restrict access."""
-    https_only: list[str]
+    https_only_keys: list[str]
     """Annotations that forbid plain HTTP. The gateway enforces them only on an Ingress."""
 
     @property
     def warnings(self) -> list[str]:
         """One message for each ignored annotation."""
-        return [f"annotation {key} is not supported and is ignored" for key in self.ignored]
+        return [f"annotation {key} is not supported and is ignored" for key in self.ignored_keys]
 
     @property
     def errors(self) -> list[str]:
         """One message for each annotation that may restrict access."""
-        return [describe_unsupported(key) for key in (*self.unsupported, *self.https_only)]
+        return [describe_unsupported_annotation(key) for key in (*self.unsupported_keys, *self.https_only_keys)]
 
 
-def describe_unsupported(key: str) -> str:
+def describe_unsupported_annotation(key: str) -> str:
     return (
         f"annotation {key} is not supported and may restrict access, so requests are rejected: remove it, or add it to "
         "the gateway's ignoredAnnotations"
@@ -144,19 +148,21 @@ def review_annotations(
         if proxy_keys_only and not _INGRESS_CONTROLLER_KEY.fullmatch(key):
             continue
         setting = f"{key.rpartition('/')[2]}={value.strip().lower()}"
-        if _TUNING_SETTING.fullmatch(setting) or not _may_restrict(key, value):
-            review.ignored.append(key)
+        if _TUNING_SETTING.fullmatch(setting) or not _may_restrict_access(key, value):
+            review.ignored_keys.append(key)
         elif _HTTPS_ONLY_SETTING.fullmatch(setting):
-            review.https_only.append(key)
+            review.https_only_keys.append(key)
         else:
-            review.unsupported.append(key)
+            review.unsupported_keys.append(key)
     return review
 
 
-def _may_restrict(key: str, value: str) -> bool:
+def _may_restrict_access(key: str, value: str) -> bool:
     if _INGRESS_CONTROLLER_KEY.fullmatch(key):
         return True
     if _DESCRIPTIVE_KEY.fullmatch(key):
         return False
     normalized_key = _WORD_BREAK.sub("-", key).lower()
-    return bool(_EDGE_PROXY_KEY.fullmatch(key) or _ACCESS_KEY.search(normalized_key) or _ADDRESS_RANGE.search(value))
+    return bool(
+        _EDGE_PROXY_KEY.fullmatch(key) or _ACCESS_CONTROL_KEY.search(normalized_key) or _ADDRESS_RANGE.search(value)
+    )

@@ -36,7 +36,7 @@ class BackendResolver:
 
     def __init__(self, objects: ObjectSnapshot, services: frozenset[str], ignored_annotations: Sequence[str]) -> None:
         self._objects = objects
-        self._services = services
+        self._mesh_service_names = services
         self.ignored_annotations = ignored_annotations
 
     def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
@@ -76,7 +76,7 @@ class BackendResolver:
             service = parse_address(name).service
         except ValueError as error:
             return None, unresolved_condition("BackendNotFound", f"{name} is not a valid mesh address: {error}")
-        if service in self._services:
+        if service in self._mesh_service_names:
             return name, None
         # Keep the address: the first instance may be starting, and requests must then succeed without an object change.
         message = f"{service} has never registered with the mesh: inject a sidecar into its pods"

@@ -75,7 +75,7 @@ class KubernetesApi(Protocol):
 class ReplicaState(NamedTuple):
     """The inputs to object statuses that do not come from Kubernetes: mesh services, port errors and leadership."""
 
-    services: frozenset[str]
+    mesh_services: frozenset[str]
     port_errors: Mapping[int, str]
     """Port number to error message, for each port that this replica cannot open."""
     is_leader: bool
@@ -116,13 +116,13 @@ class KubernetesController:
         apply_config: ConfigApplier,
         is_valid_key_pair: KeyPairValidator,
     ) -> None:
-        self._cluster = cluster
+        self._kubernetes_api = cluster
         self._clock = clock
         self._base_config = base_config
         self._apply_config = apply_config
         self._is_valid_key_pair = is_valid_key_pair
         self._object_cache: dict[Kind, dict[NamespacedName, KubeObject]] = {}
-        self._changed = asyncio.Event()
+        self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: tuple[GatewayFile, frozenset[tuple[int, str]]] | None = None
         """The gateway configuration in use, and the (port, hostname) pairs that its listeners have reserved."""
@@ -145,7 +145,7 @@ class KubernetesController:
             KubernetesApiError: The objects cannot be listed, or the resulting configuration is invalid.
         """
         # The CRD affects only the GatewayClass status, so startup does not require permission to read it.
-        await asyncio.gather(*(self._list(kind) for kind in Kind if kind is not Kind.DEFINITION))
+        await asyncio.gather(*(self._list_objects(kind) for kind in Kind if kind is not Kind.DEFINITION))
         try:
             await self._reconcile(ReplicaState(frozenset(), {}, is_leader=False))
         except InvalidSettingsError as error:
@@ -164,25 +164,30 @@ class KubernetesController:
 
     def set_base_config(self, base_config: LoadedConfig) -> None:
         self._base_config = base_config
-        self._changed.set()
+        self._reconcile_needed.set()
 
     # --- Watching -----------------------------------------------------------------------------------------------------
 
     def _mark_changed(self, kind: Kind, names: Iterable[NamespacedName]) -> None:
         """Trigger reconciliation if the configuration depends on one of these objects."""
-        applied = self._applied_objects
-        if any(applied is None or applied.is_dependency(kind, name) for name in names):
-            self._changed.set()
+        applied_objects = self._applied_objects
+        if any(applied_objects is None or applied_objects.is_dependency(kind, name) for name in names):
+            self._reconcile_needed.set()
 
-    async def _list(self, kind: Kind) -> str:
-        items, version = await self._cluster.list_objects(kind.value)
-        previous, objects = self._object_cache.get(kind, {}), {get_namespaced_name(obj): obj for obj in items}
+    async def _list_objects(self, kind: Kind) -> str:
+        items, version = await self._kubernetes_api.list_objects(kind.value)
+        previous_objects, objects = self._object_cache.get(kind, {}), {get_namespaced_name(obj): obj for obj in items}
         if version:
             self._object_cache[kind] = objects
         else:
             self._object_cache.pop(kind, None)
         self._mark_changed(
-            kind, [name for name in previous.keys() | objects.keys() if previous.get(name) != objects.get(name)]
+            kind,
+            [
+                name
+                for name in previous_objects.keys() | objects.keys()
+                if previous_objects.get(name) != objects.get(name)
+            ],
         )
         return version
 
@@ -191,11 +196,11 @@ class KubernetesController:
         last_error = ""
         while True:
             try:
-                version = await self._list(kind)
+                version = await self._list_objects(kind)
                 if not version:
                     await asyncio.sleep(MISSING_KIND_POLL_INTERVAL_SECONDS)
                     continue
-                async for event_type, obj in self._cluster.watch(kind.value, version):
+                async for event_type, obj in self._kubernetes_api.watch(kind.value, version):
                     if event_type == "DELETED":
                         self._object_cache[kind].pop(get_namespaced_name(obj), None)
                     else:
@@ -213,12 +218,12 @@ class KubernetesController:
     async def _reconcile_loop(self, get_replica_state: Callable[[], ReplicaState]) -> None:
         reconciled_state, last_error = None, ""
         while True:
-            await wait_for_event(self._changed, MESH_POLL_INTERVAL_SECONDS)
+            await wait_for_event(self._reconcile_needed, MESH_POLL_INTERVAL_SECONDS)
             await asyncio.sleep(DEBOUNCE_SECONDS)
             state = get_replica_state()
-            if state == reconciled_state and not self._changed.is_set():
+            if state == reconciled_state and not self._reconcile_needed.is_set():
                 continue
-            self._changed.clear()
+            self._reconcile_needed.clear()
             reconciled_state = None  # forces a retry if reconciliation fails
             try:
                 translation = await self._reconcile(state)
@@ -232,7 +237,7 @@ class KubernetesController:
                 continue
             reconciled_state, last_error = state, ""
             if get_replica_state().port_errors != state.port_errors:
-                self._changed.set()  # reconcile again, so that the statuses reflect the new port errors
+                self._reconcile_needed.set()  # reconcile again, so that the statuses reflect the new port errors
             else:
                 self._translation = translation if state.is_leader else None
                 self._write_needed.set()
@@ -242,19 +247,26 @@ class KubernetesController:
         base_config, settings = self._base_config, self._base_config.config.kubernetes
         assert settings is not None
         self._applied_objects = None
-        objects = ObjectSnapshot({kind: dict(entries) for kind, entries in self._object_cache.items()})
+        objects = ObjectSnapshot({kind: dict(config_updates) for kind, config_updates in self._object_cache.items()})
         now = datetime.fromtimestamp(self._clock.mesh_ms() // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         with TemporaryDirectory(prefix="meshq-", dir=TMPFS_DIR) as temp_dir:
             store_certificate = partial(_store_certificate, Path(temp_dir), self._is_valid_key_pair)
             future = asyncio.get_running_loop().run_in_executor(
-                None, translate_objects, objects, settings, state.services, state.port_errors, store_certificate, now
+                None,
+                translate_objects,
+                objects,
+                settings,
+                state.mesh_services,
+                state.port_errors,
+                store_certificate,
+                now,
             )
             try:
                 translation = await asyncio.shield(future)
             finally:
                 await asyncio.wait({future})  # the thread cannot be cancelled, and it writes to temp_dir
-            entries = {"listeners": tuple(translation.listeners), "routes": tuple(translation.routes)}
-            config = base_config.config.model_copy(update=entries)
+            config_updates = {"listeners": tuple(translation.listeners), "routes": tuple(translation.routes)}
+            config = base_config.config.model_copy(update=config_updates)
             if (config, translation.reserved_hosts) != self._applied_config:
                 await self._apply_config(
                     LoadedConfig(Path(temp_dir, "gateway.yaml"), config, translation.reserved_hosts)
@@ -272,27 +284,27 @@ class KubernetesController:
         reject a write permanently, so each failed write has its own exponential backoff and does not block the others.
         """
         clock = asyncio.get_running_loop().time
-        failed: dict[tuple[str, str], FailedWrite] = {}
+        failed_writes: dict[tuple[str, str], FailedWrite] = {}
         while True:
-            next_retry_at = min((failure.retry_at for failure in failed.values()), default=None)
+            next_retry_at = min((failure.retry_at for failure in failed_writes.values()), default=None)
             await wait_for_event(
                 self._write_needed, None if next_retry_at is None else max(0.0, next_retry_at - clock())
             )
             self._write_needed.clear()
-            previously_failed, failed = failed, {}
+            previous_failed_writes, failed_writes = failed_writes, {}
             for key, write in () if self._translation is None else self._iter_pending_writes(self._translation):
-                last_failure = previously_failed.get(key, FailedWrite())
+                last_failure = previous_failed_writes.get(key, FailedWrite())
                 if clock() < last_failure.retry_at:
-                    failed[key] = last_failure
+                    failed_writes[key] = last_failure
                     continue
                 try:
                     await write()
                 except KubernetesApiError as error:
                     backoff = min(2 * last_failure.backoff_seconds, MAX_BACKOFF_SECONDS)
-                    failed[key] = FailedWrite(str(error), backoff, clock() + backoff)
+                    failed_writes[key] = FailedWrite(str(error), backoff, clock() + backoff)
             for message in sorted(
-                {failure.error for failure in failed.values()}
-                - {failure.error for failure in previously_failed.values()}
+                {failure.error for failure in failed_writes.values()}
+                - {failure.error for failure in previous_failed_writes.values()}
             ):
                 logger.warning("failed to update a Kubernetes object: %s; retrying", message)
 
@@ -309,10 +321,10 @@ class KubernetesController:
 
         Backoff is tracked by key. An object's key includes its version, so a changed object is written without delay.
         """
-        cluster = self._cluster
-        for item in translation.services_to_apply:
-            path = Kind.SERVICE.object_path(get_namespaced_name(item))
-            yield (path, item["metadata"]["annotations"][DIGEST_ANNOTATION]), partial(cluster.apply, path, item)
+        cluster = self._kubernetes_api
+        for service in translation.services_to_apply:
+            path = Kind.SERVICE.object_path(get_namespaced_name(service))
+            yield (path, service["metadata"]["annotations"][DIGEST_ANNOTATION]), partial(cluster.apply, path, service)
         for path in map(Kind.SERVICE.object_path, translation.services_to_delete):
             yield (path, ""), partial(cluster.delete, path)
         for update in translation.statuses:
@@ -321,13 +333,13 @@ class KubernetesController:
                 update.obj["metadata"]["resourceVersion"],
             )
             yield (path, version), partial(cluster.set_status, path, version, update.status)
-        warnings = {(item.ingress["metadata"]["uid"], item.message): item for item in translation.warnings}
+        warnings = {(service.ingress["metadata"]["uid"], service.message): service for service in translation.warnings}
         self._created_events.intersection_update(warnings)
         for key in warnings.keys() - self._created_events:
             yield key, partial(self._create_event, key, warnings[key])
 
     async def _create_event(self, key: tuple[str, str], warning: IngressWarning) -> None:
-        await self._cluster.create_warning_event(*warning)
+        await self._kubernetes_api.create_warning_event(*warning)
         self._created_events.add(key)
 
 
@@ -337,13 +349,13 @@ def _store_certificate(temp_dir: Path, is_valid_key_pair: KeyPairValidator, secr
     The file names are content digests, so a renewed certificate changes the configuration.
     """
     data = secret.get("data") or {}
-    pair = [b64decode(data.get(key) or "") for key in ("tls.crt", "tls.key")]
-    name = sha256(b"\0".join(pair)).hexdigest()
-    files = {"cert": f"{name}.crt", "key": f"{name}.key"}
-    for file_name, content in zip(files.values(), pair, strict=True):
+    cert_and_key = [b64decode(data.get(key) or "") for key in ("tls.crt", "tls.key")]
+    name = sha256(b"\0".join(cert_and_key)).hexdigest()
+    file_names = {"cert": f"{name}.crt", "key": f"{name}.key"}
+    for file_name, content in zip(file_names.values(), cert_and_key, strict=True):
         (temp_dir / file_name).write_bytes(content)
     return (
-        Certificate.model_validate(files)
-        if is_valid_key_pair(*(temp_dir / file_name for file_name in files.values()))
+        Certificate.model_validate(file_names)
+        if is_valid_key_pair(*(temp_dir / file_name for file_name in file_names.values()))
         else None
     )

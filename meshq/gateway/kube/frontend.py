@@ -44,9 +44,10 @@ def build_frontend(name: str, service: KubeObject | None, port_errors: Mapping[i
 
 
 def _get_service_addresses(spec: KubeObject, status: KubeObject) -> list[tuple[str, str]]:
-    balancers: list[Any] = (status.get("loadBalancer") or {}).get("ingress") or []
+    load_balancer_entries: list[Any] = (status.get("loadBalancer") or {}).get("ingress") or []
     balancer_addresses = [
-        ("IPAddress", entry["ip"]) if entry.get("ip") else ("Hostname", entry["hostname"]) for entry in balancers
+        ("IPAddress", entry["ip"]) if entry.get("ip") else ("Hostname", entry["hostname"])
+        for entry in load_balancer_entries
     ]
     external_addresses = balancer_addresses or [("IPAddress", entry) for entry in spec.get("externalIPs") or ()]
     if external_addresses or spec.get("type") == "LoadBalancer":
@@ -64,8 +65,8 @@ class PortOwners:
     def claim(self, port: int, hostname: str, is_tls: bool, owner: str) -> Condition | None:
         """Claim a port and hostname for `owner`. Return a condition that describes the conflict, or None."""
         if self._is_tls_by_port.setdefault(port, is_tls) is not is_tls:
-            usage = "without" if is_tls else "with"
-            return rejected_condition("ProtocolConflict", f"other listeners use this port {usage} TLS")
+            preposition = "without" if is_tls else "with"
+            return rejected_condition("ProtocolConflict", f"other listeners use this port {preposition} TLS")
         current_owner = self._owners.setdefault((port, hostname), owner)
         if current_owner != owner:
             return rejected_condition(
@@ -78,6 +79,6 @@ class PortOwners:
         self._owners.setdefault((port, hostname), owner)
 
     @property
-    def hosts(self) -> frozenset[tuple[int, str]]:
+    def owned_hosts(self) -> frozenset[tuple[int, str]]:
         """Every (port, hostname) pair that is claimed or reserved."""
         return frozenset(self._owners)

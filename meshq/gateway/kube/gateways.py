@@ -11,11 +11,11 @@ from meshq.gateway.config.model import Certificate, KubernetesSettings, Listener
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.frontend import FrontendService, PortOwners
 from meshq.gateway.kube.objects import (
-    ACCEPTED,
+    ACCEPTED_CONDITION,
     CONTROLLER_NAME,
     GATEWAY_API_GROUP,
     GATEWAY_CLASS_CRD,
-    RESOLVED,
+    RESOLVED_REFS_CONDITION,
     Condition,
     Kind,
     KubeObject,
@@ -31,7 +31,7 @@ from meshq.gateway.kube.objects import (
     unresolved_condition,
 )
 
-CertificateStore = Callable[[KubeObject], Certificate | None]
+CertificateWriter = Callable[[KubeObject], Certificate | None]
 """Stores a Secret's certificate where a listener can load it. Returns None if the certificate is invalid."""
 HTTP_ROUTE_KIND = {"group": GATEWAY_API_GROUP, "kind": "HTTPRoute"}
 SUPPORTED_FEATURES = (
@@ -61,7 +61,7 @@ UNUSABLE_ADDRESSES_MESSAGE = "the gateway can use only the addresses of Service 
 class GatewayListener:
     """One listener of a Gateway object."""
 
-    gateway: NamespacedName
+    gateway_name: NamespacedName
     spec: KubeObject
     route_kinds: Sequence[KubeObject]
     """The kinds of route (HTTPRoute) that may attach to the listener."""
@@ -77,19 +77,19 @@ class GatewayListener:
 
     def allows_routes_from(self, namespace: str, labels: Mapping[str, str]) -> bool:
         """Return whether HTTPRoutes may attach from `namespace`, whose labels are `labels`."""
-        allowed = (self.spec.get("allowedRoutes") or {}).get("namespaces") or {}
+        allowed_namespaces = (self.spec.get("allowedRoutes") or {}).get("namespaces") or {}
         if not self.route_kinds:
             return False
-        match allowed.get("from", "Same"):
+        match allowed_namespaces.get("from", "Same"):
             case "All":
                 return True
             case "Selector":
-                selector = allowed.get("selector")
+                selector = allowed_namespaces.get("selector")
                 return selector is not None and matches_selector(selector, labels)
-        return namespace == self.gateway[0]
+        return namespace == self.gateway_name[0]
 
 
-def list_managed_classes(objects: ObjectSnapshot) -> Sequence[KubeObject]:
+def list_managed_gateway_classes(objects: ObjectSnapshot) -> Sequence[KubeObject]:
     return [
         gateway_class
         for gateway_class in objects.list_objects(Kind.GATEWAY_CLASS)
@@ -98,17 +98,17 @@ def list_managed_classes(objects: ObjectSnapshot) -> Sequence[KubeObject]:
 
 
 def list_managed_gateways(objects: ObjectSnapshot) -> Sequence[KubeObject]:
-    names = {get_namespaced_name(obj)[1] for obj in list_managed_classes(objects)}
-    return [obj for obj in objects.list_objects(Kind.GATEWAY) if obj["spec"]["gatewayClassName"] in names]
+    class_names = {get_namespaced_name(obj)[1] for obj in list_managed_gateway_classes(objects)}
+    return [obj for obj in objects.list_objects(Kind.GATEWAY) if obj["spec"]["gatewayClassName"] in class_names]
 
 
 def build_class_status(gateway_class: KubeObject, objects: ObjectSnapshot, now: str) -> StatusUpdate:
     previous_conditions = (gateway_class.get("status") or {}).get("conditions") or ()
-    accepted = Condition("Accepted", True, "Accepted", "this class is handled by meshq gateway")
+    accepted_condition = Condition("Accepted", True, "Accepted", "this class is handled by meshq gateway")
     if gateway_class["spec"].get("parametersRef"):
-        accepted = rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("parametersRef"))
+        accepted_condition = rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("parametersRef"))
     status = {
-        "conditions": serialize_conditions([accepted], gateway_class, previous_conditions, now),
+        "conditions": serialize_conditions([accepted_condition], gateway_class, previous_conditions, now),
         **_get_supported_features(objects),
     }
     return StatusUpdate(Kind.GATEWAY_CLASS, gateway_class, status)
@@ -120,19 +120,19 @@ def _get_supported_features(objects: ObjectSnapshot) -> KubeObject:
     Some releases lack the field. The experimental channels of 1.0 and 1.1 expect strings, and 1.0 accepts only the
     feature names in its own schema.
     """
-    definition = objects.get(Kind.DEFINITION, "", GATEWAY_CLASS_CRD)
-    versions = () if definition is None else definition["spec"]["versions"]
+    crd = objects.get(Kind.DEFINITION, "", GATEWAY_CLASS_CRD)
+    versions = () if crd is None else crd["spec"]["versions"]
     schema = next((item["schema"]["openAPIV3Schema"] for item in versions if item["name"] == "v1"), None)
     field_schema = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
     if not field_schema:
         return {}
-    is_string_list, allowed = (
+    is_string_list, allowed_features = (
         field_schema["items"]["type"] == "string",
         field_schema["items"].get("enum", SUPPORTED_FEATURES),
     )
     return {
         "supportedFeatures": [
-            item if is_string_list else {"name": item} for item in SUPPORTED_FEATURES if item in allowed
+            item if is_string_list else {"name": item} for item in SUPPORTED_FEATURES if item in allowed_features
         ]
     }
 
@@ -147,50 +147,52 @@ def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: Kuber
     """
     spec = gateway["spec"]
     gateway_class = objects.get(Kind.GATEWAY_CLASS, "", spec["gatewayClassName"])
-    if has_parameters(gateway):
+    if has_parameters_ref(gateway):
         return rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("infrastructure.parametersRef"))
     if gateway_class is not None and gateway_class["spec"].get("parametersRef"):
         return rejected_condition(
             "InvalidParameters", NO_PARAMETERS_MESSAGE.format("the parametersRef of the GatewayClass")
         )
-    review = review_annotations(get_annotations(gateway), settings.ignored_annotations)
+    annotation_review = review_annotations(get_annotations(gateway), settings.ignored_annotations)
     infrastructure, tls = spec.get("infrastructure") or {}, spec.get("tls") or {}
     known_fields = "gatewayClassName listeners addresses infrastructure tls allowedListeners backendTLS defaultScope"
     errors = [
-        *review.errors,
+        *annotation_review.errors,
         *check_unknown_fields(spec, known_fields, "spec"),
         *check_unknown_fields(tls, "frontend backend", "tls"),
     ]
-    ignored = {
+    ignored_fields = {
         "allowedListeners": ((spec.get("allowedListeners") or {}).get("namespaces") or {}).get("from", "None")
         != "None",
         "defaultScope": spec.get("defaultScope", "None") != "None",
         "backendTLS": spec.get("backendTLS"),
         "tls.backend": tls.get("backend"),
     }
-    warnings = review.warnings
+    warnings = annotation_review.warnings
     if not settings.service_per_gateway:
         # These annotations often request an internal load balancer, but the shared one may be public.
-        review = review_annotations(infrastructure.get("annotations") or {}, settings.ignored_annotations)
-        errors += [f"infrastructure requires servicePerGateway: {error}" for error in review.errors]
-        ignored |= {f"infrastructure.{key}": infrastructure.get(key) for key in ("annotations", "labels")}
-    warnings += [f"{name} is not supported and is ignored" for name, value in ignored.items() if value]
+        annotation_review = review_annotations(infrastructure.get("annotations") or {}, settings.ignored_annotations)
+        errors += [f"infrastructure requires servicePerGateway: {error}" for error in annotation_review.errors]
+        ignored_fields |= {f"infrastructure.{key}": infrastructure.get(key) for key in ("annotations", "labels")}
+    warnings += [f"{name} is not supported and is ignored" for name, value in ignored_fields.items() if value]
     return (
-        rejected_condition("Invalid", "; ".join(errors)) if errors else ACCEPTED._replace(message="; ".join(warnings))
+        rejected_condition("Invalid", "; ".join(errors))
+        if errors
+        else ACCEPTED_CONDITION._replace(message="; ".join(warnings))
     )
 
 
 def translate_listeners(
     gateway: KubeObject,
-    review: Condition,
+    gateway_accepted: Condition,
     objects: ObjectSnapshot,
     frontend: FrontendService,
-    ports: PortOwners,
-    store_certificate: CertificateStore,
+    port_owners: PortOwners,
+    store_certificate: CertificateWriter,
 ) -> Sequence[GatewayListener]:
     """Translate each listener of a Gateway. `review` is the condition returned by `review_gateway`."""
     return [
-        _translate_listener(gateway, listener_spec, review, objects, frontend, ports, store_certificate)
+        _translate_listener(gateway, listener_spec, gateway_accepted, objects, frontend, port_owners, store_certificate)
         for listener_spec in gateway["spec"]["listeners"]
     ]
 
@@ -198,47 +200,56 @@ def translate_listeners(
 def _translate_listener(
     gateway: KubeObject,
     listener_spec: KubeObject,
-    review: Condition,
+    gateway_accepted: Condition,
     objects: ObjectSnapshot,
     frontend: FrontendService,
-    ports: PortOwners,
-    store_certificate: CertificateStore,
+    port_owners: PortOwners,
+    store_certificate: CertificateWriter,
 ) -> GatewayListener:
     owner = "/".join((*get_namespaced_name(gateway), listener_spec["name"]))
     hostname, is_tls = listener_spec.get("hostname") or "", listener_spec["protocol"] == "HTTPS"
-    accepted, conflict = (
+    accepted_condition, conflict = (
         _check_listener(gateway, listener_spec, frontend)
-        if review.is_true
-        else rejected_condition("Invalid", review.message),
+        if gateway_accepted.is_true
+        else rejected_condition("Invalid", gateway_accepted.message),
         None,
     )
-    if accepted.is_true:
-        conflict = _find_protocol_conflict(gateway, listener_spec) or ports.claim(
+    if accepted_condition.is_true:
+        conflict = _find_protocol_conflict(gateway, listener_spec) or port_owners.claim(
             frontend.ports[listener_spec["port"]], hostname, is_tls, owner
         )
     if listener_spec["protocol"] in ("HTTP", "HTTPS", "TLS") and listener_spec["port"] in frontend.ports:
-        ports.reserve(frontend.ports[listener_spec["port"]], hostname, owner)
-    conflicted = Condition("Conflicted", False, "NoConflicts")
+        port_owners.reserve(frontend.ports[listener_spec["port"]], hostname, owner)
+    conflicted_condition = Condition("Conflicted", False, "NoConflicts")
     if conflict is not None:
-        accepted, conflicted = conflict, Condition("Conflicted", True, conflict.reason, conflict.message)
-    kinds, resolved = _resolve_route_kinds(listener_spec)
+        accepted_condition, conflicted_condition = (
+            conflict,
+            Condition("Conflicted", True, conflict.reason, conflict.message),
+        )
+    route_kinds, resolved_refs_condition = _resolve_route_kinds(listener_spec)
     certificate = None
     if is_tls:
         certificate, certificate_condition = _resolve_certificate_ref(
             gateway, listener_spec, objects, store_certificate
         )
-        resolved = resolved if certificate_condition.is_true else certificate_condition
+        resolved_refs_condition = resolved_refs_condition if certificate_condition.is_true else certificate_condition
     config = None
-    if accepted.is_true and (certificate is not None or not is_tls):
+    if accepted_condition.is_true and (certificate is not None or not is_tls):
         config = build_listener(owner, frontend.ports[listener_spec["port"]], hostname, certificate)
-    if accepted.is_true and listener_spec["port"] in frontend.port_errors:
-        accepted = rejected_condition("PortUnavailable", frontend.port_errors[listener_spec["port"]])
-    message = "; ".join(condition.message for condition in (accepted, resolved) if not condition.is_true)
-    programmed = Condition("Programmed", False, "Invalid", message)
-    if config is not None and accepted.is_true:
-        programmed = Condition("Programmed", True, "Programmed")
+    if accepted_condition.is_true and listener_spec["port"] in frontend.port_errors:
+        accepted_condition = rejected_condition("PortUnavailable", frontend.port_errors[listener_spec["port"]])
+    message = "; ".join(
+        condition.message for condition in (accepted_condition, resolved_refs_condition) if not condition.is_true
+    )
+    programmed_condition = Condition("Programmed", False, "Invalid", message)
+    if config is not None and accepted_condition.is_true:
+        programmed_condition = Condition("Programmed", True, "Programmed")
     return GatewayListener(
-        get_namespaced_name(gateway), listener_spec, kinds, config, (accepted, conflicted, resolved, programmed)
+        get_namespaced_name(gateway),
+        listener_spec,
+        route_kinds,
+        config,
+        (accepted_condition, conflicted_condition, resolved_refs_condition, programmed_condition),
     )
 
 
@@ -271,13 +282,15 @@ def _check_listener(gateway: KubeObject, listener_spec: KubeObject, frontend: Fr
     if _has_unusable_addresses(gateway, frontend):
         # The requested address may be private while the Service's address is public.
         errors.append(UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name))
-    return rejected_condition("UnsupportedValue", "; ".join(errors)) if errors else ACCEPTED
+    return rejected_condition("UnsupportedValue", "; ".join(errors)) if errors else ACCEPTED_CONDITION
 
 
 def _has_unusable_addresses(gateway: KubeObject, frontend: FrontendService) -> bool:
     """Return whether the Gateway's `spec.addresses` requests an address that its Service does not have."""
-    requested = {address["value"] for address in gateway["spec"].get("addresses") or () if address.get("value")}
-    return not requested <= {value for _, value in frontend.addresses}
+    requested_addresses = {
+        address["value"] for address in gateway["spec"].get("addresses") or () if address.get("value")
+    }
+    return not requested_addresses <= {value for _, value in frontend.addresses}
 
 
 def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> Condition | None:
@@ -294,33 +307,33 @@ def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> C
     return rejected_condition("ProtocolConflict", detail)
 
 
-def has_parameters(gateway: KubeObject) -> bool:
+def has_parameters_ref(gateway: KubeObject) -> bool:
     return bool((gateway["spec"].get("infrastructure") or {}).get("parametersRef"))
 
 
 def _requires_client_certificates(gateway: KubeObject, port: int) -> bool:
-    frontend = (gateway["spec"].get("tls") or {}).get("frontend") or {}
-    port_settings = [entry.get("tls") or {} for entry in frontend.get("perPort") or () if entry["port"] == port]
-    return any(entry.get("validation") for entry in port_settings or [frontend.get("default") or {}])
+    frontend_tls = (gateway["spec"].get("tls") or {}).get("frontend") or {}
+    port_settings = [entry.get("tls") or {} for entry in frontend_tls.get("perPort") or () if entry["port"] == port]
+    return any(entry.get("validation") for entry in port_settings or [frontend_tls.get("default") or {}])
 
 
 def _resolve_route_kinds(listener_spec: KubeObject) -> tuple[Sequence[KubeObject], Condition]:
     if listener_spec["protocol"] not in ("HTTP", "HTTPS"):
         return [], unresolved_condition("InvalidRouteKinds", "no supported route kind can use this protocol")
-    requested = [
+    requested_kinds = [
         {"group": GATEWAY_API_GROUP, **kind}
         for kind in (listener_spec.get("allowedRoutes") or {}).get("kinds") or [HTTP_ROUTE_KIND]
     ]
-    unsupported = [kind["kind"] for kind in requested if kind != HTTP_ROUTE_KIND]
-    kinds = [HTTP_ROUTE_KIND] if HTTP_ROUTE_KIND in requested else []
-    if unsupported:
-        message = f"{', '.join(unsupported)} cannot use this listener: only HTTPRoute is supported"
+    unsupported_kinds = [kind["kind"] for kind in requested_kinds if kind != HTTP_ROUTE_KIND]
+    kinds = [HTTP_ROUTE_KIND] if HTTP_ROUTE_KIND in requested_kinds else []
+    if unsupported_kinds:
+        message = f"{', '.join(unsupported_kinds)} cannot use this listener: only HTTPRoute is supported"
         return kinds, unresolved_condition("InvalidRouteKinds", message)
-    return kinds, RESOLVED
+    return kinds, RESOLVED_REFS_CONDITION
 
 
 def _resolve_certificate_ref(
-    gateway: KubeObject, listener_spec: KubeObject, objects: ObjectSnapshot, store_certificate: CertificateStore
+    gateway: KubeObject, listener_spec: KubeObject, objects: ObjectSnapshot, store_certificate: CertificateWriter
 ) -> tuple[Certificate | None, Condition]:
     refs: Sequence[KubeObject] = (listener_spec.get("tls") or {}).get("certificateRefs") or ()
     if len(refs) != 1 or refs[0].get("group") or refs[0].get("kind", "Secret") != "Secret":
@@ -335,11 +348,11 @@ def _resolve_certificate_ref(
     certificate, error = load_secret_certificate(objects, namespace, name, store_certificate)
     if certificate is None:
         return None, unresolved_condition("InvalidCertificateRef", error)
-    return certificate, RESOLVED
+    return certificate, RESOLVED_REFS_CONDITION
 
 
 def load_secret_certificate(
-    objects: ObjectSnapshot, namespace: str, name: str, store_certificate: CertificateStore
+    objects: ObjectSnapshot, namespace: str, name: str, store_certificate: CertificateWriter
 ) -> tuple[Certificate | None, str]:
     """Load the certificate from a TLS Secret. Return (certificate, "") or (None, error message)."""
     secret = objects.get(Kind.SECRET, namespace, name)
@@ -354,25 +367,29 @@ def load_secret_certificate(
 
 def build_gateway_status(
     gateway: KubeObject,
-    review: Condition,
+    gateway_accepted: Condition,
     gateway_listeners: Sequence[GatewayListener],
     frontend: FrontendService,
     now: str,
 ) -> StatusUpdate:
     invalid_names = [listener.spec["name"] for listener in gateway_listeners if not listener.is_programmed]
-    accepted = review
-    if invalid_names and review.is_true:
-        message = "; ".join(filter(None, [f"invalid listeners: {', '.join(invalid_names)}", review.message]))
-        accepted = Condition("Accepted", len(invalid_names) < len(gateway_listeners), "ListenersNotValid", message)
-    programmed = Condition("Programmed", True, "Programmed")
+    accepted_condition = gateway_accepted
+    if invalid_names and gateway_accepted.is_true:
+        message = "; ".join(filter(None, [f"invalid listeners: {', '.join(invalid_names)}", gateway_accepted.message]))
+        accepted_condition = Condition(
+            "Accepted", len(invalid_names) < len(gateway_listeners), "ListenersNotValid", message
+        )
+    programmed_condition = Condition("Programmed", True, "Programmed")
     if frontend.addresses and _has_unusable_addresses(gateway, frontend):
-        programmed = Condition(
+        programmed_condition = Condition(
             "Programmed", False, "AddressNotUsable", UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name)
         )
-    elif not accepted.is_true:
-        programmed = Condition("Programmed", False, "Invalid", accepted.message)
+    elif not accepted_condition.is_true:
+        programmed_condition = Condition("Programmed", False, "Invalid", accepted_condition.message)
     elif not frontend.addresses:
-        programmed = Condition("Programmed", False, "AddressNotAssigned", f"Service {frontend.name} has no address yet")
+        programmed_condition = Condition(
+            "Programmed", False, "AddressNotAssigned", f"Service {frontend.name} has no address yet"
+        )
     current_status = gateway.get("status") or {}
     previous_conditions = {
         listener["name"]: listener.get("conditions") or () for listener in current_status.get("listeners") or ()
@@ -389,7 +406,7 @@ def build_gateway_status(
     status = {
         "addresses": [{"type": kind, "value": value} for kind, value in frontend.addresses[:MAX_STATUS_ADDRESSES]],
         "conditions": serialize_conditions(
-            [accepted, programmed], gateway, current_status.get("conditions") or (), now
+            [accepted_condition, programmed_condition], gateway, current_status.get("conditions") or (), now
         ),
         "listeners": listeners,
     }

@@ -16,10 +16,10 @@ from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.gateways import GatewayListener
 from meshq.gateway.kube.objects import (
-    ACCEPTED,
+    ACCEPTED_CONDITION,
     CONTROLLER_NAME,
     GATEWAY_API_GROUP,
-    RESOLVED,
+    RESOLVED_REFS_CONDITION,
     Condition,
     Kind,
     KubeObject,
@@ -37,7 +37,7 @@ from meshq.gateway.kube.objects import (
 from meshq.gateway.matching import MatchConditions, RegexMatch, normalize_path
 
 REGEX_MATCH_TYPE = "RegularExpression"
-UNRESOLVED_BACKEND = "nowhere"
+UNRESOLVED_BACKEND_PLACEHOLDER = "nowhere"
 """A placeholder for an unresolved backend while the rest of its rule is validated."""
 _REFERENCE_KEYS = ("group", "kind", "namespace", "name", "port")
 _DURATION_PART = re.compile(r"([0-9]+)(h|ms|m|s)")
@@ -50,7 +50,7 @@ class ParsedRules:
 
     rules: list[Rule] = field(default_factory=list)
     """One rule for each rule of the HTTPRoute. An invalid rule becomes a `RejectingRule`."""
-    valid_count: int = 0
+    valid_rule_count: int = 0
     """The number of valid rules."""
     errors: list[str] = field(default_factory=list)
     """Error messages for the invalid rules."""
@@ -61,26 +61,29 @@ class ParsedRules:
 
 
 def parse_rules(
-    rule_specs: Sequence[KubeObject], namespace: str, backends: BackendResolver, route_errors: Sequence[str] = ()
+    rule_specs: Sequence[KubeObject],
+    namespace: str,
+    backend_resolver: BackendResolver,
+    route_errors: Sequence[str] = (),
 ) -> ParsedRules:
     """Translate the rules of an HTTPRoute.
 
     Args:
         rule_specs: The route's `spec.rules`.
         namespace: The route's namespace.
-        backends: Resolves the backend references.
+        backend_resolver: Resolves the backend references.
         route_errors: Errors in the route as a whole. If there are any, every rule is invalid.
     """
-    parsed = ParsedRules(errors=list(route_errors))
+    parsed_rules = ParsedRules(errors=list(route_errors))
 
     def resolve(ref: KubeObject) -> str | None:
-        address, problem = backends.resolve(ref, namespace)
+        address, problem = backend_resolver.resolve(ref, namespace)
         if problem is not None:
-            parsed.unresolved_refs.append(problem)
+            parsed_rules.unresolved_refs.append(problem)
         if address is not None:
-            service_errors, warnings = backends.review_service(ref, namespace)
+            service_errors, warnings = backend_resolver.review_service(ref, namespace)
             errors.extend(service_errors)
-            parsed.warnings += warnings
+            parsed_rules.warnings += warnings
         return address
 
     for index, rule_spec in enumerate(rule_specs):
@@ -92,13 +95,13 @@ def parse_rules(
             errors += [f"{problem.location}: {problem.message}" for problem in validation_errors]
         except (AttributeError, KeyError, TypeError) as error:  # another Gateway API release may allow other forms
             errors.append(f"rules[{index}] cannot be parsed: {error!r}")
-        parsed.errors += errors
+        parsed_rules.errors += errors
         if rule is None or errors or route_errors:
-            parsed.rules.append(build_rejecting_rule(rule_spec.get("matches") or [{}]))
+            parsed_rules.rules.append(build_rejecting_rule(rule_spec.get("matches") or [{}]))
         else:
-            parsed.rules.append(rule)
-            parsed.valid_count += 1
-    return parsed
+            parsed_rules.rules.append(rule)
+            parsed_rules.valid_rule_count += 1
+    return parsed_rules
 
 
 def build_rejecting_rule(matches: Sequence[KubeObject]) -> RejectingRule:
@@ -123,14 +126,16 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
     headers, queries = tuple(exact_values("headers", "header")), tuple(exact_values("queryParams", "query"))
     path = match.get("path") or {}
     kind, value = path.get("type", "PathPrefix"), path.get("value", "/")
-    normalized = normalize_path(value.encode()) if kind in ("Exact", "PathPrefix") and value.startswith("/") else None
-    if normalized is None:
+    normalized_path = (
+        normalize_path(value.encode()) if kind in ("Exact", "PathPrefix") and value.startswith("/") else None
+    )
+    if normalized_path is None:
         # Patterns are matched against normalised paths, in which `%20`, `;` and `//` do not occur.
-        is_usable = kind == REGEX_MATCH_TYPE and not re.search("[%;]|//", value)
-        patterns.append(RegexMatch("path", b"", value if is_usable else ""))
-    exact = kind == "Exact"
-    prefix = (normalized or b"") if exact else (normalized or b"").rstrip(b"/")
-    return MatchConditions(prefix, exact, (match.get("method") or "").encode(), headers, queries, tuple(patterns))
+        is_usable_regex = kind == REGEX_MATCH_TYPE and not re.search("[%;]|//", value)
+        patterns.append(RegexMatch("path", b"", value if is_usable_regex else ""))
+    is_exact = kind == "Exact"
+    prefix = (normalized_path or b"") if is_exact else (normalized_path or b"").rstrip(b"/")
+    return MatchConditions(prefix, is_exact, (match.get("method") or "").encode(), headers, queries, tuple(patterns))
 
 
 def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | None]) -> Rule:
@@ -140,7 +145,7 @@ def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | Non
     data = {key: value for key, value in rule_spec.items() if is_set(value)}
     data["backendRefs"] = [
         {key: value for key, value in ref.items() if key not in _REFERENCE_KEYS and is_set(value)}
-        | {"name": address or UNRESOLVED_BACKEND}
+        | {"name": address or UNRESOLVED_BACKEND_PLACEHOLDER}
         for address, ref in zip(addresses, refs, strict=True)
     ]
     data["filters"] = list(_resolve_filters(rule_spec.get("filters") or (), resolve))
@@ -177,7 +182,7 @@ def translate_route(
     route_object: KubeObject,
     gateways: dict[NamespacedName, Sequence[GatewayListener]],
     objects: ObjectSnapshot,
-    backends: BackendResolver,
+    backend_resolver: BackendResolver,
     now: str,
 ) -> tuple[HttpRoute | None, StatusUpdate]:
     """Translate an HTTPRoute, and add it to `attached_routes` of each listener that accepts it.
@@ -186,7 +191,7 @@ def translate_route(
         route_object: The HTTPRoute.
         gateways: The listeners of each Gateway that this controller manages.
         objects: The cluster's objects.
-        backends: Resolves the backend references.
+        backend_resolver: Resolves the backend references.
         now: RFC 3339 timestamp for conditions that change.
 
     Returns:
@@ -194,40 +199,47 @@ def translate_route(
     """
     namespace, name = get_namespaced_name(route_object)
     hostnames = tuple(route_object["spec"].get("hostnames") or ())
-    review = review_annotations(get_annotations(route_object), backends.ignored_annotations)
-    errors = [*review.errors, *check_unknown_fields(route_object["spec"], "parentRefs hostnames rules", "spec")]
-    parsed = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backends, errors)
-    parsed.warnings += review.warnings
+    annotation_review = review_annotations(get_annotations(route_object), backend_resolver.ignored_annotations)
+    errors = [
+        *annotation_review.errors,
+        *check_unknown_fields(route_object["spec"], "parentRefs hostnames rules", "spec"),
+    ]
+    parsed_rules = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backend_resolver, errors)
+    parsed_rules.warnings += annotation_review.warnings
     current_parents = (route_object.get("status") or {}).get("parents") or ()
     parents = [entry for entry in current_parents if entry["controllerName"] != CONTROLLER_NAME]
-    attached, listeners = list[GatewayListener](), list[str]()
+    attached_listeners, listener_names = list[GatewayListener](), list[str]()
     for ref in route_object["spec"].get("parentRefs") or ():
-        gateway = ref.get("namespace") or namespace, ref["name"]
+        gateway_name = ref.get("namespace") or namespace, ref["name"]
         if (ref.get("group", GATEWAY_API_GROUP), ref.get("kind", "Gateway")) != (GATEWAY_API_GROUP, "Gateway"):
             continue
-        if gateway not in gateways:
+        if gateway_name not in gateways:
             continue
-        matched, accepted = _select_listeners(ref, gateways[gateway], hostnames, namespace, objects)
-        if matched and not parsed.valid_count:
-            accepted = rejected_condition("UnsupportedValue", "; ".join(parsed.errors))
-        if accepted.is_true:
-            attached += matched
-        listeners += [entry.config.name for entry in matched if entry.config is not None]
-        own_parents = (
+        matched_listeners, accepted_condition = _select_listeners(
+            ref, gateways[gateway_name], hostnames, namespace, objects
+        )
+        if matched_listeners and not parsed_rules.valid_rule_count:
+            accepted_condition = rejected_condition("UnsupportedValue", "; ".join(parsed_rules.errors))
+        if accepted_condition.is_true:
+            attached_listeners += matched_listeners
+        listener_names += [entry.config.name for entry in matched_listeners if entry.config is not None]
+        own_parent_statuses = (
             entry
             for entry in current_parents
             if entry["parentRef"] == ref and entry["controllerName"] == CONTROLLER_NAME
         )
-        previous_conditions = next((entry.get("conditions") or () for entry in own_parents), ())
+        previous_conditions = next((entry.get("conditions") or () for entry in own_parent_statuses), ())
         conditions = serialize_conditions(
-            _build_route_conditions(accepted, parsed), route_object, previous_conditions, now
+            _build_route_conditions(accepted_condition, parsed_rules), route_object, previous_conditions, now
         )
         parents.append({"parentRef": ref, "controllerName": CONTROLLER_NAME, "conditions": conditions})
     route = None
-    if listeners:
+    if listener_names:
         route_name = f"{namespace}/{name}"
-        route = HttpRoute(name=route_name, hostnames=hostnames, listeners=tuple(listeners), rules=tuple(parsed.rules))
-    for gateway_listener in attached:  # done last, so that a route that fails to translate is not counted
+        route = HttpRoute(
+            name=route_name, hostnames=hostnames, listeners=tuple(listener_names), rules=tuple(parsed_rules.rules)
+        )
+    for gateway_listener in attached_listeners:  # done last, so that a route that fails to translate is not counted
         gateway_listener.attached_routes.add((namespace, name))
     return route, StatusUpdate(
         Kind.HTTP_ROUTE, route_object, {"parents": _preserve_parent_order(parents, current_parents)}
@@ -250,15 +262,17 @@ def _preserve_parent_order(
     return sorted(parents, key=get_position)
 
 
-def _build_route_conditions(accepted: Condition, parsed: ParsedRules) -> Iterator[Condition]:
-    yield accepted._replace(message="; ".join(filter(None, dict.fromkeys([accepted.message, *parsed.warnings]))))
-    if parsed.unresolved_refs:
-        message = "; ".join(dict.fromkeys(condition.message for condition in parsed.unresolved_refs))
-        yield unresolved_condition(parsed.unresolved_refs[0].reason, message)
+def _build_route_conditions(accepted_condition: Condition, parsed_rules: ParsedRules) -> Iterator[Condition]:
+    yield accepted_condition._replace(
+        message="; ".join(filter(None, dict.fromkeys([accepted_condition.message, *parsed_rules.warnings])))
+    )
+    if parsed_rules.unresolved_refs:
+        message = "; ".join(dict.fromkeys(condition.message for condition in parsed_rules.unresolved_refs))
+        yield unresolved_condition(parsed_rules.unresolved_refs[0].reason, message)
     else:
-        yield RESOLVED
-    if accepted.is_true and parsed.errors:
-        message = f"Dropped Rule {'; '.join(parsed.errors)}. Requests that match a dropped rule get 500"
+        yield RESOLVED_REFS_CONDITION
+    if accepted_condition.is_true and parsed_rules.errors:
+        message = f"Dropped Rule {'; '.join(parsed_rules.errors)}. Requests that match a dropped rule get 500"
         yield Condition("PartiallyInvalid", True, "UnsupportedValue", message)
 
 
@@ -270,31 +284,31 @@ def _select_listeners(
     objects: ObjectSnapshot,
 ) -> tuple[Sequence[GatewayListener], Condition]:
     """Return the listeners that a route may attach to through parentRef `ref`, and its `Accepted` condition."""
-    referenced = [
+    referenced_listeners = [
         listener
         for listener in listeners
         if ref.get("sectionName") in (None, listener.spec["name"]) and ref.get("port") in (None, listener.spec["port"])
     ]
-    if not referenced:
+    if not referenced_listeners:
         return [], rejected_condition("NoMatchingParent", "the Gateway has no such listener")
-    allowed = [
+    allowed_listeners = [
         listener
-        for listener in referenced
+        for listener in referenced_listeners
         if listener.allows_routes_from(namespace, objects.get_namespace_labels(namespace))
     ]
-    if not allowed:
+    if not allowed_listeners:
         message = f"the listener's allowedRoutes excludes HTTPRoutes from namespace {namespace}"
         return [], rejected_condition("NotAllowedByListeners", message)
-    matched = [
+    matched_listeners = [
         listener
-        for listener in allowed
+        for listener in allowed_listeners
         if not hostnames
         or any(_hostnames_overlap(listener.spec.get("hostname") or "", hostname) for hostname in hostnames)
     ]
-    if not matched:
+    if not matched_listeners:
         message = "no hostname matches both the route and the listener"
         return [], rejected_condition("NoMatchingListenerHostname", message)
-    return matched, ACCEPTED
+    return matched_listeners, ACCEPTED_CONDITION
 
 
 def _hostnames_overlap(first: str, second: str) -> bool:

@@ -5,10 +5,15 @@ from collections.abc import Iterator, Sequence
 
 from meshq.gateway.config.model import Certificate, Listener
 from meshq.gateway.config.routes import Filter, HttpRoute, RejectingRule, Rule
-from meshq.gateway.kube.annotations import AnnotationReview, describe_unsupported, review_annotations
+from meshq.gateway.kube.annotations import AnnotationReview, describe_unsupported_annotation, review_annotations
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.frontend import FrontendService, PortOwners
-from meshq.gateway.kube.gateways import NO_PARAMETERS_MESSAGE, CertificateStore, build_listener, load_secret_certificate
+from meshq.gateway.kube.gateways import (
+    NO_PARAMETERS_MESSAGE,
+    CertificateWriter,
+    build_listener,
+    load_secret_certificate,
+)
 from meshq.gateway.kube.httproutes import REGEX_MATCH_TYPE, build_rejecting_rule, parse_rules
 from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
@@ -31,16 +36,16 @@ CLASS_ANNOTATION = "kubernetes.io/ingress.class"
 _HOST_WIDE_ANNOTATION = re.compile(r"auth-tls|client-ca|mtls|mutual|tls\.options|passthrough|server-snippet|mergeable")
 """Annotations that other ingress controllers apply to all Ingresses with the same hostname."""
 _PATTERN_SYNTAX = re.compile(r"[*?+|^$\\()\[\]{}]")
-_HTTPS_REDIRECT = Filter.model_validate({"requestRedirect": {"scheme": "https", "statusCode": 308}})
+_HTTPS_REDIRECT_FILTER = Filter.model_validate({"requestRedirect": {"scheme": "https", "statusCode": 308}})
 
 
 def list_managed_ingresses(objects: ObjectSnapshot) -> Sequence[KubeObject]:
     classes = objects.list_objects(Kind.INGRESS_CLASS)
-    names = {
+    class_names = {
         INGRESS_CLASS_NAME,
         *(get_namespaced_name(obj)[1] for obj in classes if obj["spec"].get("controller") == CONTROLLER_NAME),
     }
-    return [obj for obj in objects.list_objects(Kind.INGRESS) if _get_class_name(obj) in names]
+    return [obj for obj in objects.list_objects(Kind.INGRESS) if _get_class_name(obj) in class_names]
 
 
 def _get_class_name(ingress: KubeObject) -> str:
@@ -57,15 +62,15 @@ class IngressTranslator:
         self,
         objects: ObjectSnapshot,
         frontend: FrontendService,
-        ports: PortOwners,
-        store_certificate: CertificateStore,
-        backends: BackendResolver,
+        port_owners: PortOwners,
+        store_certificate: CertificateWriter,
+        backend_resolver: BackendResolver,
     ) -> None:
         self._objects = objects
         self._frontend = frontend
-        self._ports = ports
+        self._port_owners = port_owners
         self._store_certificate = store_certificate
-        self._backends = backends
+        self._backend_resolver = backend_resolver
         self.listeners: dict[str, Listener] = {}
         """Listeners by name. Ingresses with the same host share a listener."""
         self.routes: list[HttpRoute] = []
@@ -77,32 +82,37 @@ class IngressTranslator:
             host: f"requests for host {host or '*'} are rejected, because annotation {key} of Ingress "
             f"{'/'.join(get_namespaced_name(ingress))} applies to the whole host"
             for ingress in list_managed_ingresses(objects)
-            for key in self._review_annotations(ingress).unsupported
+            for key in self._review_annotations(ingress).unsupported_keys
             if _HOST_WIDE_ANNOTATION.search(key)
             for host in _group_paths_by_host(ingress["spec"])
         }
 
     def add(self, ingress: KubeObject) -> None:
         """Translate one Ingress. Add Ingresses oldest first, because the first one wins a conflict."""
-        spec, review = ingress["spec"], self._review_annotations(ingress)
-        errors = [*map(describe_unsupported, review.unsupported), *self._check_ingress_class(ingress)]
+        spec, annotation_review = ingress["spec"], self._review_annotations(ingress)
+        errors = [
+            *map(describe_unsupported_annotation, annotation_review.unsupported_keys),
+            *self._check_ingress_class(ingress),
+        ]
         errors += check_unknown_fields(spec, "ingressClassName defaultBackend tls rules", "spec")
-        warnings = [*errors, *review.warnings, *_check_unused_tls_hosts(spec)]
+        warnings = [*errors, *annotation_review.warnings, *_check_unused_tls_hosts(spec)]
         for host, paths in _group_paths_by_host(spec).items():
             tls = _find_tls_entry(spec, host)
             host_errors = [self._host_errors[host]] if host in self._host_errors else []
             if tls is None:
                 host_errors += [
                     f"annotation {key} requires HTTPS, so requests are rejected: add host {host or '*'} to tls"
-                    for key in review.https_only
+                    for key in annotation_review.https_only_keys
                 ]
             warnings += host_errors
             self._add_listener(HTTP_PORT, host, None, warnings)
             is_secure = tls is not None and self._add_tls_listener(ingress, host, tls, warnings)
-            default = [{"path": "/", "backend": spec["defaultBackend"]}] if spec.get("defaultBackend") else []
-            for routes, group in ((self.routes, paths), (self.default_routes, default)):
-                rules = [self._translate_path(ingress, path, bool(errors or host_errors), warnings) for path in group]
-                routes += _build_routes(ingress, host, rules, is_secure, bool(review.https_only))
+            default_paths = [{"path": "/", "backend": spec["defaultBackend"]}] if spec.get("defaultBackend") else []
+            for routes, path_group in ((self.routes, paths), (self.default_routes, default_paths)):
+                rules = [
+                    self._translate_path(ingress, path, bool(errors or host_errors), warnings) for path in path_group
+                ]
+                routes += _build_routes(ingress, host, rules, is_secure, bool(annotation_review.https_only_keys))
         addresses = [{"ip" if kind == "IPAddress" else "hostname": value} for kind, value in self._frontend.addresses]
         status = {"loadBalancer": {"ingress": addresses} if addresses else None}
         self.statuses.append(StatusUpdate(Kind.INGRESS, ingress, status))
@@ -112,7 +122,7 @@ class IngressTranslator:
         annotations = dict(get_annotations(ingress))
         if annotations.get(CLASS_ANNOTATION) == _get_class_name(ingress):
             del annotations[CLASS_ANNOTATION]
-        return review_annotations(annotations, self._backends.ignored_annotations)
+        return review_annotations(annotations, self._backend_resolver.ignored_annotations)
 
     def _check_ingress_class(self, ingress: KubeObject) -> Iterator[str]:
         name = _get_class_name(ingress)
@@ -121,27 +131,27 @@ class IngressTranslator:
             yield "requests are rejected: " + NO_PARAMETERS_MESSAGE.format(f"the parameters of IngressClass {name}")
 
     def _translate_path(self, ingress: KubeObject, path: KubeObject, is_rejected: bool, warnings: list[str]) -> Rule:
-        text, rule = path.get("path") or "/", _to_http_route_rule(path)
+        path_text, rule = path.get("path") or "/", _to_http_route_rule(path)
         # Unsupported annotations can turn a path of any type into a regular expression.
         is_literal = path.get("pathType") in ("Exact", "Prefix")
-        if _PATTERN_SYNTAX.search(text) and (is_rejected or not is_literal or "*" in text):
+        if _PATTERN_SYNTAX.search(path_text) and (is_rejected or not is_literal or "*" in path_text):
             warnings.append(
-                f"path {text} is a pattern, which is not supported, so its requests are rejected: "
+                f"path {path_text} is a pattern, which is not supported, so its requests are rejected: "
                 "use a plain path with pathType Prefix or Exact"
             )
             # Other controllers interpret the path as a regular expression or as a glob, so reject both readings.
-            glob = re.escape(text).replace(r"\*", ".*").replace(r"\?", ".")
-            return build_rejecting_rule([_build_regex_match(text), _build_regex_match(f"^{glob}")])
+            glob = re.escape(path_text).replace(r"\*", ".*").replace(r"\?", ".")
+            return build_rejecting_rule([_build_regex_match(path_text), _build_regex_match(f"^{glob}")])
         if not is_rejected:
-            parsed = parse_rules([rule], get_namespaced_name(ingress)[0], self._backends)
-            warnings += [f"requests for path {text} are rejected: {item}" for item in parsed.errors]
-            warnings += [*(item.message for item in parsed.unresolved_refs), *parsed.warnings]
-            if parsed.valid_count:
-                return parsed.rules[0]
+            parsed_rules = parse_rules([rule], get_namespaced_name(ingress)[0], self._backend_resolver)
+            warnings += [f"requests for path {path_text} are rejected: {item}" for item in parsed_rules.errors]
+            warnings += [*(item.message for item in parsed_rules.unresolved_refs), *parsed_rules.warnings]
+            if parsed_rules.valid_rule_count:
+                return parsed_rules.rules[0]
         has_regex = any(key.endswith(("/use-regex", "/rewrite-target")) for key in get_annotations(ingress))
-        if (has_regex or not is_literal) and not text.endswith("/"):
+        if (has_regex or not is_literal) and not path_text.endswith("/"):
             # Most controllers treat this as a string prefix: `/admin` also covers `/admin.php`.
-            return build_rejecting_rule([*rule["matches"], _build_regex_match(f"^{re.escape(text)}[^/]")])
+            return build_rejecting_rule([*rule["matches"], _build_regex_match(f"^{re.escape(path_text)}[^/]")])
         return build_rejecting_rule(rule["matches"])
 
     def _add_tls_listener(self, ingress: KubeObject, host: str, tls: KubeObject, warnings: list[str]) -> bool:
@@ -156,7 +166,7 @@ class IngressTranslator:
             return True
         warnings.append(error)
         if HTTPS_PORT in self._frontend.ports:
-            self._ports.reserve(self._frontend.ports[HTTPS_PORT], host, INGRESS_OWNER)
+            self._port_owners.reserve(self._frontend.ports[HTTPS_PORT], host, INGRESS_OWNER)
         return False
 
     def _add_listener(self, port: int, host: str, certificate: Certificate | None, warnings: list[str]) -> None:
@@ -172,7 +182,9 @@ class IngressTranslator:
                 warnings.append(f"the certificate for host {host or '*'} is ignored: an older Ingress provides another")
         elif port not in self._frontend.ports:
             warnings.append(f"the gateway's Service {self._frontend.name} has no port {port}")
-        elif conflict := self._ports.claim(self._frontend.ports[port], host, certificate is not None, INGRESS_OWNER):
+        elif conflict := self._port_owners.claim(
+            self._frontend.ports[port], host, certificate is not None, INGRESS_OWNER
+        ):
             warnings.append(f"port {port}: {conflict.message}")
         else:
             self.listeners[name] = build_listener(name, self._frontend.ports[port], host, certificate)
@@ -187,20 +199,20 @@ def _build_routes(
 ) -> Iterator[HttpRoute]:
     """Yield the routes for one host's rules. They may refer to listeners that do not exist."""
     http_listener, https_listener = _listener_name(HTTP_PORT, host), _listener_name(HTTPS_PORT, host)
-    rejecting = [rule for rule in rules if isinstance(rule, RejectingRule)]
-    served = [rule for rule in rules if not isinstance(rule, RejectingRule)]
-    redirects = [Rule(matches=rule.matches, filters=(_HTTPS_REDIRECT,)) for rule in served]
+    rejecting_rules = [rule for rule in rules if isinstance(rule, RejectingRule)]
+    served_rules = [rule for rule in rules if not isinstance(rule, RejectingRule)]
+    redirect_rules = [Rule(matches=rule.matches, filters=(_HTTPS_REDIRECT_FILTER,)) for rule in served_rules]
     # Even if this Ingress does not serve the host over HTTPS, another one may, possibly through a wildcard.
     wildcards = [f"*{host[dot.start() :]}" for dot in re.finditer(r"\.", host)]
     wildcard_listeners = [_listener_name(HTTPS_PORT, hostname) for hostname in (*wildcards, "")]
-    for group, listeners in (
-        (rejecting, (http_listener, https_listener, *wildcard_listeners)),
-        (redirects if https_only else served, (http_listener,)),
-        (served if is_secure else (), (https_listener,)),
+    for rule_group, listeners in (
+        (rejecting_rules, (http_listener, https_listener, *wildcard_listeners)),
+        (redirect_rules if https_only else served_rules, (http_listener,)),
+        (served_rules if is_secure else (), (https_listener,)),
     ):
-        if group:
+        if rule_group:
             name = "/".join(get_namespaced_name(ingress))
-            yield HttpRoute(name=name, hostnames=(host,) if host else (), listeners=listeners, rules=tuple(group))
+            yield HttpRoute(name=name, hostnames=(host,) if host else (), listeners=listeners, rules=tuple(rule_group))
 
 
 def _group_paths_by_host(spec: KubeObject) -> dict[str, list[KubeObject]]:
@@ -235,8 +247,8 @@ def _find_tls_entry(spec: KubeObject, host: str) -> KubeObject | None:
 
 
 def _check_unused_tls_hosts(spec: KubeObject) -> Iterator[str]:
-    used = {name for host in _group_paths_by_host(spec) for name in (host, f"*.{host.partition('.')[2]}")}
+    used_hosts = {name for host in _group_paths_by_host(spec) for name in (host, f"*.{host.partition('.')[2]}")}
     for entry in spec.get("tls") or ():
         for host in entry.get("hosts") or ():
-            if host not in used:
+            if host not in used_hosts:
                 yield f"tls host {host} is ignored: add a rule for this host"

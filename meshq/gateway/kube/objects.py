@@ -15,7 +15,7 @@ INGRESS_CLASS_NAME = "meshq"
 GATEWAY_API_GROUP = "gateway.networking.k8s.io"
 GATEWAY_CLASS_CRD = f"gatewayclasses.{GATEWAY_API_GROUP}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
-MAX_MESSAGE_CHARS = 32_768
+MAX_CONDITION_MESSAGE_CHARS = 32_768
 """The Kubernetes API's limit on the length of a status condition's message."""
 
 
@@ -59,8 +59,8 @@ def check_unknown_fields(spec: KubeObject, known_fields: str, prefix: str) -> li
         known_fields: The supported field names, separated by spaces.
         prefix: The path of `spec`, for the messages.
     """
-    names = [name for name, value in spec.items() if name not in known_fields.split() and is_set(value)]
-    return [f"{prefix}.{name} is not supported and may restrict access: remove it" for name in names]
+    unknown_names = [name for name, value in spec.items() if name not in known_fields.split() and is_set(value)]
+    return [f"{prefix}.{name} is not supported and may restrict access: remove it" for name in unknown_names]
 
 
 def is_set(value: object) -> bool:
@@ -81,13 +81,13 @@ class ObjectSnapshot:
 
     def __init__(self, objects_by_kind: Mapping[Kind, Mapping[NamespacedName, KubeObject]]) -> None:
         self._objects_by_kind = objects_by_kind
-        self._looked_up: set[tuple[Kind, NamespacedName]] = set()
+        self._accessed_objects: set[tuple[Kind, NamespacedName]] = set()
 
     def has_kind(self, kind: Kind) -> bool:
         return kind in self._objects_by_kind
 
     def get(self, kind: Kind, namespace: str, name: str) -> KubeObject | None:
-        self._looked_up.add((kind, (namespace, name)))
+        self._accessed_objects.add((kind, (namespace, name)))
         return self._objects_by_kind.get(kind, {}).get((namespace, name))
 
     def is_dependency(self, kind: Kind, name: NamespacedName) -> bool:
@@ -95,7 +95,7 @@ class ObjectSnapshot:
 
         A cluster has many Services, Secrets and Namespaces, so they count only if they were looked up with `get`.
         """
-        return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._looked_up
+        return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._accessed_objects
 
     def list_objects(self, kind: Kind) -> Sequence[KubeObject]:
         """Return the objects of a kind, oldest first, because the older object wins a conflict."""
@@ -164,8 +164,8 @@ class Condition(NamedTuple):
     message: str = ""
 
 
-ACCEPTED = Condition("Accepted", True, "Accepted")
-RESOLVED = Condition("ResolvedRefs", True, "ResolvedRefs")
+ACCEPTED_CONDITION = Condition("Accepted", True, "Accepted")
+RESOLVED_REFS_CONDITION = Condition("ResolvedRefs", True, "ResolvedRefs")
 
 
 def rejected_condition(reason: str, message: str) -> Condition:
@@ -181,7 +181,7 @@ MANAGED_CONDITION_TYPES = frozenset({"Accepted", "Conflicted", "PartiallyInvalid
 
 
 def serialize_conditions(
-    conditions: Iterable[Condition], obj: KubeObject, previous: Sequence[KubeObject], now: str
+    conditions: Iterable[Condition], obj: KubeObject, previous_conditions: Sequence[KubeObject], now: str
 ) -> list[KubeObject]:
     """Build the `conditions` list of an object's status.
 
@@ -191,25 +191,28 @@ def serialize_conditions(
     Args:
         conditions: The conditions that this controller sets.
         obj: The object, which provides `observedGeneration`.
-        previous: The conditions that are currently in the status.
+        previous_conditions: The conditions that are currently in the status.
         now: RFC 3339 timestamp for conditions that change.
     """
     transition_times = {
-        (condition["type"], condition["status"]): condition["lastTransitionTime"] for condition in previous
+        (condition["type"], condition["status"]): condition["lastTransitionTime"] for condition in previous_conditions
     }
     generation = obj["metadata"].get("generation", 0)
-    managed = [
+    managed_conditions = [
         {
             "type": condition.type,
             "status": str(condition.is_true),
             "reason": condition.reason,
-            "message": condition.message[:MAX_MESSAGE_CHARS],
+            "message": condition.message[:MAX_CONDITION_MESSAGE_CHARS],
             "observedGeneration": generation,
             "lastTransitionTime": transition_times.get((condition.type, str(condition.is_true)), now),
         }
         for condition in conditions
     ]
-    return [*managed, *(condition for condition in previous if condition["type"] not in MANAGED_CONDITION_TYPES)]
+    return [
+        *managed_conditions,
+        *(condition for condition in previous_conditions if condition["type"] not in MANAGED_CONDITION_TYPES),
+    ]
 
 
 class StatusUpdate(NamedTuple):
@@ -221,8 +224,10 @@ class StatusUpdate(NamedTuple):
 
     @property
     def has_changes(self) -> bool:
-        current = self.obj.get("status") or {}
-        return any(current.get(key) != value for key, value in self.status.items() if value or current.get(key))
+        current_status = self.obj.get("status") or {}
+        return any(
+            current_status.get(key) != value for key, value in self.status.items() if value or current_status.get(key)
+        )
 
 
 class IngressWarning(NamedTuple):

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
 from meshq.gateway.kube.frontend import FrontendService, build_frontend
-from meshq.gateway.kube.gateways import has_parameters
+from meshq.gateway.kube.gateways import has_parameters_ref
 from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
     Kind,
@@ -53,24 +53,27 @@ class ServiceProvisioner:
     def __init__(self, objects: ObjectSnapshot, template_name: str, port_errors: Mapping[int, str]) -> None:
         self._objects = objects
         self._template_name = template_name
-        self._namespace, self._prefix = template_name.split("/")
-        self._template = objects.get(Kind.SERVICE, self._namespace, self._prefix)
+        self._namespace, self._name_prefix = template_name.split("/")
+        self._template_service = objects.get(Kind.SERVICE, self._namespace, self._name_prefix)
         self._port_errors = port_errors
-        same_namespace = (
+        namespace_services = (
             service
             for service in objects.list_objects(Kind.SERVICE)
             if get_namespaced_name(service)[0] == self._namespace
         )
-        self._existing = [service for service in same_namespace if OWNER_ANNOTATION in get_annotations(service)]
+        self._existing_services = [
+            service for service in namespace_services if OWNER_ANNOTATION in get_annotations(service)
+        ]
         self._service_names = {
-            get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1] for service in self._existing
+            get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1]
+            for service in self._existing_services
         }
         """Maps each Gateway to the name of its existing Service, which is kept even if the template Service is renamed.
         """
-        self._assigned_ports = set(build_frontend(template_name, self._template, {}).ports.values())
+        self._assigned_ports = set(build_frontend(template_name, self._template_service, {}).ports.values())
         """The pod ports assigned so far."""
         self._reserved_ports = self._assigned_ports.union(
-            *(_get_target_ports(service).values() for service in self._existing)
+            *(_get_target_ports(service).values() for service in self._existing_services)
         )
         """The pod ports that are not free: those assigned so far, and those that existing Services use."""
         self.services_to_apply: list[KubeObject] = []
@@ -81,37 +84,43 @@ class ServiceProvisioner:
 
         Call this for the oldest Gateway first, so that it keeps its pod ports in a conflict.
         """
-        listeners = () if has_parameters(gateway) else gateway["spec"]["listeners"]
+        listeners = () if has_parameters_ref(gateway) else gateway["spec"]["listeners"]
         ports = {listener["port"] for listener in listeners if listener["protocol"] in ("HTTP", "HTTPS")}
         name = self._service_names.get("/".join(get_namespaced_name(gateway))) or _service_name(
-            self._prefix, get_namespaced_name(gateway)
+            self._name_prefix, get_namespaced_name(gateway)
         )
-        existing = self._objects.get(Kind.SERVICE, self._namespace, name)
-        if self._template is None or not ports:
-            return build_frontend(self._template_name, existing, self._port_errors)
-        existing = existing or {"metadata": {}, "spec": {}}
-        desired = self._build_service(
-            gateway, name, self._assign_pod_ports(ports, _get_target_ports(existing)), self._template["spec"]
+        existing_service = self._objects.get(Kind.SERVICE, self._namespace, name)
+        if self._template_service is None or not ports:
+            return build_frontend(self._template_name, existing_service, self._port_errors)
+        existing_service = existing_service or {"metadata": {}, "spec": {}}
+        desired_service = self._build_service(
+            gateway,
+            name,
+            self._assign_pod_ports(ports, _get_target_ports(existing_service)),
+            self._template_service["spec"],
         )
-        if get_annotations(existing).get(DIGEST_ANNOTATION) != get_annotations(desired)[DIGEST_ANNOTATION]:
-            self.services_to_apply.append(desired)
-        merged = {**existing, "spec": {**existing["spec"], **desired["spec"]}}
-        return build_frontend(f"{self._namespace}/{name}", merged, self._port_errors)
+        if (
+            get_annotations(existing_service).get(DIGEST_ANNOTATION)
+            != get_annotations(desired_service)[DIGEST_ANNOTATION]
+        ):
+            self.services_to_apply.append(desired_service)
+        merged_service = {**existing_service, "spec": {**existing_service["spec"], **desired_service["spec"]}}
+        return build_frontend(f"{self._namespace}/{name}", merged_service, self._port_errors)
 
-    def _assign_pod_ports(self, ports: set[int], previous: Mapping[int, int]) -> Mapping[int, int]:
-        """Map each Gateway port to a free pod port, keeping `previous` assignments. Omit ports if none is left."""
-        assigned = {}
+    def _assign_pod_ports(self, ports: set[int], previous_assignments: Mapping[int, int]) -> Mapping[int, int]:
+        """Map each Gateway port to a free pod port, keeping `previous_assignments` assignments. Omit ports if none is left."""
+        assignments = {}
         for port in sorted(ports):
-            target = previous.get(port)
-            if target is None or target in self._assigned_ports:
-                target = next(
+            target_port = previous_assignments.get(port)
+            if target_port is None or target_port in self._assigned_ports:
+                target_port = next(
                     (candidate for candidate in POD_PORT_RANGE if candidate not in self._reserved_ports), None
                 )
-            if target is not None:
-                self._assigned_ports.add(target)
-                self._reserved_ports.add(target)
-                assigned[port] = target
-        return assigned
+            if target_port is not None:
+                self._assigned_ports.add(target_port)
+                self._reserved_ports.add(target_port)
+                assignments[port] = target_port
+        return assignments
 
     def _build_service(
         self, gateway: KubeObject, name: str, ports: Mapping[int, int], template_spec: KubeObject
@@ -125,8 +134,8 @@ class ServiceProvisioner:
         }
         annotations = {**(infrastructure.get("annotations") or {}), OWNER_ANNOTATION: f"{namespace}/{gateway_name}"}
         service_ports = [
-            {"name": f"port-{port}", "port": port, "targetPort": target, "protocol": "TCP"}
-            for port, target in ports.items()
+            {"name": f"port-{port}", "port": port, "targetPort": target_port, "protocol": "TCP"}
+            for port, target_port in ports.items()
         ]
         service = {
             "apiVersion": "v1",
@@ -148,7 +157,7 @@ class ServiceProvisioner:
         """
         if not self._objects.has_kind(Kind.GATEWAY):
             return []
-        return [get_namespaced_name(service) for service in self._existing if not self._is_needed(service)]
+        return [get_namespaced_name(service) for service in self._existing_services if not self._is_needed(service)]
 
     def _is_needed(self, service: KubeObject) -> bool:
         namespace, _, name = get_annotations(service)[OWNER_ANNOTATION].partition("/")
@@ -166,5 +175,5 @@ def _get_target_ports(service: KubeObject) -> Mapping[int, int]:
 def _service_name(prefix: str, gateway: NamespacedName) -> str:
     """Return a Service name of at most 63 characters that is unique to the Gateway."""
     digest = sha256("/".join(gateway).encode()).hexdigest()[:10]
-    readable = re.sub("[^a-z0-9-]", "-", f"{prefix}-{gateway[1]}")[:52].rstrip("-")
-    return f"{readable}-{digest}"
+    readable_name = re.sub("[^a-z0-9-]", "-", f"{prefix}-{gateway[1]}")[:52].rstrip("-")
+    return f"{readable_name}-{digest}"

@@ -10,7 +10,7 @@ from meshq.gateway.config.routes import HttpRoute
 from meshq.gateway.kube import gateways, httproutes, ingresses
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.frontend import FrontendService, PortOwners, build_frontend
-from meshq.gateway.kube.gateways import CertificateStore, GatewayListener
+from meshq.gateway.kube.gateways import CertificateWriter, GatewayListener
 from meshq.gateway.kube.objects import (
     Condition,
     IngressWarning,
@@ -46,9 +46,9 @@ class Translation(NamedTuple):
 def translate_objects(
     objects: ObjectSnapshot,
     settings: KubernetesSettings,
-    services: frozenset[str],
+    mesh_services: frozenset[str],
     port_errors: Mapping[int, str],
-    store_certificate: CertificateStore,
+    store_certificate: CertificateWriter,
     now: str,
 ) -> Translation:
     """Translate Gateways, HTTPRoutes and Ingresses into listeners, routes and statuses.
@@ -56,19 +56,21 @@ def translate_objects(
     Args:
         objects: The cluster's objects.
         settings: The `kubernetes` section of the gateway configuration.
-        services: Names of the services in the registry.
+        mesh_services: Names of the services in the registry.
         port_errors: Port number to error message, for each port that the gateway cannot open.
         store_certificate: Stores a TLS Secret's certificate where a listener can load it.
         now: RFC 3339 timestamp for conditions that change.
     """
-    service, ports = settings.service, PortOwners()
-    shared_frontend = build_frontend(service, objects.get(Kind.SERVICE, *service.split("/")), port_errors)
-    provisioner = ServiceProvisioner(objects, service, port_errors) if settings.service_per_gateway else None
+    service_name, port_owners = settings.service, PortOwners()
+    shared_frontend = build_frontend(service_name, objects.get(Kind.SERVICE, *service_name.split("/")), port_errors)
+    provisioner = ServiceProvisioner(objects, service_name, port_errors) if settings.service_per_gateway else None
     frontends: dict[NamespacedName, FrontendService] = {}
-    reviews: dict[NamespacedName, Condition] = {}
-    backends = BackendResolver(objects, services, settings.ignored_annotations)
+    accepted_conditions: dict[NamespacedName, Condition] = {}
+    backend_resolver = BackendResolver(objects, mesh_services, settings.ignored_annotations)
     gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]] = {}
-    ingress_translator = ingresses.IngressTranslator(objects, shared_frontend, ports, store_certificate, backends)
+    ingress_translator = ingresses.IngressTranslator(
+        objects, shared_frontend, port_owners, store_certificate, backend_resolver
+    )
     # Oldest first, so that a newer object cannot take over a port and hostname.
     for item in sorted(
         [*gateways.list_managed_gateways(objects), *ingresses.list_managed_ingresses(objects)], key=creation_order_key
@@ -77,26 +79,28 @@ def translate_objects(
             if "gatewayClassName" in item["spec"]:
                 name = get_namespaced_name(item)
                 frontends[name] = shared_frontend if provisioner is None else provisioner.provision(item)
-                reviews[name] = gateways.review_gateway(item, objects, settings)
+                accepted_conditions[name] = gateways.review_gateway(item, objects, settings)
                 gateway_listeners[name] = gateways.translate_listeners(
-                    item, reviews[name], objects, frontends[name], ports, store_certificate
+                    item, accepted_conditions[name], objects, frontends[name], port_owners, store_certificate
                 )
             else:
                 ingress_translator.add(item)
     routes: list[tuple[HttpRoute | None, StatusUpdate]] = []
     for item in objects.list_objects(Kind.HTTP_ROUTE):
         with _skip_on_error(item):
-            routes.append(httproutes.translate_route(item, gateway_listeners, objects, backends, now))
+            routes.append(httproutes.translate_route(item, gateway_listeners, objects, backend_resolver, now))
 
     statuses: list[StatusUpdate] = []
-    for item in gateways.list_managed_classes(objects):
+    for item in gateways.list_managed_gateway_classes(objects):
         with _skip_on_error(item):
             statuses.append(gateways.build_class_status(item, objects, now))
     for item in gateways.list_managed_gateways(objects):
         name = get_namespaced_name(item)
         if name in gateway_listeners:
             statuses.append(
-                gateways.build_gateway_status(item, reviews[name], gateway_listeners[name], frontends[name], now)
+                gateways.build_gateway_status(
+                    item, accepted_conditions[name], gateway_listeners[name], frontends[name], now
+                )
             )
     statuses += [*(status for _, status in routes), *ingress_translator.statuses]
 
@@ -112,7 +116,7 @@ def translate_objects(
         ingress_translator.warnings,
         () if provisioner is None else provisioner.services_to_apply,
         () if provisioner is None else provisioner.orphaned_services,
-        ports.hosts,
+        port_owners.owned_hosts,
     )
 
 

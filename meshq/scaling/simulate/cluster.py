@@ -39,7 +39,7 @@ class SimulatedPod:
     in_flight: int = 0
     reported_in_flight: int = 0
     """The value of `in_flight` in the replica's last load report."""
-    idle_reports: int = 0
+    idle_report_count: int = 0
     state: int = STARTING
 
 
@@ -53,7 +53,7 @@ class SimulatedCluster:
 
     def __init__(self, trace: Trace, seed: int) -> None:
         self._trace = trace
-        self._next_arrival = 0
+        self._next_arrival_index = 0
         self._startup_random = Random(f"leads:{trace.name}:{seed}")
         self._events: list[tuple[float, int, Callable[..., None], Any, Any, float]] = []
         """A heap of (time, sequence number, method, replica, message, time of scheduling)."""
@@ -63,19 +63,19 @@ class SimulatedCluster:
 
         Entries for replicas that are no longer ready are skipped when messages are dispatched.
         """
-        self._terminating: list[SimulatedPod] = []
+        self._terminating_pods: list[SimulatedPod] = []
         self.queue: deque[Message] = deque()
         self.pods: list[SimulatedPod] = []
         """The starting and ready replicas, oldest first."""
         self.desired = trace.replicas
-        self.ready = 0
+        self.ready_replicas = 0
         self.in_flight = 0
-        self.dequeued = 0
+        self.dequeued_count = 0
         self.busy_seconds = 0.0
-        self.busy_squares = 0.0
+        self.squared_service_seconds_sum = 0.0
         self.pod_seconds = 0.0
         """Total lifetime of the terminated replicas."""
-        self.waits: list[float] = []
+        self.wait_times: list[float] = []
         """Time that each message waited before processing began, in seconds."""
         self.startup_times: deque[float] = deque(maxlen=MAX_STARTUP_SAMPLES)
         for _ in range(trace.replicas):
@@ -86,7 +86,7 @@ class SimulatedCluster:
     def run_until(self, end: float) -> None:
         """Process all events up to and including time `end`."""
         arrivals, events = self._trace.arrivals, self._events
-        count, index = len(arrivals), self._next_arrival
+        count, index = len(arrivals), self._next_arrival_index
         while True:
             arrival_at = arrivals[index][0] if index < count else math.inf
             if not events or arrival_at <= events[0][0]:
@@ -100,7 +100,7 @@ class SimulatedCluster:
             else:
                 now, _, handler, pod, message, scheduled_at = heappop(events)
                 handler(pod, message, scheduled_at, now)
-        self._next_arrival = index
+        self._next_arrival_index = index
 
     def _dispatch(self, now: float) -> None:
         while self.queue and self._free_slots:
@@ -127,20 +127,20 @@ class SimulatedCluster:
         duration = now - started_at
         pod.in_flight -= 1
         self.in_flight -= 1
-        self.dequeued += 1
+        self.dequeued_count += 1
         self.busy_seconds += duration
-        self.busy_squares += duration * duration
-        self.waits.append(started_at - message[0])
+        self.squared_service_seconds_sum += duration * duration
+        self.wait_times.append(started_at - message[0])
         if pod.state == READY:
             if self.queue:
                 self._start_message(pod, self.queue.popleft(), now)
             else:
                 self._free_slots.append(pod)
 
-    def scale(self, desired: int, now: float) -> None:
-        self.desired = desired
-        self._create_pods(desired - len(self.pods), now)
-        for pod in sorted(self.pods, key=self._deletion_rank)[: max(0, len(self.pods) - desired)]:
+    def scale(self, desired_replicas: int, now: float) -> None:
+        self.desired = desired_replicas
+        self._create_pods(desired_replicas - len(self.pods), now)
+        for pod in sorted(self.pods, key=self._deletion_rank)[: max(0, len(self.pods) - desired_replicas)]:
             self._terminate(pod, now)
 
     def _create_pods(self, count: int, now: float) -> None:
@@ -165,39 +165,39 @@ class SimulatedCluster:
     def _mark_ready(self, pod: SimulatedPod, now: float) -> None:
         pod.state = READY
         pod.ready_at = now
-        self.ready += 1
+        self.ready_replicas += 1
         self._free_slots.extend([pod] * self._trace.slots)
         self._dispatch(now)
 
     def _terminate(self, pod: SimulatedPod, now: float) -> None:
         """Start draining a ready replica, or remove one that is still starting."""
         self.pods.remove(pod)
-        self._terminating.append(pod)
+        self._terminating_pods.append(pod)
         if pod.state == READY:
-            self.ready -= 1
+            self.ready_replicas -= 1
             pod.state = DRAINING
         else:
             self._remove_pod(pod, now)
 
     def _remove_pod(self, pod: SimulatedPod, now: float) -> None:
         pod.state = TERMINATED
-        self._terminating.remove(pod)
+        self._terminating_pods.remove(pod)
         self.pod_seconds += now - pod.created_at
 
     def report(self, now: float) -> None:
         """Record each replica's load, and remove draining replicas after `REQUIRED_IDLE_REPORTS` idle reports."""
         for pod in self.pods:
             pod.reported_in_flight = pod.in_flight
-        for pod in [candidate for candidate in self._terminating if not candidate.in_flight]:
-            pod.idle_reports += 1
-            if pod.idle_reports == REQUIRED_IDLE_REPORTS:
+        for pod in [candidate for candidate in self._terminating_pods if not candidate.in_flight]:
+            pod.idle_report_count += 1
+            if pod.idle_report_count == REQUIRED_IDLE_REPORTS:
                 self._remove_pod(pod, now)
 
     def close(self, now: float) -> None:
         """End the simulation. Messages that are still queued count as if their processing began at `now`."""
-        self.pod_seconds += sum(now - pod.created_at for pod in (*self.pods, *self._terminating))
-        self.waits += [now - message[0] for message in self.queue]
-        self.waits += [
+        self.pod_seconds += sum(now - pod.created_at for pod in (*self.pods, *self._terminating_pods))
+        self.wait_times += [now - message[0] for message in self.queue]
+        self.wait_times += [
             started_at - message[0]
             for _, _, method, pod, message, started_at in self._events
             if method == self._finish_message and pod.state != TERMINATED

@@ -18,8 +18,10 @@ from meshq.scaling.simulate.traces import Trace
 STARTUP_QUANTILE = 0.9
 MEASUREMENT_NOISE = 0.1
 """Maximum relative error of the measured service times."""
-NO_COUNTS: dict[str, Any] = dict.fromkeys(("counted_at", "waiting", "in_flight", "dequeued"))
-NO_REPORTS: dict[str, Any] = dict.fromkeys(("reported_at", "slots", "busy_seconds", "busy_squares", "handled"))
+UNKNOWN_QUEUE_STATS_FIELDS: dict[str, Any] = dict.fromkeys(("counted_at", "waiting", "in_flight", "dequeued"))
+UNKNOWN_REPORT_FIELDS: dict[str, Any] = dict.fromkeys(
+    ("reported_at", "slots", "busy_seconds", "busy_squares", "handled")
+)
 
 
 class SimulatedRun:
@@ -31,63 +33,68 @@ class SimulatedRun:
     """
 
     def __init__(self, trace: Trace, seed: int) -> None:
-        phases = Random(f"phases:{trace.name}:{seed}")
+        offset_random = Random(f"phases:{trace.name}:{seed}")
         self._trace = trace
         self._random = Random(f"controller:{trace.name}:{seed}")
         self._cluster = SimulatedCluster(trace, seed)
-        self._count_phase, self._report_phase, self._decision_phase = (
-            phases.randrange(int(SAMPLE_INTERVAL_SECONDS)) for _ in range(3)
+        self._queue_stats_offset_seconds, self._report_offset_seconds, self._decision_offset_seconds = (
+            offset_random.randrange(int(SAMPLE_INTERVAL_SECONDS)) for _ in range(3)
         )
-        self._counts = NO_COUNTS
+        self._queue_stats_fields = UNKNOWN_QUEUE_STATS_FIELDS
         """The simulated broker's latest queue statistics, as keyword arguments for `Sample`."""
-        self._reports = NO_REPORTS
+        self._report_fields = UNKNOWN_REPORT_FIELDS
         """The simulated sidecars' latest load reports, as keyword arguments for `Sample`."""
-        self._busy = self._busy_squares = 0.0
+        self._last_busy_seconds = self._last_squared_service_seconds_sum = 0.0
         self._history = EMPTY_HISTORY
-        self._changes = [ReplicaChange(0.0, trace.replicas)]
+        self._replica_changes = [ReplicaChange(0.0, trace.replicas)]
 
     def run(self) -> dict[str, Any]:
         cluster = self._cluster
         for second in range(int(self._trace.duration)):
             cluster.run_until(second)
-            if second % SAMPLE_INTERVAL_SECONDS == self._count_phase:
+            if second % SAMPLE_INTERVAL_SECONDS == self._queue_stats_offset_seconds:
                 self._update_counts(second)
-            if second % SAMPLE_INTERVAL_SECONDS == self._report_phase:
+            if second % SAMPLE_INTERVAL_SECONDS == self._report_offset_seconds:
                 self._update_reports(second)
             self._decide(second)
         cluster.run_until(self._trace.duration)
         cluster.close(self._trace.duration)
-        return _summarize_run(self._trace, cluster, self._changes)
+        return _summarize_run(self._trace, cluster, self._replica_changes)
 
     def _update_counts(self, second: int) -> None:
         cluster = self._cluster
-        self._counts = NO_COUNTS
-        if not any(outage.span.contains(second) for outage in self._trace.outages):
-            counts = (second, len(cluster.queue), cluster.in_flight, cluster.dequeued)
-            self._counts = dict(zip(NO_COUNTS, counts, strict=True))
+        self._queue_stats_fields = UNKNOWN_QUEUE_STATS_FIELDS
+        if not any(outage.time_range.contains(second) for outage in self._trace.outages):
+            counts = (second, len(cluster.queue), cluster.in_flight, cluster.dequeued_count)
+            self._queue_stats_fields = dict(zip(UNKNOWN_QUEUE_STATS_FIELDS, counts, strict=True))
 
     def _update_reports(self, second: int) -> None:
-        cluster, last = self._cluster, self._reports
-        if not cluster.ready and last is NO_REPORTS:
+        cluster, last_report = self._cluster, self._report_fields
+        if not cluster.ready_replicas and last_report is UNKNOWN_REPORT_FIELDS:
             return
         cluster.report(second)
-        error = 1 + self._random.uniform(-MEASUREMENT_NOISE, MEASUREMENT_NOISE)
-        self._reports = {
+        noise_factor = 1 + self._random.uniform(-MEASUREMENT_NOISE, MEASUREMENT_NOISE)
+        self._report_fields = {
             "reported_at": second,
             "slots": self._trace.slots,
-            "busy_seconds": (last["busy_seconds"] or 0.0) + error * (cluster.busy_seconds - self._busy),
-            "busy_squares": (last["busy_squares"] or 0.0) + error**2 * (cluster.busy_squares - self._busy_squares),
-            "handled": cluster.dequeued,
+            "busy_seconds": (last_report["busy_seconds"] or 0.0)
+            + noise_factor * (cluster.busy_seconds - self._last_busy_seconds),
+            "busy_squares": (last_report["busy_squares"] or 0.0)
+            + noise_factor**2 * (cluster.squared_service_seconds_sum - self._last_squared_service_seconds_sum),
+            "handled": cluster.dequeued_count,
             "failed": 0,
         }
-        self._busy, self._busy_squares = cluster.busy_seconds, cluster.busy_squares
+        self._last_busy_seconds, self._last_squared_service_seconds_sum = (
+            cluster.busy_seconds,
+            cluster.squared_service_seconds_sum,
+        )
 
     def _decide(self, second: int) -> None:
         cluster, policy = self._cluster, self._trace.policy
         if not cluster.desired and cluster.queue:
             self._history, decision = recommender.activate(self._history, second, policy)
             self._scale(decision.desired, second)
-        if second % SAMPLE_INTERVAL_SECONDS == self._decision_phase:
+        if second % SAMPLE_INTERVAL_SECONDS == self._decision_offset_seconds:
             self._history, decision = recommender.recommend(self._history, self._build_sample(second), policy)
             self._scale(decision.desired, second)
 
@@ -96,16 +103,16 @@ class SimulatedRun:
         return Sample(
             at=float(second),
             replicas=len(self._cluster.pods),
-            ready=self._cluster.ready,
+            ready=self._cluster.ready_replicas,
             startup_seconds=startup_times[int(STARTUP_QUANTILE * (len(startup_times) - 1))] if startup_times else None,
-            **self._counts,
-            **self._reports,
+            **self._queue_stats_fields,
+            **self._report_fields,
         )
 
-    def _scale(self, desired: int | None, second: int) -> None:
-        if desired is not None and desired != self._cluster.desired:
-            self._cluster.scale(desired, second)
-            self._changes.append(ReplicaChange(second, desired))
+    def _scale(self, desired_replicas: int | None, second: int) -> None:
+        if desired_replicas is not None and desired_replicas != self._cluster.desired:
+            self._cluster.scale(desired_replicas, second)
+            self._replica_changes.append(ReplicaChange(second, desired_replicas))
 
 
 # --- run summary ---
@@ -127,7 +134,7 @@ def _summarize_run(trace: Trace, cluster: SimulatedCluster, changes: Sequence[Re
     `missed` is the percentage of messages that waited longer than the target. `overBound` is `podSeconds` divided by
     the minimum for fully utilized replicas, or None if there was no work. `reversals` is per hour.
     """
-    waits = sorted(cluster.waits)
+    waits = sorted(cluster.wait_times)
     min_pod_seconds = trace.total_work_seconds / trace.slots
     return {
         "missed": 100 * sum(wait > trace.policy.wait for wait in waits) / len(waits) if waits else 0.0,
@@ -136,16 +143,24 @@ def _summarize_run(trace: Trace, cluster: SimulatedCluster, changes: Sequence[Re
         "podSeconds": cluster.pod_seconds,
         "overBound": cluster.pod_seconds / min_pod_seconds if min_pod_seconds else None,
         "reversals": count_reversals(changes) * 3600 / trace.duration,
-        "moved": sum(abs(now.replicas - last.replicas) for last, now in itertools.pairwise(changes)),
-        "coldStarts": sum(last.replicas == 0 for last in changes[:-1]),
+        "moved": sum(
+            abs(change.replicas - previous_change.replicas) for previous_change, change in itertools.pairwise(changes)
+        ),
+        "coldStarts": sum(previous_change.replicas == 0 for previous_change in changes[:-1]),
     }
 
 
 def count_reversals(changes: Sequence[ReplicaChange]) -> int:
     """Count the direction changes that occur within `REVERSAL_WINDOW_SECONDS` of the previous change."""
-    steps = [(now.at, now.replicas > before.replicas) for before, now in itertools.pairwise(changes)]
+    steps = [
+        (change.at, change.replicas > previous_change.replicas)
+        for previous_change, change in itertools.pairwise(changes)
+    ]
     pairs = itertools.pairwise(steps)
-    return sum(up != last_up and at - last_at <= REVERSAL_WINDOW_SECONDS for (last_at, last_up), (at, up) in pairs)
+    return sum(
+        is_scale_up != was_scale_up and at - last_at <= REVERSAL_WINDOW_SECONDS
+        for (last_at, was_scale_up), (at, is_scale_up) in pairs
+    )
 
 
 def _quantile(sorted_values: Sequence[float], quantile: float) -> float:

@@ -1,7 +1,7 @@
 """Traffic traces, which record each message's arrival and service time, and their CSV format.
 
 A file starts with `# key: value` lines (see `KEYS`), followed by the header `at,service` and one row per message. `at`
-is the arrival time in seconds from the start of the trace, and `service` is the processing time in seconds. `# note:`
+is the arrival time in seconds from the start of the trace, and `service_seconds` is the processing time in seconds. `# note:`
 lines are comments.
 """
 
@@ -39,7 +39,7 @@ class TimeRange(NamedTuple):
 class Outage(NamedTuple):
     """A period in which the broker's statistics are unavailable."""
 
-    span: TimeRange
+    time_range: TimeRange
     stats_missing: bool = False
     """True if the broker responds without statistics (KEDA issue 7180), False if the request fails."""
 
@@ -70,7 +70,7 @@ class Trace:
     @property
     def total_work_seconds(self) -> float:
         """The sum of all service times."""
-        return math.fsum(service for _, service in self.arrivals)
+        return math.fsum(service_seconds for _, service_seconds in self.arrivals)
 
     @property
     def mean_service_seconds(self) -> float:
@@ -123,7 +123,7 @@ def _parse_lines(lines: Iterator[str], name: str) -> Trace:
     while (line := next(lines, "")).startswith("#"):
         key, colon, text = (part.strip() for part in line.lstrip("# ").partition(":"))
         if not colon:
-            raise ValueError(INVALID_KEY_LINE.format(line[:40]))
+            raise ValueError(INVALID_KEY_LINE_MESSAGE.format(line[:40]))
         if key in scaling_policy.POLICY_KEYS:
             policy[key] = text
             # validate for the line number; `max` may follow
@@ -156,20 +156,20 @@ def _parse_arrivals(lines: Iterable[str]) -> list[tuple[float, float]]:
     arrivals: list[tuple[float, float]] = []
     for line in lines:
         if line.startswith("#"):
-            raise ValueError(INVALID_KEY_LINE.format(line[:40]))
+            raise ValueError(INVALID_KEY_LINE_MESSAGE.format(line[:40]))
         parts = line.split(",")
         if len(parts) != len(COLUMNS):
             raise ValueError(f"{line[:40]!r} has {len(parts)} columns, not {len(COLUMNS)}")
-        at, service = parse_seconds(parts[0]), parse_seconds(parts[1])
+        at, service_seconds = parse_seconds(parts[0]), parse_seconds(parts[1])
         if arrivals and at < arrivals[-1][0]:
             raise ValueError(f"{at:g} is earlier than {arrivals[-1][0]:g} on the previous line: sort the lines by time")
         if len(arrivals) == MAX_MESSAGES:
             raise ValueError(f"there are more than {MAX_MESSAGES} messages: split the trace into several files")
-        arrivals.append((at, service))
+        arrivals.append((at, service_seconds))
     return arrivals
 
 
-INVALID_KEY_LINE = "{!r} is not a `# key: value` line before the header"
+INVALID_KEY_LINE_MESSAGE = "{!r} is not a `# key: value` line before the header"
 
 
 def parse_seconds(text: str) -> float:
@@ -208,10 +208,10 @@ def _parse_name(text: str) -> str:
 
 def _parse_outage(text: str) -> Outage:
     span, _, kind = text.partition(" ")
-    first, dash, second = span.partition("-")
+    start_text, dash, end_text = span.partition("-")
     if not dash:
         raise ValueError(f"{span[:40]!r} is not a range of seconds such as 600-660")
-    if (start := parse_seconds(first)) >= (end := parse_seconds(second)):
+    if (start := parse_seconds(start_text)) >= (end := parse_seconds(end_text)):
         raise ValueError(f"{span[:40]!r} ends before it begins")
     if kind not in ("", "missing"):
         raise ValueError(f"{kind[:40]!r} is invalid: only `missing` can follow an outage's range")

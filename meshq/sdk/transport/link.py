@@ -19,7 +19,7 @@ CONNECT_TIMEOUT_SECONDS = 5.0
 """Time allowed for the TCP connection, the 101 Switching Protocols response and the HELLO frame."""
 CLOSE_TIMEOUT_SECONDS = 1.0
 """How long a closing link waits for outstanding responses."""
-MAX_HEAD_BYTES = 16 * 1024
+MAX_UPGRADE_RESPONSE_BYTES = 16 * 1024
 
 
 class LinkConnection(asyncio.Protocol):
@@ -30,7 +30,7 @@ class LinkConnection(asyncio.Protocol):
     Args:
         address: The sidecar's address.
         handle: Called with each request from the sidecar. If None, such requests are rejected.
-        on_end: Called when an established link closes.
+        on_close: Called when an established link closes.
         has_port: Whether the sidecar should send requests that match no handler to the app port.
     """
 
@@ -38,17 +38,17 @@ class LinkConnection(asyncio.Protocol):
         self,
         address: SidecarAddress,
         handle: Callable[[LinkExchange], None] | None = None,
-        on_end: Callable[[], None] = lambda: None,
+        on_close: Callable[[], None] = lambda: None,
         *,
         has_port: bool = False,
     ) -> None:
         self._address = address
-        self._handle = handle
-        self._on_end = on_end
-        self._has_port = has_port
+        self._request_handler = handle
+        self._on_closed = on_close
+        self._has_app_port = has_port
         self._transport = cast(asyncio.Transport, None)
-        self._head = b""
-        self._opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._upgrade_response_buffer = b""
+        self._handshake_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._link: Link | None = None
 
     async def open(self) -> None:
@@ -63,40 +63,40 @@ class LinkConnection(asyncio.Protocol):
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 await without_context(loop.create_connection(lambda: self, self._address.host, self._address.port))
                 try:
-                    await self._opened
+                    await self._handshake_future
                 except BaseException:
                     self._transport.abort()
                     raise
         except TimeoutError:
             raise OSError(f"no response from the sidecar within {CONNECT_TIMEOUT_SECONDS:g} s") from None
         finally:
-            self._opened.cancel()  # avoids an unretrieved exception if this task was cancelled while connecting
+            self._handshake_future.cancel()  # avoids an unretrieved exception if this task was cancelled while connecting
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
-        token = f"Meshq-Token: {self._address.token}\r\n" if self._address.token else ""
+        token_header = f"Meshq-Token: {self._address.token}\r\n" if self._address.token else ""
         transport.write(
             f"GET {PATH.decode()} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n"
-            f"Upgrade: {PROTOCOL}\r\n{token}\r\n".encode()
+            f"Upgrade: {PROTOCOL}\r\n{token_header}\r\n".encode()
         )
 
     def data_received(self, data: bytes) -> None:
-        self._head += data
-        head, end, rest = self._head.partition(b"\r\n\r\n")
-        if not end:
-            if len(self._head) > MAX_HEAD_BYTES:
+        self._upgrade_response_buffer += data
+        head, separator, rest = self._upgrade_response_buffer.partition(b"\r\n\r\n")
+        if not separator:
+            if len(self._upgrade_response_buffer) > MAX_UPGRADE_RESPONSE_BYTES:
                 self._fail_handshake(_build_upgrade_error(self._address.url, ""))
             return
         status = head[:13].partition(b" ")[2][:3]
         if status != b"101":
             self._fail_handshake(_build_upgrade_error(self._address.url, status.decode("latin-1")))
             return
-        if self._opened.done():  # `open` has timed out or was cancelled
+        if self._handshake_future.done():  # `open` has timed out or was cancelled
             return
         link = Link(
-            self._handle or _reject_request,
-            serves=self._handle is not None,
-            has_port=self._has_port,
+            self._request_handler or _reject_request,
+            serves=self._request_handler is not None,
+            has_port=self._has_app_port,
             on_hello=self._on_hello,
             on_disconnect=self._on_link_closed,
         )
@@ -109,19 +109,21 @@ class LinkConnection(asyncio.Protocol):
         self._fail_handshake(OSError(f"the connection was closed: {exc or 'no response was received'}"))
 
     def _on_hello(self, link: Link) -> None:
-        if not self._opened.done():  # otherwise `open` has timed out or was cancelled, and aborts the connection
+        if (
+            not self._handshake_future.done()
+        ):  # otherwise `open` has timed out or was cancelled, and aborts the connection
             self._link = link
-            self._opened.set_result(None)
+            self._handshake_future.set_result(None)
 
     def _on_link_closed(self, link: Link) -> None:
         if link is self._link:
-            self._on_end()
+            self._on_closed()
         else:
             self._fail_handshake(OSError("the connection was closed before the sidecar sent HELLO"))
 
     def _fail_handshake(self, error: Exception) -> None:
-        if not self._opened.done():
-            self._opened.set_exception(error)
+        if not self._handshake_future.done():
+            self._handshake_future.set_exception(error)
 
     @property
     def is_usable(self) -> bool:
@@ -131,11 +133,11 @@ class LinkConnection(asyncio.Protocol):
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         assert self._link is not None
         future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
-        cancel = self._link.request(request, timeout, partial(_resolve, future))
+        cancel_request = self._link.request(request, timeout, partial(_resolve_future, future))
         try:
             outcome = await future
         except asyncio.CancelledError:
-            cancel()
+            cancel_request()
             raise
         if isinstance(outcome, HttpResponse):
             return outcome
@@ -176,7 +178,9 @@ def _build_upgrade_error(url: str, status: str) -> Exception:
     return mesh_error(Code.UNAVAILABLE, detail, retryable=False)
 
 
-def _resolve(future: "asyncio.Future[HttpResponse | RequestFailure]", outcome: HttpResponse | RequestFailure) -> None:
+def _resolve_future(
+    future: "asyncio.Future[HttpResponse | RequestFailure]", outcome: HttpResponse | RequestFailure
+) -> None:
     if not future.done():
         future.set_result(outcome)
 

@@ -30,7 +30,7 @@ THREAD_TASK_PREFIX = "for thread "
 
 `TestMesh` uses the prefix to count the threads that are waiting for the mesh.
 """
-FOREVER_SECONDS = 10.0**6
+UNLIMITED_WAIT_SECONDS = 10.0**6
 """A very long timeout that is used instead of none.
 
 gevent reports a wait without a timeout as a deadlock if no other greenlet is left.
@@ -80,27 +80,27 @@ class LoopThread:
         """
         if self._loop is not None and get_running_loop_or_none() is self._loop:
             raise RuntimeError("a blocking SyncMesh method was called on its own event loop: await a Mesh instead")
-        if _process.is_exiting:
+        if _process_state.is_exiting:
             raise mesh_closed_error()
         context, name = copy_context(), f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
-        finished = threading.Event()
+        finished_event = threading.Event()
 
         async def run_in_context() -> T:
             try:
                 return await asyncio.get_running_loop().create_task(coroutine_factory(), name=name, context=context)
             finally:
-                finished.set()
+                finished_event.set()
 
         with self._lock:
             future = asyncio.run_coroutine_threadsafe(run_in_context(), self._ensure_loop())
         try:
-            return future.result(FOREVER_SECONDS)
+            return future.result(UNLIMITED_WAIT_SECONDS)
         except CancelledError:
             raise mesh_closed_error() from None
         except BaseException:
             if not future.done():  # Ctrl-C: the caller has stopped waiting
                 future.cancel()
-                finished.wait(CANCEL_TIMEOUT_SECONDS)
+                finished_event.wait(CANCEL_TIMEOUT_SECONDS)
             raise
 
     def stop(self) -> None:
@@ -112,7 +112,7 @@ class LoopThread:
         assert loop is not None
         self._finalizer.detach()
         _stop_loop(loop)
-        thread_exited.wait(FOREVER_SECONDS)
+        thread_exited.wait(UNLIMITED_WAIT_SECONDS)
 
     def _ensure_loop(self) -> AbstractEventLoop:
         if self._loop is None:
@@ -130,7 +130,7 @@ class LoopThread:
         They are retained, because a garbage-collected task would run its cleanup code.
         """
         if self._loop is not None:
-            retain_inherited(self._loop, asyncio.all_tasks(self._loop))
+            retain_inherited_objects(self._loop, asyncio.all_tasks(self._loop))
         if self._thread_exited is not None:
             self._finalizer.detach()
         self._reset(None)
@@ -146,13 +146,13 @@ def _start_loop_thread(thread_exited: threading.Event) -> AbstractEventLoop:
         finally:
             thread_exited.set()
 
-    gevent = sys.modules.get("gevent.monkey")
-    if gevent is None or not gevent.is_module_patched("threading"):
+    gevent_monkey = sys.modules.get("gevent.monkey")
+    if gevent_monkey is None or not gevent_monkey.is_module_patched("threading"):
         loop = asyncio.new_event_loop()
         threading.Thread(target=run, name="meshq", daemon=True).start()
     else:
-        loop = asyncio.SelectorEventLoop(gevent.get_original("selectors", "DefaultSelector")())
-        gevent.get_original("_thread", "start_new_thread")(run, ())
+        loop = asyncio.SelectorEventLoop(gevent_monkey.get_original("selectors", "DefaultSelector")())
+        gevent_monkey.get_original("_thread", "start_new_thread")(run, ())
     return loop
 
 
@@ -180,8 +180,8 @@ def _stop_loop(loop: AbstractEventLoop) -> None:
     asyncio.run_coroutine_threadsafe(stop(), loop)
 
 
-_process = SimpleNamespace(is_exiting=False)
-atexit.register(setattr, _process, "is_exiting", True)
+_process_state = SimpleNamespace(is_exiting=False)
+atexit.register(setattr, _process_state, "is_exiting", True)
 _loop_threads: WeakSet[LoopThread] = WeakSet()
 
 
@@ -198,6 +198,6 @@ descriptors from an epoll instance that is shared with the parent.
 """
 
 
-def retain_inherited(*objects: object) -> None:
+def retain_inherited_objects(*objects: object) -> None:
     """Keep objects that were inherited from the parent process from being finalised."""
     _inherited_objects.append(objects)

@@ -150,12 +150,12 @@ def without_context(coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]
     resume: Callable[[], Any] = partial(coroutine.send, None)
     while True:
         try:
-            awaited = context.run(resume)
+            awaited_future = context.run(resume)
         except StopIteration as stop:
             result: T = stop.value
             return result
         try:
-            yield awaited
+            yield awaited_future
         except BaseException as error:  # noqa: BLE001 - thrown in by the task, and passed on to `coroutine`
             resume = partial(coroutine.throw, error)
         else:
@@ -173,7 +173,7 @@ class Transport:
     def __init__(self, address: SidecarAddress, connection_factory: Callable[[], SidecarConnection]) -> None:
         self.ref_count = 0
         """The number of open `async with mesh` blocks that use this transport."""
-        self.poll_slots = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
+        self.result_poll_semaphore = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
         """Limits concurrent polls for durable call results, so that many awaited tickets cannot overload the sidecar.
         """
         self._address = address
@@ -183,9 +183,9 @@ class Transport:
         """The connection that `_connection` replaced. It stays open because a draining sidecar may still respond on it.
         """
         self._connect_lock = asyncio.Lock()
-        self._closing = asyncio.Event()
+        self._closing_event = asyncio.Event()
         self._loop_finalizer: AsyncGenerator[None, None] | None = None
-        self._should_warn = True
+        self._should_warn_on_slow_connect = True
         """Whether to log a warning if connecting takes long. False after the first connection or the first warning."""
         self._last_error = "still connecting"
         """Why the last attempt to connect failed."""
@@ -202,9 +202,9 @@ class Transport:
         """
         for connection in (self._previous_connection, self._connection):
             for descriptor in () if connection is None else connection.descriptors:
-                null = os.open(os.devnull, os.O_RDWR)
-                os.dup2(null, descriptor)
-                os.close(null)
+                devnull_fd = os.open(os.devnull, os.O_RDWR)
+                os.dup2(devnull_fd, descriptor)
+                os.close(devnull_fd)
 
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         """Send a request to the sidecar and return its response, connecting first if necessary.
@@ -255,29 +255,29 @@ class Transport:
             self._previous_connection, self._connection = self._connection, None
         loop = asyncio.get_running_loop()
         started_at, backoff = loop.time(), INITIAL_BACKOFF_SECONDS
-        while not self._closing.is_set():
+        while not self._closing_event.is_set():
             try:
                 connection = self._connection_factory()
                 await connection.open()
-                self._connection, self._should_warn = connection, False
+                self._connection, self._should_warn_on_slow_connect = connection, False
                 return
             except OSError as error:
                 self._last_error = str(error)
-            if self._should_warn and loop.time() - started_at >= CONNECT_WARNING_DELAY_SECONDS:
-                self._should_warn = False
+            if self._should_warn_on_slow_connect and loop.time() - started_at >= CONNECT_WARNING_DELAY_SECONDS:
+                self._should_warn_on_slow_connect = False
                 logger.warning(
                     "waiting for a sidecar at %s (%s): for local development, `meshq dev` starts one",
                     self._address.url,
                     self._last_error,
                 )
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._closing.wait(), backoff * random.uniform(0.5, 1.5))
+                await asyncio.wait_for(self._closing_event.wait(), backoff * random.uniform(0.5, 1.5))
             backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
         raise mesh_closed_error()
 
     async def close(self) -> None:
         """Close the connections. Calls that are waiting for a sidecar fail with `MeshError` (`unavailable`)."""
-        self._closing.set()
+        self._closing_event.set()
         async with self._connect_lock:
             connections = (self._previous_connection, self._connection)
             self._previous_connection = self._connection = None

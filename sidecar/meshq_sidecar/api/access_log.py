@@ -9,8 +9,8 @@ logger.setLevel(logging.INFO)  # once enabled, the access log is independent of 
 
 
 def log_entry(entry: SendEntry | AttemptEntry, *_: object) -> None:
-    seconds = round(entry.ended_at - entry.started_at, 6)
-    fields = {"id": entry.id, "topic": entry.topic or None, "code": entry.code, "seconds": seconds}
+    duration_seconds = round(entry.ended_at - entry.started_at, 6)
+    fields = {"id": entry.id, "topic": entry.topic or None, "code": entry.code, "seconds": duration_seconds}
     if isinstance(entry, SendEntry):
         path = entry.path.partition(b"?")[0].decode("latin-1")
         description = f"{entry.method} {path}".strip() or "event"
@@ -26,6 +26,6 @@ def log_entry(entry: SendEntry | AttemptEntry, *_: object) -> None:
         }
     line = (
         f"{fields['direction']} {entry.topic or '-'} {description} {entry.code or '-'} "
-        f"{seconds * 1000:.1f}ms {entry.id}"
+        f"{duration_seconds * 1000:.1f}ms {entry.id}"
     )
     logger.info("%s", line, extra={"fields": fields})

@@ -13,10 +13,16 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from meshq.core.diagnostics.journal import AttemptEntry, Journal, MeshTimeConverter, SendEntry, make_mesh_time_converter
-from meshq.core.diagnostics.tap import IDLE_TIMEOUT_SECONDS, Tap, is_permitted, parse_tap_filter, tapped_message_as_json
+from meshq.core.diagnostics.tap import (
+    IDLE_TIMEOUT_SECONDS,
+    Tap,
+    is_tap_authorized,
+    parse_tap_filter,
+    tapped_message_as_json,
+)
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure, get_header, json_response
-from meshq.core.protocol.message import Request, is_valid_id
+from meshq.core.protocol.message import Request, is_valid_message_id
 from meshq.interfaces import (
     BROADCAST_START,
     BroadcastChannel,
@@ -44,10 +50,10 @@ class DebugRequestLimiter:
     def __init__(self, tasks: BackgroundTasks, task_name: str) -> None:
         self._tasks = tasks
         self._task_name = task_name
-        self._in_flight = 0
+        self._in_flight_count = 0
 
     def submit(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
-        if self._in_flight == MAX_CONCURRENT_REQUESTS:
+        if self._in_flight_count == MAX_CONCURRENT_REQUESTS:
             exchange.respond(
                 Problem(
                     Code.UNAVAILABLE,
@@ -55,14 +61,14 @@ class DebugRequestLimiter:
                 ).as_response()
             )
         else:
-            self._in_flight += 1
+            self._in_flight_count += 1
             self._tasks.start(self._respond(exchange, build_response), self._task_name)
 
     async def _respond(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
         try:
             exchange.respond(await build_response())
         finally:
-            self._in_flight -= 1
+            self._in_flight_count -= 1
 
 
 TRACE_PATH = b"/trace/"
@@ -76,15 +82,15 @@ class TraceApi:
 
     clock: Clock
     journal: Journal
-    request_reply: RequestReplyClient
+    request_reply_client: RequestReplyClient
     pipelines: tuple[RequestReplyPipeline, DurablePipeline]
-    requests: RequestsApi
+    requests_api: RequestsApi
     limiter: DebugRequestLimiter
 
     def handle(self, exchange: HttpExchange) -> None:
         """Handle a request whose path starts with `TRACE_PATH`."""
         message_id = exchange.request.target.partition(b"?")[0][len(TRACE_PATH) :].decode("latin-1")
-        if is_valid_id(message_id):
+        if is_valid_message_id(message_id):
             self.limiter.submit(exchange, partial(self._build_response, message_id))
         else:
             exchange.respond(Problem(Code.BAD_REQUEST, "invalid message id: use /trace/<id>").as_response())
@@ -102,7 +108,7 @@ class TraceApi:
 
     def _get_current_steps(self, message_id: str, to_mesh_time: MeshTimeConverter) -> Iterator[dict[str, Any]]:
         """Yield a trace step for the message if this sidecar is now processing it or waiting for its reply."""
-        for pending_call in self.request_reply.find(message_id):
+        for pending_call in self.request_reply_client.find(message_id):
             yield {
                 "id": pending_call.id,
                 "step": "waited-for",
@@ -110,11 +116,11 @@ class TraceApi:
                 "topic": pending_call.route.topic,
             }
         for pipeline in self.pipelines:
-            for job, started in pipeline.find(message_id):
+            for job, is_in_flight in pipeline.find(message_id):
                 yield {
                     "id": job.request.id,
-                    "step": "at-app" if started else "fetched",
-                    "at": to_mesh_time(job.started_at if started else job.received_at),
+                    "step": "at-app" if is_in_flight else "fetched",
+                    "at": to_mesh_time(job.started_at if is_in_flight else job.received_at),
                     "topic": job.source.topic,
                     "attempt": job.request.attempt,
                 }
@@ -122,7 +128,7 @@ class TraceApi:
     async def _get_stored_steps(self, message_id: str) -> list[dict[str, Any]]:
         """Return the stored record of one of this service's durable calls, as a trace step."""
         try:
-            response = await self.requests.get_outcome(message_id)
+            response = await self.requests_api.get_outcome(message_id)
         except StoreUnavailableError:
             return []
         status = get_header(response.headers, b"meshq-request-status")
@@ -146,7 +152,7 @@ def _summarize_outcome(response: HttpResponse, status: str) -> dict[str, Any]:
 
 TAP_PATH = b"/tap"
 MAX_TAPS = 5
-PERMIT_REFRESH_INTERVAL_SECONDS = 0.5
+TAP_AUTHORIZATION_REFRESH_SECONDS = 0.5
 """Minimum interval between reads of the tap authorizations that the control API writes to the registry.
 
 It prevents unauthorized `/tap` requests from overloading the registry.
@@ -165,8 +171,8 @@ class TapApi:
         self._identity = identity
         self._limiter = DebugRequestLimiter(tasks, "handle a tap request")
         self._taps: dict[str, Tap] = {}
-        self._permits: Sequence[str] = ()
-        self._permits_read_at = float("-inf")
+        self._tap_authorizations: Sequence[str] = ()
+        self._authorizations_read_at = float("-inf")
 
     def handle(self, exchange: HttpExchange) -> None:
         self._limiter.submit(exchange, partial(self._build_response, exchange.request))
@@ -174,20 +180,23 @@ class TapApi:
     async def _build_response(self, request: HttpRequest) -> HttpResponse:
         token = (get_header(request.headers, b"meshq-token") or b"").decode("latin-1")
         now = self._clock.monotonic()
-        if not self._is_permitted(token) and now >= self._permits_read_at + PERMIT_REFRESH_INTERVAL_SECONDS:
-            self._permits_read_at = now
+        if (
+            not self._is_token_authorized(token)
+            and now >= self._authorizations_read_at + TAP_AUTHORIZATION_REFRESH_SECONDS
+        ):
+            self._authorizations_read_at = now
             with suppress(RegistryUnavailableError):
-                _, self._permits = await self._registry.read_broadcasts(
+                _, self._tap_authorizations = await self._registry.read_broadcasts(
                     BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0
                 )
-        if self._is_permitted(token):
+        if self._is_token_authorized(token):
             return await self._poll_tap(request.target)
         return Problem(
             Code.DENIED, "tapping requires a token that the control API has authorized: run `meshq tap`"
         ).as_response()
 
-    def _is_permitted(self, token: str) -> bool:
-        return is_permitted(self._permits, self._identity.service, token, self._clock.mesh_ms())
+    def _is_token_authorized(self, token: str) -> bool:
+        return is_tap_authorized(self._tap_authorizations, self._identity.service, token, self._clock.mesh_ms())
 
     async def _poll_tap(self, target: bytes) -> HttpResponse:
         query = dict(parse_qsl(target.partition(b"?")[2].decode("latin-1")))
@@ -198,7 +207,7 @@ class TapApi:
             return Problem(Code.BAD_REQUEST, str(error)).as_response()
         self._expire_idle_taps(now)
         if (tap := self._taps.get(name)) is None:
-            if not is_valid_id(name) or len(self._taps) == MAX_TAPS:
+            if not is_valid_message_id(name) or len(self._taps) == MAX_TAPS:
                 return Problem(Code.OVERLOADED, f"{MAX_TAPS} taps are already open").as_response()
             tap = self._taps[name] = Tap(tap_options, self._identity.version, now)
             if len(self._taps) == 1:
@@ -207,9 +216,9 @@ class TapApi:
                 "an operator is tapping the messages of this instance%s",
                 ", including their bodies" if tap_options.include_payload else "",
             )
-        captured, dropped_count = tap.poll(now)
+        captured_entries, dropped_count = tap.poll(now)
         to_mesh_time, messages = make_mesh_time_converter(now, self._clock.mesh_ms()), []
-        for entry in captured:
+        for entry in captured_entries:
             messages.append(tapped_message_as_json(entry, to_mesh_time))
             await asyncio.sleep(0)  # yield to the event loop: encoding a body takes milliseconds
         return json_response({"messages": messages, "omitted": dropped_count})

@@ -30,7 +30,7 @@ class SidecarPorts(Protocol):
     dns_error: str
     """The error that kept the sidecar's DNS server from starting; "" if it is running."""
 
-    async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
+    async def open(self, settings: Settings, outbound_proxy: OutboundProxy, admin_api: AdminApi) -> None:
         """Open all ports.
 
         Raises:
@@ -52,17 +52,19 @@ class SidecarListeners:
         self._dns_server = dns_server
         self.dns_error = ""
 
-    async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
+    async def open(self, settings: Settings, outbound_proxy: OutboundProxy, admin_api: AdminApi) -> None:
         try:
-            await _listen_on_loopback(self._make_listener(outbound.handle), settings.port, "MESHQ_PORT")
+            await _listen_on_loopback(self._make_listener(outbound_proxy.handle), settings.port, "MESHQ_PORT")
             for port in settings.intercept:
                 await _listen_on_loopback(
-                    self._make_listener(outbound.make_intercept_handler(port)), port, "MESHQ_INTERCEPT"
+                    self._make_listener(outbound_proxy.make_intercept_handler(port)), port, "MESHQ_INTERCEPT"
                 )
             for port in settings.host_ports:
-                await _listen_on_loopback(self._make_listener(outbound.handle_host_port), port, "MESHQ_HOST_PORTS")
+                await _listen_on_loopback(
+                    self._make_listener(outbound_proxy.handle_host_port), port, "MESHQ_HOST_PORTS"
+                )
             await self._listen_for_dns(settings)
-            await listen_for_admin(self._admin_server, settings.admin_port, admin)
+            await listen_for_admin(self._admin_server, settings.admin_port, admin_api)
         except PortUnavailableError:
             await self.close(0)
             raise
@@ -92,27 +94,27 @@ class SidecarListeners:
         return lambda host, port: self._server.listen(host, port, handler)
 
 
-async def listen_for_admin(server: HttpServer, port: int, admin: AdminApi) -> None:
+async def listen_for_admin(server: HttpServer, port: int, admin_api: AdminApi) -> None:
     """Open the admin port on all interfaces, over IPv4 and IPv6: the kubelet and Prometheus may use either.
 
     Raises:
         PortUnavailableError: The port cannot be opened.
     """
     for host in ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",):
-        await listen_at(lambda host, port: server.listen(host, port, admin.handle), host, port, "MESHQ_ADMIN_PORT")
+        await listen_at(lambda host, port: server.listen(host, port, admin_api.handle), host, port, "MESHQ_ADMIN_PORT")
 
 
-async def _listen_on_loopback(listen: ListenFunction, port: int, setting: str) -> None:
-    await listen_at(listen, "127.0.0.1", port, setting)
+async def _listen_on_loopback(listen: ListenFunction, port: int, setting_name: str) -> None:
+    await listen_at(listen, "127.0.0.1", port, setting_name)
     if has_ipv6_loopback():
-        await listen_at(listen, "::1", port, setting)
+        await listen_at(listen, "::1", port, setting_name)
 
 
-async def listen_at(listen: ListenFunction, host: str, port: int, setting: str) -> None:
+async def listen_at(listen: ListenFunction, host: str, port: int, setting_name: str) -> None:
     """Listen on `host` and `port`.
 
     Raises:
-        PortUnavailableError: The port cannot be opened. The message suggests changing `setting`.
+        PortUnavailableError: The port cannot be opened. The message suggests changing `setting_name`.
     """
     try:
         await listen(host, port)
@@ -120,12 +122,12 @@ async def listen_at(listen: ListenFunction, host: str, port: int, setting: str) 
         raise PortUnavailableError(
             f"cannot listen on {host}:{port}: this user may not use ports below 1024. Set the sysctl "
             f"net.ipv4.ip_unprivileged_port_start to {port} or less (in a pod's securityContext), "
-            f"or set {setting} to 1024 or higher"
+            f"or set {setting_name} to 1024 or higher"
         ) from error
     except OSError as error:
         raise PortUnavailableError(
             f"cannot listen on {host}:{port}: {error.strerror or error}. "
-            f"Stop the process that uses the port, or set {setting} to another port"
+            f"Stop the process that uses the port, or set {setting_name} to another port"
         ) from error
 
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from itertools import islice
 from typing import Any
 
-from meshq.core.delivery.results import CANCELLED, as_result_response
+from meshq.core.delivery.results import CANCELLED_REASON, as_result_response
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     HttpResponse,
@@ -22,7 +22,7 @@ from meshq.core.http import (
     method_not_allowed_response,
     problem_response,
 )
-from meshq.core.protocol.message import ErrorReply, Response, is_valid_id
+from meshq.core.protocol.message import ErrorReply, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_error_reply
 from meshq.core.registry.views import format_unix_ms
 from meshq.interfaces import FailedAttempt, HttpExchange, RequestRecord, Store, StoreUnavailableError
@@ -30,7 +30,7 @@ from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
-PATH = b"/v1/requests/"
+REQUESTS_PATH_PREFIX = b"/v1/requests/"
 MAX_UNRECORDED_CALLS = 100_000
 """Maximum number of accepted durable calls waiting to be written to the store. Above it, the oldest are dropped."""
 MAX_RECORDED_CALLS = 10_000
@@ -65,40 +65,40 @@ class RequestsApi:
     def __init__(self, store: Store, service: str) -> None:
         self._store = store
         self._service = service
-        self._unrecorded: OrderedDict[str, str] = OrderedDict()
+        self._unrecorded_calls: OrderedDict[str, str] = OrderedDict()
         """Maps call ids to the called service, for accepted calls that are not yet written to the store."""
-        self._recorded: OrderedDict[str, str] = OrderedDict()
+        self._recorded_calls: OrderedDict[str, str] = OrderedDict()
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
-        self._flushing = False
+        self._is_flushing = False
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
         """Write the remaining accepted calls to the store."""
-        self._flushing = True  # prevents a new flush task from starting
+        self._is_flushing = True  # prevents a new flush task from starting
         await self._tasks.close()
-        while self._unrecorded and await self._flush_batch():
+        while self._unrecorded_calls and await self._flush_batch():
             pass
 
     def on_accepted(self, call_id: str, callee: str) -> None:
-        self._unrecorded[call_id] = callee
-        if len(self._unrecorded) > MAX_UNRECORDED_CALLS:
-            self._unrecorded.popitem(last=False)
-        if not self._flushing:
-            self._flushing = True
+        self._unrecorded_calls[call_id] = callee
+        if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
+            self._unrecorded_calls.popitem(last=False)
+        if not self._is_flushing:
+            self._is_flushing = True
             self._tasks.start(self._flush_loop(), "record accepted calls")
 
     def get_callee(self, call_id: str) -> str:
         """Return the service that a call was sent to, or "" if this sidecar did not accept the call."""
-        return self._unrecorded.get(call_id) or self._recorded.get(call_id, "")
+        return self._unrecorded_calls.get(call_id) or self._recorded_calls.get(call_id, "")
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
-        call_id = target.partition(b"?")[0][len(PATH) :].decode("latin-1")
+        call_id = target.partition(b"?")[0][len(REQUESTS_PATH_PREFIX) :].decode("latin-1")
         if method not in (b"GET", b"HEAD", b"DELETE"):
             exchange.respond(
                 method_not_allowed_response(b"GET, HEAD, DELETE", "use GET to read the outcome, or DELETE to cancel")
             )
-        elif not is_valid_id(call_id):
+        elif not is_valid_message_id(call_id):
             exchange.respond(_not_found_response(call_id))
         else:
             pending_response = self._cancel(call_id) if method == b"DELETE" else self.get_outcome(call_id)
@@ -115,7 +115,7 @@ class RequestsApi:
         response.headers.append((b"Meshq-Message-Id", call_id.encode()))
         exchange.respond(response)
 
-    async def _lookup(self, call_id: str) -> RequestRecord | None:
+    async def _look_up_record(self, call_id: str) -> RequestRecord | None:
         record = await self._read_record(call_id)
         if record is None and not self.get_callee(call_id):
             await asyncio.sleep(LOOKUP_RETRY_SECONDS)
@@ -133,7 +133,7 @@ class RequestsApi:
             StoreUnavailableError: The store is unavailable, and this sidecar did not accept the call itself.
         """
         try:
-            record = await self._lookup(call_id)
+            record = await self._look_up_record(call_id)
             # An operator may have replayed a failed call.
             may_be_retrying = record is not None and (not _is_finished(record) or _is_dead_lettered(record))
             failed_attempt = (
@@ -149,7 +149,7 @@ class RequestsApi:
             return _pending_response(call_id) if self.get_callee(call_id) else _not_found_response(call_id)
         if failed_attempt is not None or not _is_finished(record):
             return _pending_response(call_id, failed_attempt)
-        self._recorded.pop(call_id, None)
+        self._recorded_calls.pop(call_id, None)
         if record.expired:
             return problem_response(
                 410,
@@ -163,48 +163,52 @@ class RequestsApi:
         return _result_response(record.result)
 
     async def _cancel(self, call_id: str) -> HttpResponse:
-        record = await self._lookup(call_id)
+        record = await self._look_up_record(call_id)
         callee = self.get_callee(call_id) if record is None else record.callee
         if not callee:
             return _not_found_response(call_id)
         if record is not None and _is_finished(record):
-            if record.result is not None and _decode_result(record.result).failure_reason == CANCELLED:
+            if record.result is not None and _decode_result(record.result).failure_reason == CANCELLED_REASON:
                 return HttpResponse(204, [])
             return conflict_response("the request is finished and cannot be cancelled")
         if not await self._store.cancel(callee, call_id):
             return conflict_response(f"{callee} has started the request, which can no longer be cancelled")
         # A cancellation is stored as a result, so that later requests see it.
         error_reply = ErrorReply(
-            call_id, Code.UNAVAILABLE, "the call was cancelled before it started", False, failure_reason=CANCELLED
+            call_id,
+            Code.UNAVAILABLE,
+            "the call was cancelled before it started",
+            False,
+            failure_reason=CANCELLED_REASON,
         )
         await self._store.put_result(self._service, call_id, callee, encode_error_reply(error_reply), 410)
         return HttpResponse(204, [])
 
     async def _flush_loop(self) -> None:
         try:
-            while self._unrecorded:
+            while self._unrecorded_calls:
                 succeeded = await self._flush_batch()
                 await asyncio.sleep(FLUSH_INTERVAL_SECONDS if succeeded else FLUSH_RETRY_SECONDS)
         finally:
-            self._flushing = False
+            self._is_flushing = False
 
     async def _flush_batch(self) -> bool:
         """Write one batch of accepted calls to the store. Return False if the store is unavailable."""
-        batch = dict(islice(self._unrecorded.items(), FLUSH_BATCH_SIZE))
-        by_service: defaultdict[str, list[str]] = defaultdict(list)
+        batch = dict(islice(self._unrecorded_calls.items(), FLUSH_BATCH_SIZE))
+        call_ids_by_service: defaultdict[str, list[str]] = defaultdict(list)
         for call_id, callee in batch.items():
-            by_service[callee].append(call_id)
+            call_ids_by_service[callee].append(call_id)
         try:
-            for callee, call_ids in by_service.items():
+            for callee, call_ids in call_ids_by_service.items():
                 await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
         except StoreUnavailableError as store_error:
             logger.debug("failed to record accepted calls in the store: %s", store_error)
             return False
         for call_id, callee in batch.items():
-            self._unrecorded.pop(call_id, None)
-            self._recorded[call_id] = callee
-        while len(self._recorded) > MAX_RECORDED_CALLS:
-            self._recorded.popitem(last=False)
+            self._unrecorded_calls.pop(call_id, None)
+            self._recorded_calls[call_id] = callee
+        while len(self._recorded_calls) > MAX_RECORDED_CALLS:
+            self._recorded_calls.popitem(last=False)
         return True
 
 
@@ -215,7 +219,7 @@ def _is_finished(record: RequestRecord) -> bool:
 def _is_dead_lettered(record: RequestRecord) -> bool:
     """Return whether the call's message was dead-lettered."""
     if record.result is not None:
-        return _decode_result(record.result).failure_reason not in ("", CANCELLED)
+        return _decode_result(record.result).failure_reason not in ("", CANCELLED_REASON)
     return record.status is not None and record.status >= 400
 
 
@@ -227,10 +231,10 @@ def _decode_result(result: bytes) -> Response | ErrorReply:
 
 def _result_response(result: bytes) -> HttpResponse:
     message = _decode_result(result)
-    if message.failure_reason == CANCELLED:
+    if message.failure_reason == CANCELLED_REASON:
         response = problem_response(410, "Gone", "the call was cancelled before it started")
         response.headers.append((b"Meshq-Request-Status", b"failed"))
-        response.headers.append((b"Meshq-Request-Reason", CANCELLED.encode()))
+        response.headers.append((b"Meshq-Request-Reason", CANCELLED_REASON.encode()))
         return response
     return as_result_response(message, "GET")
 

@@ -17,19 +17,19 @@ from meshq.core.http import (
     text_response,
 )
 from meshq.interfaces import HttpExchange, HttpHandler
-from meshq.link.frames import PATH as LINK
+from meshq.link.frames import PATH as LINK_PATH
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq_sidecar.api.debug import TAP_PATH, TRACE_PATH
-from meshq_sidecar.api.requests import PATH as REQUESTS
-from meshq_sidecar.api.services import PATH as SERVICES
-from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS
+from meshq_sidecar.api.requests import REQUESTS_PATH_PREFIX as REQUESTS_PATH
+from meshq_sidecar.api.services import PATH as SERVICES_PATH
+from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS_PATH
 
 SELF_PATH = b"/v1/self"
 
 RouteHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
 """Handler of one route. It receives the exchange, the parsed headers, and the target including the query."""
 
-_STATEFUL_PATHS = (SELF_PATH, SUBSCRIPTIONS, REQUESTS)
+_CSRF_PROTECTED_PATHS = (SELF_PATH, SUBSCRIPTIONS_PATH, REQUESTS_PATH)
 """Paths whose requests can change the sidecar's state, and therefore need CSRF protection.
 
 The paths for calling services and publishing events do not need it.
@@ -44,28 +44,28 @@ class ApiRouter:
     `/v1/link`.
     """
 
-    has_token: bool
+    has_api_token: bool
     """Whether MESHQ_API_TOKEN is set. If so, the token is checked before a request reaches this router."""
-    requests: RouteHandler
-    publish: RouteHandler
-    subscriptions: RouteHandler
-    services: RouteHandler
-    self_: RouteHandler
-    pause: RouteHandler
-    resume: RouteHandler
-    drain: RouteHandler
-    drain_wait: RouteHandler
-    link: RouteHandler
+    requests_handler: RouteHandler
+    publish_handler: RouteHandler
+    subscriptions_handler: RouteHandler
+    services_handler: RouteHandler
+    self_handler: RouteHandler
+    pause_handler: RouteHandler
+    resume_handler: RouteHandler
+    drain_handler: RouteHandler
+    drain_wait_handler: RouteHandler
+    link_handler: RouteHandler
 
     def __post_init__(self) -> None:
         self._routes = {
-            SERVICES: (READ_METHODS, self.services),
-            SELF_PATH: ((*READ_METHODS, b"PATCH"), self.self_),
-            SELF_PATH + b"/pause": ((b"POST",), self.pause),
-            SELF_PATH + b"/resume": ((b"POST",), self.resume),
-            SELF_PATH + b"/drain": ((b"POST",), self.drain),
-            SELF_PATH + b"/drain/wait": (READ_METHODS, self.drain_wait),
-            LINK: ((b"GET",), self.link),
+            SERVICES_PATH: (READ_METHODS, self.services_handler),
+            SELF_PATH: ((*READ_METHODS, b"PATCH"), self.self_handler),
+            SELF_PATH + b"/pause": ((b"POST",), self.pause_handler),
+            SELF_PATH + b"/resume": ((b"POST",), self.resume_handler),
+            SELF_PATH + b"/drain": ((b"POST",), self.drain_handler),
+            SELF_PATH + b"/drain/wait": (READ_METHODS, self.drain_wait_handler),
+            LINK_PATH: ((b"GET",), self.link_handler),
         }
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -75,21 +75,23 @@ class ApiRouter:
             ProblemError: The CSRF check or the handler rejected the request.
         """
         path = target.partition(b"?")[0]
-        if exchange.request.method not in READ_METHODS and path.startswith(_STATEFUL_PATHS):
-            check_csrf_header(parsed_headers, self.has_token)
+        if exchange.request.method not in READ_METHODS and path.startswith(_CSRF_PROTECTED_PATHS):
+            check_csrf_header(parsed_headers, self.has_api_token)
         if path.startswith(PUBLISH_PREFIX):
-            self.publish(exchange, parsed_headers, target)
-        elif path.startswith(REQUESTS):
-            self.requests(exchange, parsed_headers, target)
-        elif path == SUBSCRIPTIONS or path.startswith(SUBSCRIPTIONS + b"/"):
-            self.subscriptions(exchange, parsed_headers, target)
-        elif route := self._routes.get(SERVICES if path.startswith(SERVICES + b"/") else path):
+            self.publish_handler(exchange, parsed_headers, target)
+        elif path.startswith(REQUESTS_PATH):
+            self.requests_handler(exchange, parsed_headers, target)
+        elif path == SUBSCRIPTIONS_PATH or path.startswith(SUBSCRIPTIONS_PATH + b"/"):
+            self.subscriptions_handler(exchange, parsed_headers, target)
+        elif route := self._routes.get(SERVICES_PATH if path.startswith(SERVICES_PATH + b"/") else path):
             methods, handler = route
             if exchange.request.method in methods:
                 handler(exchange, parsed_headers, target)
             else:
-                allowed = b", ".join(methods)
-                exchange.respond(method_not_allowed_response(allowed, f"this path allows only {allowed.decode()}"))
+                allowed_methods = b", ".join(methods)
+                exchange.respond(
+                    method_not_allowed_response(allowed_methods, f"this path allows only {allowed_methods.decode()}")
+                )
         else:
             exchange.respond(
                 not_found_response(
@@ -99,13 +101,13 @@ class ApiRouter:
             )
 
 
-def check_csrf_header(parsed_headers: SplitHeaders, has_token: bool) -> None:
+def check_csrf_header(parsed_headers: SplitHeaders, has_api_token: bool) -> None:
     """Require `Meshq-Api: 1`, which a web page or a plain URL fetch cannot send, unless an API token is set.
 
     Raises:
         ProblemError: The header is missing.
     """
-    if not has_token and parsed_headers.control.get(b"meshq-api") != b"1":
+    if not has_api_token and parsed_headers.control_headers.get(b"meshq-api") != b"1":
         raise problem_error(
             Code.DENIED,
             "this request changes the sidecar's state: send the header Meshq-Api: 1 (CSRF protection)",
@@ -122,19 +124,19 @@ class AdminApi:
 
     Attributes:
         checks: Runs the checks of `/readyz`.
-        metrics: Renders the body of `/metrics`.
-        drained_hook: Handles `/drained`, which responds once the sidecar has drained. The app container's preStop hook
+        render_metrics: Renders the body of `/metrics`.
+        drained_handler: Handles `/drained`, which responds once the sidecar has drained. The app container's preStop hook
             waits for it with an HTTP GET, because the app's image may have no suitable command.
-        trace: Handles `/trace/<id>`.
-        tap: Handles `/tap`.
+        trace_handler: Handles `/trace/<id>`.
+        tap_handler: Handles `/tap`.
     """
 
-    checks: ReadinessChecks
-    metrics: Callable[[], bytes]
+    run_readiness_checks: ReadinessChecks
+    render_metrics: Callable[[], bytes]
     metrics_content_type: str
-    drained_hook: HttpHandler
-    trace: HttpHandler
-    tap: HttpHandler
+    drained_handler: HttpHandler
+    trace_handler: HttpHandler
+    tap_handler: HttpHandler
 
     def handle(self, exchange: HttpExchange) -> None:
         request = exchange.request
@@ -150,18 +152,20 @@ class AdminApi:
         elif path == b"/livez":
             exchange.respond(text_response(b"ok\n"))
         elif path == b"/readyz":
-            exchange.respond(self._readyz())
+            exchange.respond(self._build_readyz_response())
         elif path == b"/drained":
-            self.drained_hook(exchange)
+            self.drained_handler(exchange)
         elif path.startswith(TRACE_PATH):
-            self.trace(exchange)
+            self.trace_handler(exchange)
         elif path == TAP_PATH:
-            self.tap(exchange)
+            self.tap_handler(exchange)
         else:
-            exchange.respond(HttpResponse(200, [(b"Content-Type", self.metrics_content_type.encode())], self.metrics()))
+            exchange.respond(
+                HttpResponse(200, [(b"Content-Type", self.metrics_content_type.encode())], self.render_metrics())
+            )
 
-    def _readyz(self) -> HttpResponse:
-        checks = self.checks()
+    def _build_readyz_response(self) -> HttpResponse:
+        checks = self.run_readiness_checks()
         ready = not any(checks.values())
         body = {"ready": ready, "checks": {name: error or "ok" for name, error in checks.items()}}
         return HttpResponse(

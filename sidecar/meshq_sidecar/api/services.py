@@ -43,11 +43,11 @@ class ServicesApi:
         self._snapshot = snapshot
         self._response_cache = {}
         if changed:
-            self._respond_to_all()
+            self._respond_to_blocking_queries()
 
     def close(self) -> None:
         self._closed = True
-        self._respond_to_all()
+        self._respond_to_blocking_queries()
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         """Respond to `GET /v1/services` immediately or, for a blocking query, once the registry snapshot changes.
@@ -56,17 +56,17 @@ class ServicesApi:
             ProblemError: The query string is invalid, or there are too many blocking queries.
         """
         path, _, query = target.partition(b"?")
-        name = path[len(PATH) + 1 :].decode("latin-1")
-        seconds = self._get_wait_seconds(query.decode("latin-1"))
-        if seconds <= 0 or self._closed:
-            exchange.respond(self._get_response(name))
+        service_name = path[len(PATH) + 1 :].decode("latin-1")
+        wait_seconds = self._get_wait_seconds(query.decode("latin-1"))
+        if wait_seconds <= 0 or self._closed:
+            exchange.respond(self._get_response(service_name))
         elif len(self._blocking_queries) >= MAX_BLOCKING_QUERIES:
             raise problem_error(
                 Code.OVERLOADED, f"{MAX_BLOCKING_QUERIES} blocking queries are already waiting: retry without ?wait"
             )
         else:
-            timer = asyncio.get_running_loop().call_later(seconds, self._respond, exchange)
-            self._blocking_queries[exchange] = name, timer
+            timer = asyncio.get_running_loop().call_later(wait_seconds, self._respond, exchange)
+            self._blocking_queries[exchange] = service_name, timer
             exchange.on_disconnect(lambda: self._remove_query(exchange))
 
     def _get_wait_seconds(self, query: str) -> float:
@@ -78,47 +78,48 @@ class ServicesApi:
         Raises:
             ProblemError: The query string is invalid.
         """
-        index, seconds = views.parse_blocking_query(dict(parse_qsl(query)), DEFAULT_WAIT_SECONDS)
+        index, wait_seconds = views.parse_blocking_query(dict(parse_qsl(query)), DEFAULT_WAIT_SECONDS)
         if index is not None and index < 0:
             raise problem_error(
                 Code.BAD_REQUEST, f"index: {index} is not a valid revision; use the value of Meshq-Index"
             )
-        return seconds if index == max(self._snapshot.revision, 0) > 0 else 0.0
+        return wait_seconds if index == max(self._snapshot.revision, 0) > 0 else 0.0
 
-    def _respond_to_all(self) -> None:
+    def _respond_to_blocking_queries(self) -> None:
         for exchange in list(self._blocking_queries):
             self._respond(exchange)
 
     def _respond(self, exchange: HttpExchange) -> None:
-        name = self._remove_query(exchange)
-        if name is not None:
-            exchange.respond(self._get_response(name))
+        service_name = self._remove_query(exchange)
+        if service_name is not None:
+            exchange.respond(self._get_response(service_name))
 
     def _remove_query(self, exchange: HttpExchange) -> str | None:
         """Remove a blocking query and return the service name that it requested, or None if it was already removed."""
         query = self._blocking_queries.pop(exchange, None)
         if query is None:
             return None
-        name, timer = query
+        service_name, timer = query
         timer.cancel()
-        return name
+        return service_name
 
-    def _get_response(self, name: str) -> HttpResponse:
+    def _get_response(self, service_name: str) -> HttpResponse:
         snapshot = self._snapshot
         if snapshot is EMPTY_SNAPSHOT:
             return Problem(Code.UNAVAILABLE, "no registry snapshot has been received yet").as_response()
-        response = self._response_cache.get(name)
+        response = self._response_cache.get(service_name)
         if response is None:
-            response = _build_response(snapshot, name)
+            response = _build_response(snapshot, service_name)
             if response.status == 200:  # unknown names would grow the cache without bound
-                self._response_cache[name] = response
+                self._response_cache[service_name] = response
         return response._replace(headers=list(response.headers))
 
 
-def _build_response(snapshot: Snapshot, name: str) -> HttpResponse:
+def _build_response(snapshot: Snapshot, service_name: str) -> HttpResponse:
     try:
         return views.services_response(
-            snapshot, views.service_detail_as_json(snapshot, name) if name else views.services_as_json(snapshot)
+            snapshot,
+            views.service_detail_as_json(snapshot, service_name) if service_name else views.services_as_json(snapshot),
         )
     except ProblemError as error:
         return views.services_response(snapshot, error.problem.as_response())

@@ -44,56 +44,59 @@ class SidecarStatus:
     topics: tuple[str, ...]
     is_serving: Callable[[], bool]
     """Function that returns whether the app is receiving messages for `topics`."""
-    link_count: Callable[[], int]
+    get_link_count: Callable[[], int]
     broker: Broker
-    request_reply: RequestReplyClient
+    request_reply_client: RequestReplyClient
     durable_publisher: DurablePublisher
-    drain: DrainController
-    health: AppHealthMonitor
-    intake: IntakeBudget
+    drain_controller: DrainController
+    health_monitor: AppHealthMonitor
+    intake_budget: IntakeBudget
     membership: Membership
-    services: ServicesApi
-    load: Callable[[], InstanceLoad]
-    learned_capacity: Callable[[], int | None]
-    subscriptions: SubscriptionManager
+    services_api: ServicesApi
+    get_load: Callable[[], InstanceLoad]
+    get_learned_capacity: Callable[[], int | None]
+    subscription_manager: SubscriptionManager
     spool: Spool | None
-    forwarder: SpoolForwarder | None
-    dns_status: Callable[[], dict[str, Any]]
-    dns_queries: Callable[[], Mapping[str, int]]
+    spool_forwarder: SpoolForwarder | None
+    get_dns_status: Callable[[], dict[str, Any]]
+    get_dns_query_counts: Callable[[], Mapping[str, int]]
 
-    def checks(self) -> dict[str, str]:
+    def run_readiness_checks(self) -> dict[str, str]:
         """Return each `/readyz` check's name and error, where "" means that the check passed."""
-        broker = self.broker.state
-        checks = {"broker": broker.error or ("" if broker.can_publish and broker.can_consume else "connecting")}
-        checks |= self.membership.checks()
+        broker_state = self.broker.state
+        checks = {
+            "broker": broker_state.error
+            or ("" if broker_state.can_publish and broker_state.can_consume else "connecting")
+        }
+        checks |= self.membership.run_readiness_checks()
         if self.is_serving():
-            checks["app"] = "" if self.health.is_healthy else self.health.reason
-        if error := self.subscriptions.error:
+            checks["app"] = "" if self.health_monitor.is_healthy else self.health_monitor.unhealthy_reason
+        if error := self.subscription_manager.error:
             checks["subscriptions"] = error
-        if self.drain.is_draining:
+        if self.drain_controller.is_draining:
             checks["drain"] = "draining"
         return checks
 
     def as_json(self) -> dict[str, Any]:
-        priorities, spool, forwarder = self.broker.priority_support, self.spool, self.forwarder
+        priority_support, spool, forwarder = self.broker.priority_support, self.spool, self.spool_forwarder
         return {
             **self.membership.as_json(),
             "topics": list(self.topics) if self.is_serving() else [],
-            "inFlight": self.drain.in_flight,
-            "capacity": self.load().capacity,
+            "inFlight": self.drain_controller.in_flight,
+            "capacity": self.get_load().capacity,
             "maxCapacity": self.settings.app_concurrency if self.is_serving() else 0,
-            "capacityLearned": self.learned_capacity(),
-            "pending": len(self.request_reply) + len(self.durable_publisher),
-            "checks": {name: error or "ok" for name, error in self.checks().items()},
+            "capacityLearned": self.get_learned_capacity(),
+            "pending": len(self.request_reply_client) + len(self.durable_publisher),
+            "checks": {name: error or "ok" for name, error in self.run_readiness_checks().items()},
             "identity": "authenticated"
             if self.broker.user == self.settings.service
             else "claimed: the broker user name differs from the service name, so the broker cannot verify it",
-            "dns": self.dns_status(),
-            "priorities": None if priorities is None else priorities.value,
+            "dns": self.get_dns_status(),
+            "priorities": None if priority_support is None else priority_support.value,
             "largestMessage": self.broker.max_message_bytes,
-            "links": self.link_count(),
-            "circuit": self.drain.durable_pipeline.consumers.breaker.state.value,
-            "subscriptions": len(self.subscriptions),
+            "links": self.get_link_count(),
+            "circuit": self.drain_controller.durable_pipeline.consumers.circuit_breaker.state.value,
+            "subscriptions": len(self.subscription_manager),
             "spool": None
             if spool is None or forwarder is None
             else {
@@ -105,64 +108,78 @@ class SidecarStatus:
         }
 
     def register_gauges(self, gauges: GaugeRegistry) -> None:
-        broker, membership, gauge = self.broker, self.membership, gauges.register_gauge
-        watcher, state_machine, queues = (
+        broker, membership, register_gauge = self.broker, self.membership, gauges.register_gauge
+        watcher, state_machine, durable_consumers = (
             membership.watcher,
             membership.state_machine,
-            self.drain.durable_pipeline.consumers,
+            self.drain_controller.durable_pipeline.consumers,
         )
-        gauge("outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply))
-        gauge(
+        register_gauge(
+            "outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply_client)
+        )
+        register_gauge(
             "outbound_unconfirmed",
             "Durable messages that the broker has not confirmed",
             lambda: len(self.durable_publisher),
         )
-        gauge("inbound_in_flight", "Messages that the app is processing", lambda: self.drain.in_flight)
-        gauge(
+        register_gauge(
+            "inbound_in_flight", "Messages that the app is processing", lambda: self.drain_controller.in_flight
+        )
+        register_gauge(
             "app_ready",
             "Whether the local app passes its health checks",
-            lambda: self.health.is_healthy or not self.is_serving(),
+            lambda: self.health_monitor.is_healthy or not self.is_serving(),
         )
-        gauge(
+        register_gauge(
             "buffered_bytes",
             "Bytes of fetched messages buffered in memory",
-            lambda: self.intake.buffered_bytes,
+            lambda: self.intake_budget.buffered_bytes,
         )
-        gauge("links", "Open links (multiplexed SDK connections) from the app", self.link_count)
-        gauge(
+        register_gauge("links", "Open links (multiplexed SDK connections) from the app", self.get_link_count)
+        register_gauge(
             "circuit_open",
             "Whether the circuit breaker for durable messages is open or half-open",
-            lambda: queues.breaker.state is not CircuitState.CLOSED,
+            lambda: durable_consumers.circuit_breaker.state is not CircuitState.CLOSED,
         )
-        gauge("broker_publishing", "Whether messages can be published to the broker", lambda: broker.state.can_publish)
-        gauge("broker_consuming", "Whether messages can be consumed from the broker", lambda: broker.state.can_consume)
-        gauge(
+        register_gauge(
+            "broker_publishing", "Whether messages can be published to the broker", lambda: broker.state.can_publish
+        )
+        register_gauge(
+            "broker_consuming", "Whether messages can be consumed from the broker", lambda: broker.state.can_consume
+        )
+        register_gauge(
             "consumers",
             "Queues that this sidecar is consuming",
-            lambda: self.drain.request_reply_pipeline.consumer_count + queues.consumer_count,
+            lambda: self.drain_controller.request_reply_pipeline.consumer_count + durable_consumers.consumer_count,
         )
-        gauge("registry_instances", "Instances in the registry snapshot", lambda: watcher.snapshot.instance_count)
-        gauge(
+        register_gauge(
+            "registry_instances", "Instances in the registry snapshot", lambda: watcher.snapshot.instance_count
+        )
+        register_gauge(
             "registry_stale",
             "Whether the registry snapshot may be out of date",
             lambda: bool(watcher.error) or watcher.snapshot.stale,
         )
-        gauge("service_panic", "Whether every instance of this service is unhealthy", lambda: membership.in_panic_mode)
-        gauge(
+        register_gauge(
+            "service_panic", "Whether every instance of this service is unhealthy", lambda: membership.in_panic_mode
+        )
+        register_gauge(
             "paused",
             "Whether this instance is paused, by itself or by an operator",
-            lambda: state_machine.inputs.paused or state_machine.inputs.paused_by_operator,
+            lambda: state_machine.readiness_inputs.paused or state_machine.readiness_inputs.paused_by_operator,
         )
-        gauge(
+        register_gauge(
             "blocking_queries",
             "Requests to /v1/services that are waiting for a change",
-            lambda: self.services.blocking_query_count,
+            lambda: self.services_api.blocking_query_count,
         )
         if (spool := self.spool) is not None:
-            gauge("spool_messages", "Spooled messages not yet confirmed by the broker", lambda: spool.message_count)
-            gauge("spool_bytes", "Size of the spool on disk, in bytes", lambda: spool.size_bytes)
-            gauge("spool_lost", "Spooled messages lost to disk corruption", lambda: spool.lost_count)
-        gauges.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.dns_queries)
+            register_gauge(
+                "spool_messages", "Spooled messages not yet confirmed by the broker", lambda: spool.message_count
+            )
+            register_gauge("spool_bytes", "Size of the spool on disk, in bytes", lambda: spool.size_bytes)
+            register_gauge("spool_lost", "Spooled messages lost to disk corruption", lambda: spool.lost_count)
+        gauges.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.get_dns_query_counts)
         gauges.register_build_info(
             version=__version__, service=self.settings.service, service_version=str(self.settings.service_version)
         )
@@ -178,7 +195,7 @@ class SelfApi:
     """
 
     get_status: Callable[[], dict[str, Any]]
-    own_pause: PauseState
+    app_pause: PauseState
     operator_pause: PauseState
     registration: Registration
     set_capacity: Callable[[int | None], None]
@@ -191,13 +208,13 @@ class SelfApi:
         """
         if exchange.request.method == b"PATCH":
             with as_problem_error(Code.BAD_REQUEST):
-                self._patch(exchange.request.body)
+                self._apply_patch(exchange.request.body)
         exchange.respond(json_response(self.get_status()))
 
     def handle_pause(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         with as_problem_error(Code.BAD_REQUEST):
             pause_request = parse_pause(exchange.request.body)
-        self.own_pause.begin(pause_request.reason, pause_request.duration_ms)
+        self.app_pause.begin(pause_request.reason, pause_request.duration_ms)
         exchange.respond(json_response(self.get_status()))
 
     def handle_resume(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -206,18 +223,20 @@ class SelfApi:
         Raises:
             ProblemError: An operator's pause is still in effect.
         """
-        self.own_pause.resume()
+        self.app_pause.resume()
         if (operator_pause := self.operator_pause.as_json()) is not None:
             reason_suffix = f" ({operator_pause['reason']})" if operator_pause["reason"] else ""
-            until = f"until {operator_pause['until']}" if operator_pause["until"] else "until an operator resumes it"
+            until_text = (
+                f"until {operator_pause['until']}" if operator_pause["until"] else "until an operator resumes it"
+            )
             raise problem_error(
                 Code.DENIED,
-                f"an operator paused this instance{reason_suffix}, {until}; the app cannot end that pause: "
+                f"an operator paused this instance{reason_suffix}, {until_text}; the app cannot end that pause: "
                 f"run `meshq resume {self.registration.instance.id}`",
             )
         exchange.respond(json_response(self.get_status()))
 
-    def _patch(self, body: bytes | None) -> None:
+    def _apply_patch(self, body: bytes | None) -> None:
         """Apply the metadata and capacity changes in a PATCH body atomically. Raise ValueError if one is invalid."""
         patch = parse_patch(body)
         metadata = merge_metadata(self.registration.instance.metadata, patch.metadata)

@@ -34,23 +34,23 @@ class SubscriptionsApi:
 
     Attributes:
         receives_events: Whether an app is connected that can receive events.
-        durable: Whether the service accepts durable messages (MESHQ_DURABLE).
+        durable_enabled: Whether the service accepts durable messages (MESHQ_DURABLE).
     """
 
-    subscriptions: SubscriptionManager
+    subscription_manager: SubscriptionManager
     orphan_cleaner: OrphanCleaner
     tasks: BackgroundTasks
     receives_events: bool
-    durable: bool = True
+    durable_enabled: bool = True
 
     def __post_init__(self) -> None:
-        self._pending = 0
+        self._pending_change_count = 0
         self._changed_at = -math.inf
 
     @property
     def seconds_since_change(self) -> float:
         """Seconds since the app's last request to change a subscription completed; 0 while one is in progress."""
-        return 0.0 if self._pending else asyncio.get_running_loop().time() - self._changed_at
+        return 0.0 if self._pending_change_count else asyncio.get_running_loop().time() - self._changed_at
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
@@ -78,16 +78,16 @@ class SubscriptionsApi:
             except ProblemError as error:
                 exchange.respond(error.problem.as_response())
             finally:
-                self._pending -= 1
+                self._pending_change_count -= 1
                 self._changed_at = asyncio.get_running_loop().time()
 
-        self._pending += 1
+        self._pending_change_count += 1
         self.tasks.start(respond(), task_name)
 
     def _get(self, name: str) -> HttpResponse:
         if not name:
-            return json_response(self.subscriptions.list_as_json())
-        subscription_json = self.subscriptions.get_as_json(name)
+            return json_response(self.subscription_manager.list_as_json())
+        subscription_json = self.subscription_manager.get_as_json(name)
         return _not_found_response(name) if subscription_json is None else json_response(subscription_json)
 
     async def _put(self, name: str, body: bytes | None) -> HttpResponse:
@@ -97,36 +97,36 @@ class SubscriptionsApi:
                 "cannot subscribe: no application is connected to receive events. "
                 "Set MESHQ_APP_PORT, or run a Service with the SDK",
             )
-        if not self.durable:
+        if not self.durable_enabled:
             raise problem_error(Code.BAD_REQUEST, "cannot subscribe without durable queues: set MESHQ_DURABLE=1")
         subscription = _parse_subscription(name, body)
         try:
-            previous, subscription_json = await self.subscriptions.put(subscription)
+            previous_record, subscription_json = await self.subscription_manager.put(subscription)
         except SubscriptionConflictError as error:
             return conflict_response(str(error))
         self.orphan_cleaner.on_subscription_changed()
-        if previous is not None and previous.subscription.source != subscription.source:
-            await self.orphan_cleaner.on_subscription_removed(previous, replaced=True)
-        status = 202 if subscription_json["state"] == "pending" else 201 if previous is None else 200
+        if previous_record is not None and previous_record.subscription.source != subscription.source:
+            await self.orphan_cleaner.on_subscription_removed(previous_record, replaced=True)
+        status = 202 if subscription_json["state"] == "pending" else 201 if previous_record is None else 200
         response = json_response(subscription_json, status)
         response.headers.append((b"Location", PATH + b"/" + name.encode()))
         return response
 
     async def _delete(self, name: str) -> HttpResponse:
         try:
-            if (deleted := await self.subscriptions.delete(name)) is not None:
-                await self.orphan_cleaner.on_subscription_removed(deleted)
+            if (deleted_record := await self.subscription_manager.delete(name)) is not None:
+                await self.orphan_cleaner.on_subscription_removed(deleted_record)
                 return HttpResponse(204, [])
-            remaining_events = await self.orphan_cleaner.remove(name)
+            remaining_event_count = await self.orphan_cleaner.remove(name)
         except RegistryUnavailableError:
-            remaining_events = None
-        if remaining_events:
+            remaining_event_count = None
+        if remaining_event_count:
             return conflict_response(
                 f"no instance declares subscription {name} any more, "
-                f"but its queue still holds events ({remaining_events} so far): "
+                f"but its queue still holds events ({remaining_event_count} so far): "
                 "run `meshq subscriptions remove` to drop them"
             )
-        return _not_found_response(name) if remaining_events is None else HttpResponse(204, [])
+        return _not_found_response(name) if remaining_event_count is None else HttpResponse(204, [])
 
 
 def _parse_subscription(name: str, body: bytes | None) -> Subscription:

@@ -7,7 +7,7 @@ from functools import partial
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.protocol.message import Request
 from meshq.core.subscriptions.records import EVENTS_PATH
-from meshq.core.url_rewriting import Mount, add_mount_prefix, has_rewritable_headers
+from meshq.core.url_rewriting import PathMount, add_mount_prefix, has_rewritable_headers
 from meshq.interfaces import Clock, HttpClient, Metrics
 from meshq_sidecar.inbound.concurrency_limiter import ConcurrencyLimiter
 from meshq_sidecar.inbound.identity import SenderIdentity
@@ -25,8 +25,8 @@ CRASH_WINDOW_SECONDS = 0.1
 class AppCrash:
     """A burst of connection resets from the app, all within `CRASH_WINDOW_SECONDS`."""
 
-    at: float
-    in_flight: int
+    started_at: float
+    in_flight_count: int
     """Number of requests that were in flight when the first connection was reset."""
     reset_count: int = 0
     """Number of in-flight requests whose connection was reset during this burst."""
@@ -38,7 +38,7 @@ class AppCrash:
         The app may run several processes, each with a share of the requests, so a quarter of the in-flight requests is
         enough. Independent handler failures rarely reset that many connections at the same moment.
         """
-        return self.reset_count > 1 and 4 * self.reset_count >= self.in_flight
+        return self.reset_count > 1 and 4 * self.reset_count >= self.in_flight_count
 
 
 _EVENTS_PATH = EVENTS_PATH.encode()
@@ -72,15 +72,15 @@ class AppClient:
         self._metrics = metrics
         self.limiter = ConcurrencyLimiter(limit)
         self.timeout = timeout
-        self._token = token.encode()
-        self._host = host.encode()
-        self.counters = InboundCounters()
+        self._app_token = token.encode()
+        self._host_override = host.encode()
+        self.inbound_counters = InboundCounters()
         self.on_connection_refused: Callable[[], None] = lambda: None
         """Called when a connection to the app is refused, to trigger a health check."""
-        self.on_unversioned: Callable[[str], None] = lambda topic: None
+        self.on_unversioned_call: Callable[[str], None] = lambda topic: None
         """Callback that receives the topic of each request whose caller did not specify a version."""
         self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, 0)
-        self._received_keys = RecentMessages(clock)
+        self._received_idempotency_keys = RecentMessages(clock)
         """Hashes of the idempotency keys recently sent to the app. Only hashes are stored, because keys can be long."""
 
     def has_received_key(self, key: bytes) -> bool:
@@ -88,23 +88,23 @@ class AppClient:
 
         The app may reuse such a key for several outbound messages.
         """
-        return self._received_keys.get(hash(key)) is not None
+        return self._received_idempotency_keys.get(hash(key)) is not None
 
     def send(self, request: Request, source: QueueSource, sender: SenderIdentity, on_done: AppOutcomeCallback) -> None:
         """Send a request to the app, holding a concurrency slot until `on_done` has been called (exactly once)."""
         self.limiter.acquire()
         if request.unversioned:
-            self.on_unversioned(source.topic)
+            self.on_unversioned_call(source.topic)
         message_topic = request.event or source.topic
         headers = self._build_headers(request, message_topic, sender)
         if source.holds_results:  # this sidecar built the callback request, so its mesh headers are trusted
-            headers += [item for item in request.headers if item[0].lower().startswith(b"meshq-request-")]
+            headers += [header for header in request.headers if header[0].lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
         http_request = HttpRequest(request.method.encode(), target, headers, request.body)
         if request.prefix:
-            on_done = partial(self._rewrite_mounted_response, request, on_done)
+            on_done = partial(self._add_path_prefix_to_response, request, on_done)
         on_outcome = partial(self._on_outcome, source.topic, message_topic, self._clock.monotonic(), on_done)
         self._client.request(http_request, self.timeout, on_outcome)
 
@@ -117,23 +117,23 @@ class AppClient:
         outcome: HttpResponse | RequestFailure,
     ) -> None:
         now = self._clock.monotonic()
-        seconds = now - started_at
-        refused = False
+        duration_seconds = now - started_at
+        connection_refused = False
         if isinstance(outcome, HttpResponse):
             code = str(outcome.status)
         else:
             code = outcome.kind.label
-            refused = outcome.kind is FailureKind.CONNECTION_REFUSED
+            connection_refused = outcome.kind is FailureKind.CONNECTION_REFUSED
             if outcome.kind is FailureKind.CONNECTION_BROKEN:
-                if now - self.last_crash.at >= CRASH_WINDOW_SECONDS:
+                if now - self.last_crash.started_at >= CRASH_WINDOW_SECONDS:
                     self.last_crash = AppCrash(now, self.limiter.in_flight)
                 self.last_crash.reset_count += 1
-        self._metrics.record_handled(message_topic, code, seconds)
-        if not refused:
-            self.counters.record_duration(topic, seconds)
+        self._metrics.record_handled(message_topic, code, duration_seconds)
+        if not connection_refused:
+            self.inbound_counters.record_duration(topic, duration_seconds)
         try:
             on_done(outcome)
-            if refused:
+            if connection_refused:
                 self.on_connection_refused()
         finally:
             # Release the slot only after `on_done`, so that follow-up requests queue behind those already waiting.
@@ -161,23 +161,23 @@ class AppClient:
         # The sender's sidecar already filtered the headers, but any client with publish permission can craft a message.
         parsed_headers = split_headers(request.headers)
         headers = parsed_headers.headers
-        for name, value in ((b"Host", self._host), (b"X-Forwarded-Prefix", request.prefix)):
+        for name, value in ((b"Host", self._host_override), (b"X-Forwarded-Prefix", request.prefix)):
             if value:  # overrides the caller's header
                 lower_name = name.lower()
-                if lower_name in parsed_headers.inspected:
-                    headers = [item for item in headers if item[0].lower() != lower_name]
+                if lower_name in parsed_headers.inspected_headers:
+                    headers = [header for header in headers if header[0].lower() != lower_name]
                 mesh_headers.append((name, value))
-        if (key := parsed_headers.inspected.get(b"idempotency-key")) is not None:
-            self._received_keys.put(hash(key))
-        if self._token:
-            mesh_headers.append((b"Meshq-App-Token", self._token))
+        if (key := parsed_headers.inspected_headers.get(b"idempotency-key")) is not None:
+            self._received_idempotency_keys.put(hash(key))
+        if self._app_token:
+            mesh_headers.append((b"Meshq-App-Token", self._app_token))
         return headers + mesh_headers
 
-    def _rewrite_mounted_response(
+    def _add_path_prefix_to_response(
         self, request: Request, on_done: AppOutcomeCallback, outcome: HttpResponse | RequestFailure
     ) -> None:
         if isinstance(outcome, HttpResponse) and has_rewritable_headers(outcome.headers):
             host = get_header(request.headers, b"host") or b""
-            mount = Mount(request.prefix, host, self._host or host, request.target)
+            mount = PathMount(request.prefix, host, self._host_override or host, request.target)
             outcome = outcome._replace(headers=add_mount_prefix(outcome.headers, mount))
         on_done(outcome)

@@ -24,7 +24,7 @@ class _BatchDelivery:
     def __init__(self, delivery: Delivery, message_count: int) -> None:
         self._delivery = delivery
         self._unsettled_count = message_count
-        self._requeue = False
+        self._should_requeue = False
         # Copied because every message of the batch reads them, and `__getattr__` is ten times slower.
         self.reply_to, self.redelivered = delivery.reply_to, delivery.redelivered
 
@@ -43,9 +43,9 @@ class _BatchDelivery:
 
     def _settle(self, requeue: bool) -> None:
         self._unsettled_count -= 1
-        self._requeue |= requeue
+        self._should_requeue |= requeue
         if self._unsettled_count == 0:
-            if self._requeue:
+            if self._should_requeue:
                 self._delivery.requeue()
             else:
                 self._delivery.ack()

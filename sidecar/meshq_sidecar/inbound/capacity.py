@@ -16,7 +16,7 @@ from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from meshq_sidecar.inbound.recent_messages import CONSUMER_TIMEOUT_SECONDS
 
-RECOVERY_STEPS = 16
+CAPACITY_RECOVERY_STEPS = 16
 """Number of successful health checks over which a throttled app's concurrency limit is fully restored."""
 
 
@@ -31,8 +31,8 @@ class CapacityThrottle:
     def __init__(self, max_concurrency: int, on_change: Callable[[int], None]) -> None:
         self._max_concurrency = max_concurrency
         self._on_change = on_change
-        self._requested = max_concurrency
-        self.current = max_concurrency
+        self._requested_capacity = max_concurrency
+        self.current_capacity = max_concurrency
         """The effective concurrency limit: the one that the app requested, reduced while the app reports overload."""
 
     def set_limit(self, capacity: int | None) -> None:
@@ -48,8 +48,8 @@ class CapacityThrottle:
             raise ValueError(
                 f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting"
             )
-        self._requested = self._max_concurrency if capacity is None else capacity
-        self._set_current(self._requested)
+        self._requested_capacity = self._max_concurrency if capacity is None else capacity
+        self._set_current_capacity(self._requested_capacity)
 
     def adjust(self, overloaded: bool) -> bool:
         """Adjust the capacity after a successful health check: halve it if `overloaded`, else raise it one step.
@@ -57,13 +57,17 @@ class CapacityThrottle:
         Returns:
             Whether the capacity is still below the requested limit.
         """
-        capacity = max(1, self.current // 2) if overloaded else self.current + max(1, self._requested // RECOVERY_STEPS)
-        self._set_current(min(capacity, self._requested))
-        return self.current < self._requested
+        capacity = (
+            max(1, self.current_capacity // 2)
+            if overloaded
+            else self.current_capacity + max(1, self._requested_capacity // CAPACITY_RECOVERY_STEPS)
+        )
+        self._set_current_capacity(min(capacity, self._requested_capacity))
+        return self.current_capacity < self._requested_capacity
 
-    def _set_current(self, capacity: int) -> None:
-        if capacity != self.current:
-            self.current = capacity
+    def _set_current_capacity(self, capacity: int) -> None:
+        if capacity != self.current_capacity:
+            self.current_capacity = capacity
             self._on_change(capacity)
 
 
@@ -84,7 +88,7 @@ MAX_PREFETCH_SECONDS = 1.0
 SLOW_MESSAGE_SECONDS = 10.0
 """Processing time per message at or above which the prefetch is reduced to about the app's concurrency limit."""
 SAMPLE_INTERVAL_SECONDS = 1.0
-WARMUP_CHECKS = 16
+FIRST_SAMPLE_CHECK_COUNT = 16
 """Number of checks, during the first sample interval, of whether the app has handled enough messages to sample."""
 SERVICE_TIME_DECAY = 0.8
 """Fraction of the service time estimate retained per sample, so that one fast message has little effect."""
@@ -102,21 +106,21 @@ class PrefetchingConsumer(Protocol):
 
 
 def compute_prefetch(
-    capacity: int, service_seconds: float | None, prefetch_factor: int = DURABLE_PREFETCH_FACTOR
+    capacity: int, service_time_seconds: float | None, prefetch_factor: int = DURABLE_PREFETCH_FACTOR
 ) -> int:
     """Return a prefetch that fills the app's slots, plus up to `MAX_PREFETCH_SECONDS` of extra work.
 
     Args:
         capacity: The app's concurrency limit.
-        service_seconds: The app's processing time per message. If None (unknown), no extra work is prefetched.
+        service_time_seconds: The app's processing time per message. If None (unknown), no extra work is prefetched.
         prefetch_factor: Maximum number of messages per slot.
     """
-    extra_per_slot = (
+    extra_messages_per_slot = (
         0.0
-        if service_seconds is None
-        else min(prefetch_factor - 1.0, MAX_PREFETCH_SECONDS / max(service_seconds, 0.001))
+        if service_time_seconds is None
+        else min(prefetch_factor - 1.0, MAX_PREFETCH_SECONDS / max(service_time_seconds, 0.001))
     )
-    return min(MAX_PREFETCH, capacity + int(capacity * extra_per_slot))
+    return min(MAX_PREFETCH, capacity + int(capacity * extra_messages_per_slot))
 
 
 def max_unstarted_seconds(app_timeout: float) -> float:
@@ -136,60 +140,60 @@ class CapacityController:
 
     def __init__(
         self,
-        app: AppClient,
+        app_client: AppClient,
         call_consumer: PrefetchingConsumer,
         durable_consumer: PrefetchingConsumer,
         max_concurrency: int,
         clock: Clock,
-        intake: IntakeBudget,
+        intake_budget: IntakeBudget,
     ) -> None:
-        self._limiter = app.limiter
+        self._limiter = app_client.limiter
         self._prefetch_states = [
             _PrefetchState(call_consumer, max_concurrency, is_request_reply=True),
             _PrefetchState(durable_consumer, max_concurrency, is_request_reply=False),
         ]
         self._max_concurrency = max_concurrency
-        self._counters = app.counters
+        self._counters = app_client.inbound_counters
         self._clock = clock
-        self._max_unstarted_seconds = max_unstarted_seconds(app.timeout)
-        self._service_seconds: float | None = None
+        self._max_unstarted_seconds = max_unstarted_seconds(app_client.timeout)
+        self._service_time_seconds: float | None = None
         """Estimated processing time per message; None until the first sample."""
-        self._busy_seconds, self._handled = app.counters.totals
+        self._busy_seconds, self._handled_count = app_client.inbound_counters.totals
         self._last_progress_at = clock.monotonic()
         """Monotonic time at which the app last completed a message or was idle."""
-        self._intake = intake
-        intake.on_change = self._on_intake_change
-        self.current = max_concurrency
+        self._intake_budget = intake_budget
+        intake_budget.on_change = self._on_intake_change
+        self.current_capacity = max_concurrency
         self._connection_limit = max_concurrency
 
-    def set_connection_limit(self, connections: int | None) -> None:
+    def set_connection_limit(self, max_connections: int | None) -> None:
         """Limit concurrency to the number of connections that the app accepts, or lift that limit with None.
 
         The prefetch is not adjusted, because this number changes too often.
         """
-        self._connection_limit = self._max_concurrency if connections is None else connections
-        self._apply_limit()
+        self._connection_limit = self._max_concurrency if max_connections is None else max_connections
+        self._apply_concurrency_limit()
 
     def set_capacity(self, capacity: int) -> None:
         """Set the app's concurrency limit.
 
         A capacity of 0 stops consuming and requeues unstarted messages. In-flight messages always continue.
         """
-        self.current = min(max(capacity, 0), self._max_concurrency)
+        self.current_capacity = min(max(capacity, 0), self._max_concurrency)
         # Apply the limit before the prefetch, so that no queued message starts in between.
-        self._apply_limit()
+        self._apply_concurrency_limit()
         self._update_prefetch()
 
     async def run(self) -> None:
         """Sample the app's service time until cancelled. Sampling pauses while the app is idle."""
         while True:
             if not self._limiter.in_flight:
-                self._limiter.became_busy.clear()
-                await self._limiter.became_busy.wait()
+                self._limiter.became_busy_event.clear()
+                await self._limiter.became_busy_event.wait()
                 self._last_progress_at = self._clock.monotonic()
             await (
                 self._wait_for_first_sample()
-                if self._service_seconds is None
+                if self._service_time_seconds is None
                 else asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
             )
             self.sample()
@@ -199,51 +203,57 @@ class CapacityController:
 
         No extra messages are prefetched before the first sample, which leaves a fast app mostly idle.
         """
-        for _ in range(WARMUP_CHECKS):
-            await asyncio.sleep(SAMPLE_INTERVAL_SECONDS / WARMUP_CHECKS)
-            if self._counters.totals[1] - self._handled >= 2 * self._max_concurrency:
+        for _ in range(FIRST_SAMPLE_CHECK_COUNT):
+            await asyncio.sleep(SAMPLE_INTERVAL_SECONDS / FIRST_SAMPLE_CHECK_COUNT)
+            if self._counters.totals[1] - self._handled_count >= 2 * self._max_concurrency:
                 return
 
     def sample(self) -> None:
         """Update the service time estimate and the prefetch, and requeue messages that have waited too long."""
         now = self._clock.monotonic()
-        busy_seconds, handled = self._counters.totals
-        completed = handled - self._handled
-        if completed:
-            service_seconds = (busy_seconds - self._busy_seconds) / completed
-            self._service_seconds = (
-                service_seconds
-                if self._service_seconds is None
-                else max(service_seconds, SERVICE_TIME_DECAY * self._service_seconds)
+        busy_seconds, handled_count = self._counters.totals
+        completed_count = handled_count - self._handled_count
+        if completed_count:
+            service_time_seconds = (busy_seconds - self._busy_seconds) / completed_count
+            self._service_time_seconds = (
+                service_time_seconds
+                if self._service_time_seconds is None
+                else max(service_time_seconds, SERVICE_TIME_DECAY * self._service_time_seconds)
             )
         elif self._limiter.in_flight:
             # A lower bound. The estimate falls only when the app finishes a message.
-            self._service_seconds = max(self._service_seconds or 0.0, now - self._last_progress_at)
-        if completed or not self._limiter.in_flight:
+            self._service_time_seconds = max(self._service_time_seconds or 0.0, now - self._last_progress_at)
+        if completed_count or not self._limiter.in_flight:
             self._last_progress_at = now
-        self._intake.tick()
-        self._busy_seconds, self._handled = busy_seconds, handled
+        self._intake_budget.tick()
+        self._busy_seconds, self._handled_count = busy_seconds, handled_count
         self._update_prefetch()
-        for state in self._prefetch_states:
-            state.consumer.requeue_older_than(now - self._max_unstarted_seconds)
+        for prefetch_state in self._prefetch_states:
+            prefetch_state.consumer.requeue_older_than(now - self._max_unstarted_seconds)
 
-    def _apply_limit(self) -> None:
-        self._limiter.set_limit(min(self.current, 1 if self._intake.is_over_budget else self._connection_limit))
+    def _apply_concurrency_limit(self) -> None:
+        self._limiter.set_limit(
+            min(self.current_capacity, 1 if self._intake_budget.is_over_budget else self._connection_limit)
+        )
 
     def _on_intake_change(self) -> None:
-        self._apply_limit()
-        if not self._intake.is_full:
+        self._apply_concurrency_limit()
+        if not self._intake_budget.is_full:
             self._update_prefetch()
-        for state in self._prefetch_states:
-            state.consumer.apply_backpressure()
+        for prefetch_state in self._prefetch_states:
+            prefetch_state.consumer.apply_backpressure()
 
     def _update_prefetch(self) -> None:
-        for state in self._prefetch_states:
-            max_prefetch = min(MAX_PREFETCH, state.prefetch_factor * self._max_concurrency)
-            desired = state.desired_prefetch(self.current, self._service_seconds, self._intake.max_prefetch)
-            if should_resubscribe(state.prefetch, desired, max_prefetch, self._service_seconds or 0.0):
-                state.prefetch = desired
-                state.consumer.set_prefetch(desired)
+        for prefetch_state in self._prefetch_states:
+            max_prefetch = min(MAX_PREFETCH, prefetch_state.prefetch_factor * self._max_concurrency)
+            desired_prefetch = prefetch_state.desired_prefetch(
+                self.current_capacity, self._service_time_seconds, self._intake_budget.max_prefetch
+            )
+            if should_resubscribe(
+                prefetch_state.prefetch, desired_prefetch, max_prefetch, self._service_time_seconds or 0.0
+            ):
+                prefetch_state.prefetch = desired_prefetch
+                prefetch_state.consumer.set_prefetch(desired_prefetch)
 
 
 class _PrefetchState:
@@ -260,29 +270,31 @@ class _PrefetchState:
         self.prefetch_factor = CALL_PREFETCH_FACTOR if is_request_reply else DURABLE_PREFETCH_FACTOR
         self.prefetch = self.desired_prefetch(max_concurrency, None, MAX_PREFETCH)
 
-    def desired_prefetch(self, capacity: int, service_seconds: float | None, max_messages: int) -> int:
+    def desired_prefetch(self, capacity: int, service_time_seconds: float | None, max_messages: int) -> int:
         if self._is_request_reply:
             return compute_prefetch(
                 capacity,
-                service_seconds if service_seconds is not None and service_seconds >= SLOW_MESSAGE_SECONDS else 0.0,
+                service_time_seconds
+                if service_time_seconds is not None and service_time_seconds >= SLOW_MESSAGE_SECONDS
+                else 0.0,
                 self.prefetch_factor,
             )
-        return min(compute_prefetch(capacity, service_seconds, self.prefetch_factor), max_messages)
+        return min(compute_prefetch(capacity, service_time_seconds, self.prefetch_factor), max_messages)
 
 
-def should_resubscribe(prefetch: int, desired: int, max_prefetch: int, service_seconds: float) -> bool:
+def should_resubscribe(prefetch: int, desired_prefetch: int, max_prefetch: int, service_time_seconds: float) -> bool:
     """Return whether the desired prefetch differs enough from the current one to justify resubscribing.
 
     Resubscribing costs two broker requests per queue, and lowering the prefetch causes fetched messages to be
     redelivered. Changes by less than a factor of two are therefore ignored, unless they start or stop consuming, reach
     the maximum, or keep messages from waiting behind a slow app.
     """
-    if prefetch == desired:
+    if prefetch == desired_prefetch:
         return False
     if (
-        0 in (prefetch, desired)
-        or desired == max_prefetch
-        or (desired < prefetch and service_seconds >= SLOW_MESSAGE_SECONDS)
+        0 in (prefetch, desired_prefetch)
+        or desired_prefetch == max_prefetch
+        or (desired_prefetch < prefetch and service_time_seconds >= SLOW_MESSAGE_SECONDS)
     ):
         return True
-    return desired >= 2 * prefetch or 2 * desired <= prefetch
+    return desired_prefetch >= 2 * prefetch or 2 * desired_prefetch <= prefetch

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sized
 
-StartNext = Callable[[], bool]
+StartNextRequestCallback = Callable[[], bool]
 """Callback that starts one queued request. It returns False if none can start now."""
 
 
@@ -18,9 +18,9 @@ class ConcurrencyLimiter:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.in_flight = 0
-        self.became_busy = asyncio.Event()
+        self.became_busy_event = asyncio.Event()
         """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
-        self._sources: deque[tuple[StartNext, tuple[Sized, ...]]] = deque()
+        self._request_sources: deque[tuple[StartNextRequestCallback, tuple[Sized, ...]]] = deque()
         self._dispatching = False
 
     def set_limit(self, limit: int) -> None:
@@ -32,13 +32,13 @@ class ConcurrencyLimiter:
     def has_capacity(self) -> bool:
         return self.in_flight < self._limit
 
-    def add_source(self, start_next: StartNext, *queues: Sized) -> None:
-        """Register a source of requests. `start_next` is called only while one of its `queues` is not empty."""
-        self._sources.append((start_next, queues))
+    def add_source(self, start_next_request: StartNextRequestCallback, *queues: Sized) -> None:
+        """Register a source of requests. `start_next_request` is called only while one of its `queues` is not empty."""
+        self._request_sources.append((start_next_request, queues))
 
     def acquire(self) -> None:
         if not self.in_flight:
-            self.became_busy.set()
+            self.became_busy_event.set()
         self.in_flight += 1
 
     def release(self) -> None:
@@ -53,10 +53,10 @@ class ConcurrencyLimiter:
             return
         self._dispatching = True
         try:
-            idle_sources = 0
-            while self.in_flight < self._limit and idle_sources < len(self._sources):
-                start_next, queues = self._sources[0]
-                self._sources.rotate(-1)
-                idle_sources = 0 if any(queues) and start_next() else idle_sources + 1
+            idle_source_count = 0
+            while self.in_flight < self._limit and idle_source_count < len(self._request_sources):
+                start_next_request, queues = self._request_sources[0]
+                self._request_sources.rotate(-1)
+                idle_source_count = 0 if any(queues) and start_next_request() else idle_source_count + 1
         finally:
             self._dispatching = False

@@ -32,7 +32,7 @@ from meshq.core.delivery.idempotency import (
     derive_retry_key,
     encode_stored_response,
     hash_credentials,
-    is_success,
+    is_success_status,
 )
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
@@ -72,7 +72,7 @@ class ClaimToken(NamedTuple):
     """Identifies one message's claim on an idempotency key."""
 
     key: IdempotencyKey
-    credentials: str
+    credentials_hash: str
     """Hash of the request's credentials."""
     owner: str
     message_id: str
@@ -96,7 +96,7 @@ class StoredResponse(NamedTuple):
 
 ClaimResult = ClaimAcquired | StoredResponse | Problem
 """Result of trying to claim an idempotency key: the claim, the key's stored response, or an error."""
-IsNeeded = Callable[[], bool]
+ClaimNeededPredicate = Callable[[], bool]
 """Function that returns whether a message still needs to claim its idempotency key. A requeued message does not."""
 KEY_REUSED_PROBLEM = Problem(Code.KEY_REUSED, "this Idempotency-Key was used before with another body")
 
@@ -109,32 +109,32 @@ class IdempotencyGuard:
         clock: Clock used for leases and timeouts.
         metrics: Sink for deduplication metrics.
         owner: This instance, as `<service>/<version>/<instance>`.
-        lease: Duration of a claim in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
+        lease_seconds: Duration of a claim in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
     """
 
-    def __init__(self, store: Store, clock: Clock, metrics: Metrics, owner: str, lease: float) -> None:
+    def __init__(self, store: Store, clock: Clock, metrics: Metrics, owner: str, lease_seconds: float) -> None:
         self._store = store
         self._clock = clock
         self._metrics = metrics
         self._owner = owner
-        self._lease = lease
+        self._lease_seconds = lease_seconds
         # Each message gets its own owner name, because two messages in this process can have the same key.
-        self._claim_owners = (f"{owner}/{uuid4().hex[:8]}-{n}" for n in count(1))
+        self._claim_owner_name_generator = (f"{owner}/{uuid4().hex[:8]}-{n}" for n in count(1))
         self._active_claims: set[ClaimToken] = set()
-        self._renewing = False
-        self._uncertain_claims: dict[ClaimToken, float] = {}
+        self._is_renewing_claims = False
+        self._unconfirmed_claims: dict[ClaimToken, float] = {}
         """Claims that may or may not exist because the store became unavailable, each with its lease expiry."""
-        self._pending_writes = 0
-        self._write_finished = asyncio.Event()
+        self._pending_write_count = 0
+        self._write_finished_event = asyncio.Event()
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
         """Wait briefly for pending responses to be stored, then cancel all tasks. No callback runs afterwards."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
-                while self._pending_writes:
-                    self._write_finished.clear()
-                    await self._write_finished.wait()
+                while self._pending_write_count:
+                    self._write_finished_event.clear()
+                    await self._write_finished_event.wait()
         await self._tasks.close()
 
     def claim(
@@ -144,7 +144,7 @@ class IdempotencyGuard:
         caller: str,
         on_result: Callable[[ClaimResult], None],
         subscriber: str = "",
-        is_needed: IsNeeded = lambda: True,
+        is_claim_needed: ClaimNeededPredicate = lambda: True,
     ) -> None:
         """Try to claim the request's idempotency key in the background.
 
@@ -155,14 +155,16 @@ class IdempotencyGuard:
             on_result: Called once, asynchronously. For a request-reply call this happens within one lease period plus
                 the store's latency.
             subscriber: The subscriber, if the request is an event.
-            is_needed: If this returns False, `on_result` is not called and any acquired claim is released.
+            is_claim_needed: If this returns False, `on_result` is not called and any acquired claim is released.
         """
         key = build_key(request, caller, topic, subscriber)
         token = ClaimToken(
-            key, hash_credentials(request.headers), next(self._claim_owners), request.id, request.attempt
+            key, hash_credentials(request.headers), next(self._claim_owner_name_generator), request.id, request.attempt
         )
-        acquisition = self._acquire(token, on_result, is_needed, request.durable, request.key_generated)
-        self._tasks.start(acquisition, f"claim the idempotency key of {request.id}")
+        acquire_coroutine = self._acquire_claim(
+            token, on_result, is_claim_needed, request.durable, request.key_generated
+        )
+        self._tasks.start(acquire_coroutine, f"claim the idempotency key of {request.id}")
 
     def complete(
         self, token: ClaimToken, outcome: HttpResponse | RequestFailure, on_done: Callable[[], None] = lambda: None
@@ -178,16 +180,18 @@ class IdempotencyGuard:
                 is retried in the background.
         """
         status = outcome.status
-        if status is None or not is_success(status):
+        if status is None or not is_success_status(status):
             self.release(token, on_done, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
             return
         encoded_response = b""
         if isinstance(outcome, HttpResponse):
             encoded_response = encode_stored_response(
-                token.credentials, token.message_id, outcome, self._owner, token.attempt
+                token.credentials_hash, token.message_id, outcome, self._owner, token.attempt
             )
-        write = partial(self._store.complete_key, token.key, token.owner, encoded_response, status, KEY_TTL_SECONDS)
-        self._finish_claim(token, write, on_done)
+        write_to_store = partial(
+            self._store.complete_key, token.key, token.owner, encoded_response, status, KEY_TTL_SECONDS
+        )
+        self._finish_claim(token, write_to_store, on_done)
 
     def release(self, token: ClaimToken, on_done: Callable[[], None] = lambda: None, retry_state: str = "") -> None:
         """Release the key of a message that was not processed, or whose outcome is unknown.
@@ -199,52 +203,54 @@ class IdempotencyGuard:
         """
         self._finish_claim(token, partial(self._store.release_key, token.key, token.owner, retry_state), on_done)
 
-    async def _acquire(
+    async def _acquire_claim(
         self,
         token: ClaimToken,
         on_result: Callable[[ClaimResult], None],
-        is_needed: IsNeeded,
+        is_claim_needed: ClaimNeededPredicate,
         wait_indefinitely: bool,
         key_generated: bool,
     ) -> None:
-        repeat_reason = ""
+        reprocess_reason = ""
         try:
-            result = self._to_claim_result(await self._wait_for_claim(token, is_needed, wait_indefinitely), token)
+            result = self._to_claim_result(await self._wait_for_claim(token, is_claim_needed, wait_indefinitely), token)
             # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
             while key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
-                repeat_reason = result.detail
-                token = token._replace(key=derive_retry_key(token.key, token.credentials))
-                result = self._to_claim_result(await self._wait_for_claim(token, is_needed, wait_indefinitely), token)
+                reprocess_reason = result.detail
+                token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
+                result = self._to_claim_result(
+                    await self._wait_for_claim(token, is_claim_needed, wait_indefinitely), token
+                )
         except StoreUnavailableError as error:
-            self._track_uncertain_claim(token)
+            self._track_unconfirmed_claim(token)
             result = unavailable_problem(str(error))
         except Exception:  # no error may leave a message waiting forever
             logger.exception("idempotency key lookup failed for message %s", token.message_id)
             result = unavailable_problem("the key lookup failed; see the sidecar's log")
-        if is_needed():
+        if is_claim_needed():
             if isinstance(result, StoredResponse) or (
                 isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED
             ):
                 self._metrics.count("deduplicated")
             elif isinstance(result, ClaimAcquired):
-                if repeat_reason:
+                if reprocess_reason:
                     self._metrics.count("key_reprocessed")
                     logger.warning(
                         "processing call %s again because its SDK-generated idempotency key "
                         "has no usable stored response: %s",
                         token.message_id,
-                        repeat_reason,
+                        reprocess_reason,
                     )
                 self._active_claims.add(token)
-                if not self._renewing:
-                    self._renewing = True
+                if not self._is_renewing_claims:
+                    self._is_renewing_claims = True
                     self._tasks.start(self._renew_loop(), "renew idempotency claims")
             call_logging_errors(on_result, result)
         elif isinstance(result, ClaimAcquired):
             self.release(token)
 
     async def _wait_for_claim(
-        self, token: ClaimToken, is_needed: IsNeeded, wait_indefinitely: bool
+        self, token: ClaimToken, is_claim_needed: ClaimNeededPredicate, wait_indefinitely: bool
     ) -> IdempotencyClaim:
         """Poll the store until no other delivery holds the idempotency key.
 
@@ -257,32 +263,34 @@ class IdempotencyGuard:
             StoreUnavailableError: The store is unavailable, and either the claim is no longer needed or, without
                 `wait_indefinitely`, the outage has lasted `MAX_STORE_OUTAGE_SECONDS`.
         """
-        now = self._clock.monotonic
-        last_response_at = now()
-        deadline, backoff = last_response_at + self._lease, MIN_BACKOFF_SECONDS
+        get_time = self._clock.monotonic
+        last_response_at = get_time()
+        deadline, backoff_seconds = last_response_at + self._lease_seconds, MIN_BACKOFF_SECONDS
         # Expiry of the other owner's claim, and the time at which this instance last saw it renewed.
-        claim_expiry_ms, last_renewal_at = 0, now()
+        claim_expiry_ms, last_renewal_at = 0, get_time()
         while True:
-            stale_expiry_ms = claim_expiry_ms if now() - last_renewal_at >= STALE_CLAIM_SECONDS else 0
+            stale_expiry_ms = claim_expiry_ms if get_time() - last_renewal_at >= STALE_CLAIM_SECONDS else 0
             try:
-                claim = await self._store.claim_key(token.key, token.owner, self._lease, stale_expiry_ms)
+                claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
                 self._metrics.count("store_unavailable")
-                if not is_needed() or (not wait_indefinitely and now() - last_response_at >= MAX_STORE_OUTAGE_SECONDS):
+                if not is_claim_needed() or (
+                    not wait_indefinitely and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS
+                ):
                     raise
                 claim_expiry_ms = 0  # the owner could not renew its claim during the outage either
             else:
-                last_response_at = now()
+                last_response_at = get_time()
                 if (
                     claim.state is not ClaimState.RUNNING
-                    or not is_needed()
-                    or (not wait_indefinitely and now() >= deadline)
+                    or not is_claim_needed()
+                    or (not wait_indefinitely and get_time() >= deadline)
                 ):
                     return claim
                 if claim.expires_at_ms != claim_expiry_ms:
-                    claim_expiry_ms, last_renewal_at = claim.expires_at_ms, now()
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+                    claim_expiry_ms, last_renewal_at = claim.expires_at_ms, get_time()
+            await asyncio.sleep(backoff_seconds)
+            backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
 
     def _to_claim_result(self, claim: IdempotencyClaim, token: ClaimToken) -> ClaimResult:
         match claim.state:
@@ -292,7 +300,7 @@ class IdempotencyGuard:
                 return KEY_REUSED_PROBLEM
             case ClaimState.RUNNING:
                 return unavailable_problem(
-                    f"another message with this idempotency key has been in progress for more than {self._lease:g} s"
+                    f"another message with this idempotency key has been in progress for more than {self._lease_seconds:g} s"
                 )
         if claim.state is ClaimState.NOT_STORED:
             return not_stored_problem(
@@ -300,18 +308,21 @@ class IdempotencyGuard:
                 "it exceeded MESHQ_MAX_BODY or the store's quota, or the store rejected it"
             )
         try:
-            original = decode_stored_response(claim.response, token.credentials)
+            original_response = decode_stored_response(claim.response, token.credentials_hash)
         except DecodeError as error:
             logger.warning(
                 "cannot decode the stored response for the idempotency key of message %s: %s", token.message_id, error
             )
             return not_stored_problem("this idempotency key was processed, but the stored response cannot be decoded")
-        if original is None:
+        if original_response is None:
             return not_stored_problem(
                 "this idempotency key was processed, "
                 "but the stored response belongs to other credentials (Authorization, Cookie)"
             )
-        return StoredResponse(HttpResponse(original.status, original.headers, original.body), original.served_by)
+        return StoredResponse(
+            HttpResponse(original_response.status, original_response.headers, original_response.body),
+            original_response.served_by,
+        )
 
     async def _renew_loop(self) -> None:
         try:
@@ -319,62 +330,64 @@ class IdempotencyGuard:
                 await asyncio.sleep(RENEW_INTERVAL_SECONDS)
                 await asyncio.gather(*[self._renew_claim(token) for token in self._active_claims])
         finally:
-            self._renewing = False
+            self._is_renewing_claims = False
 
     async def _renew_claim(self, token: ClaimToken) -> None:
         if token not in self._active_claims:  # settled in the meantime; renewing would claim the key again
             return
         with suppress(StoreUnavailableError):
-            if (await self._store.claim_key(token.key, token.owner, self._lease)).state is not ClaimState.NEW:
+            if (await self._store.claim_key(token.key, token.owner, self._lease_seconds)).state is not ClaimState.NEW:
                 self._active_claims.discard(token)
 
-    def _track_uncertain_claim(self, token: ClaimToken) -> None:
-        if not self._uncertain_claims:
-            self._tasks.start(self._release_uncertain_claims(), "release uncertain claims")
-        elif len(self._uncertain_claims) >= MAX_UNCERTAIN_CLAIMS:
+    def _track_unconfirmed_claim(self, token: ClaimToken) -> None:
+        if not self._unconfirmed_claims:
+            self._tasks.start(self._release_unconfirmed_claims(), "release uncertain claims")
+        elif len(self._unconfirmed_claims) >= MAX_UNCERTAIN_CLAIMS:
             return
-        self._uncertain_claims[token] = self._clock.monotonic() + self._lease
+        self._unconfirmed_claims[token] = self._clock.monotonic() + self._lease_seconds
 
-    async def _release_uncertain_claims(self) -> None:
-        while self._uncertain_claims:
-            token, deadline = next(iter(self._uncertain_claims.items()))
-            release = partial(self._store.release_key, token.key, token.owner)
-            if self._clock.monotonic() >= deadline or await self._try_write(release):
-                del self._uncertain_claims[token]
+    async def _release_unconfirmed_claims(self) -> None:
+        while self._unconfirmed_claims:
+            token, deadline = next(iter(self._unconfirmed_claims.items()))
+            release_key = partial(self._store.release_key, token.key, token.owner)
+            if self._clock.monotonic() >= deadline or await self._try_write(release_key):
+                del self._unconfirmed_claims[token]
             else:
                 await asyncio.sleep(MAX_BACKOFF_SECONDS / 2)
 
     def _finish_claim(
-        self, token: ClaimToken, write: Callable[[], Awaitable[None]], on_done: Callable[[], None]
+        self, token: ClaimToken, write_to_store: Callable[[], Awaitable[None]], on_done: Callable[[], None]
     ) -> None:
         self._active_claims.discard(token)
-        self._pending_writes += 1
-        self._tasks.start(self._write_with_retries(write, on_done), f"store the outcome of {token.message_id}")
+        self._pending_write_count += 1
+        self._tasks.start(self._write_with_retries(write_to_store, on_done), f"store the outcome of {token.message_id}")
 
-    async def _write_with_retries(self, write: Callable[[], Awaitable[None]], on_done: Callable[[], None]) -> None:
+    async def _write_with_retries(
+        self, write_to_store: Callable[[], Awaitable[None]], on_done: Callable[[], None]
+    ) -> None:
         # `on_done` refers to the job, so a response that waits for the store still counts against MESHQ_MAX_MEMORY.
-        deadline = self._clock.monotonic() + self._lease
+        deadline = self._clock.monotonic() + self._lease_seconds
         try:
-            written = await self._try_write(write)
+            written = await self._try_write(write_to_store)
             if not written:
                 self._metrics.count("store_unavailable")
             call_logging_errors(on_done)
-            backoff = MIN_BACKOFF_SECONDS
+            backoff_seconds = MIN_BACKOFF_SECONDS
             while not written and self._clock.monotonic() < deadline:
-                await asyncio.sleep(backoff)
-                written = await self._try_write(write)
-                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+                await asyncio.sleep(backoff_seconds)
+                written = await self._try_write(write_to_store)
+                backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
         finally:
-            self._pending_writes -= 1
-            self._write_finished.set()
+            self._pending_write_count -= 1
+            self._write_finished_event.set()
         if not written:
             logger.error(
                 "the lease of an idempotency key expired before its outcome was stored; a retry will be processed again"
             )
 
-    async def _try_write(self, write: Callable[[], Awaitable[None]]) -> bool:
+    async def _try_write(self, write_to_store: Callable[[], Awaitable[None]]) -> bool:
         try:
-            await write()
+            await write_to_store()
         except StoreUnavailableError:
             return False
         except Exception:  # a retry would fail too

@@ -53,7 +53,7 @@ class SenderIdentity(NamedTuple):
         return reply_to if reaches_sender else ""
 
 
-def identify_sender(request: Request, user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:
+def identify_sender(request: Request, broker_user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:
     """Determine the sender of a request, and whether it is authenticated.
 
     If this service or an operator republished the message (a retry or a dead-letter replay), the original sender
@@ -61,12 +61,12 @@ def identify_sender(request: Request, user: str, own_service: str, verifies_call
 
     Args:
         request: The received request.
-        user: The broker user that published the message.
+        broker_user: The broker user that published the message.
         own_service: Name of this service.
         verifies_callers: Whether each service connects as a broker user with the service's name.
     """
-    if user and user == request.caller:
-        return SenderIdentity(user, True)
-    if request.verified_caller and verifies_callers and user in (own_service, OPERATOR_NAME):
+    if broker_user and broker_user == request.caller:
+        return SenderIdentity(broker_user, True)
+    if request.verified_caller and verifies_callers and broker_user in (own_service, OPERATOR_NAME):
         return SenderIdentity(request.verified_caller, True)
     return SenderIdentity(request.caller, False)

@@ -14,16 +14,16 @@ from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryBudget, Mem
 from meshq.interfaces import Delivery
 from meshq.tasks import call_soon_if_open
 
-BODY_COPIES = 2
+BODY_COPIES_IN_MEMORY = 2
 """Number of copies of a message or response body that are held in memory: one as received, and one as sent."""
-RESULT_BODY_COPIES = 6
+RESULT_COPIES_IN_MEMORY = 6
 """Number of copies of a call result that are held in memory.
 
-It exceeds `BODY_COPIES`, because storing a result adds an encoded record, a Redis command and a write buffer.
+It exceeds `BODY_COPIES_IN_MEMORY`, because storing a result adds an encoded record, a Redis command and a write buffer.
 """
 MESSAGE_SIZE_DECAY = 0.8
 """Fraction of the estimated message size that is retained at each update, which happens once per second."""
-SHARE_RECOVERY_FACTOR = 1.05
+QUEUE_SHARE_RECOVERY_FACTOR = 1.05
 """Factor by which one queue's share of the memory budget grows each second, after exhaustion has halved it."""
 
 
@@ -35,12 +35,12 @@ class IntakeBudget:
 
     Args:
         max_bytes: Memory budget for fetched messages and their responses.
-        max_body: Maximum body size of one message, in bytes.
+        max_body_bytes: Maximum body size of one message, in bytes.
     """
 
-    def __init__(self, max_bytes: int, max_body: int) -> None:
+    def __init__(self, max_bytes: int, max_body_bytes: int) -> None:
         self.max_bytes = max_bytes
-        self.max_body = max_body
+        self.max_body_bytes = max_body_bytes
         self.is_full = False
         """Whether the memory budget is exhausted, so that no more messages may be fetched."""
         self.is_over_budget = False
@@ -49,12 +49,12 @@ class IntakeBudget:
         """Maximum prefetch per queue, based on recent message sizes."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when `is_full` or `is_over_budget` changes."""
-        self._memory = MemoryBudget(max_bytes)
+        self._memory_budget = MemoryBudget(max_bytes)
         self._message_count = self._byte_count = 0
         """Number of messages and of bytes received since the prefetch limit was last updated."""
-        self._estimated_size = 0.0
+        self._estimated_message_bytes = 0.0
         self._deferred_settlements: list[Callable[[], None]] = []
-        self._queue_share = 1.0
+        self._budget_share_per_queue = 1.0
         """Fraction of the memory budget that one queue may fill with prefetched messages.
 
         It is halved whenever the budget is exhausted, because any number of queues may hold large messages.
@@ -63,10 +63,10 @@ class IntakeBudget:
     @property
     def buffered_bytes(self) -> int:
         """Number of bytes currently reserved."""
-        return self._memory.reserved_bytes
+        return self._memory_budget.reserved_bytes
 
-    def try_reserve(self, delivery: Delivery, copies: int = BODY_COPIES) -> bool:
-        """Reserve memory for `copies` copies of the delivery's body.
+    def try_reserve(self, delivery: Delivery, body_copy_count: int = BODY_COPIES_IN_MEMORY) -> bool:
+        """Reserve memory for `body_copy_count` copies of the delivery's body.
 
         Returns:
             False if the budget is exhausted. `is_full` is then set, and the caller must requeue the message.
@@ -74,12 +74,12 @@ class IntakeBudget:
         size = len(delivery.body)
         self._message_count += 1
         self._byte_count += size
-        reserved_bytes = 0 if size < SMALL_BODY_BYTES else copies * size
-        if not self._memory.has_capacity(reserved_bytes):
+        reserved_bytes = 0 if size < SMALL_BODY_BYTES else body_copy_count * size
+        if not self._memory_budget.has_capacity(reserved_bytes):
             self._mark_full()
             return False
         if reserved_bytes:
-            delivery.attachment = MemoryReservation(self._memory, reserved_bytes)
+            delivery.attachment = MemoryReservation(self._memory_budget, reserved_bytes)
         return True
 
     def defer_settlement(self, delivery: Delivery) -> Delivery:
@@ -100,54 +100,61 @@ class IntakeBudget:
         size = len(outcome.body) if isinstance(outcome, HttpResponse) else 0
         self._byte_count += size
         if size >= SMALL_BODY_BYTES:
-            delivery.attachment = (delivery.attachment, MemoryReservation(self._memory, BODY_COPIES * size))
-            if self._memory.reserved_bytes > self._memory.max_bytes and not self.is_over_budget:
+            delivery.attachment = (
+                delivery.attachment,
+                MemoryReservation(self._memory_budget, BODY_COPIES_IN_MEMORY * size),
+            )
+            if self._memory_budget.reserved_bytes > self._memory_budget.max_bytes and not self.is_over_budget:
                 self.is_over_budget = True
                 self._mark_full()
 
     def tick(self) -> None:
         """Recompute the maximum prefetch from recent message sizes. Must be called once per second."""
-        self._queue_share = min(1.0, self._queue_share * SHARE_RECOVERY_FACTOR)
+        self._budget_share_per_queue = min(1.0, self._budget_share_per_queue * QUEUE_SHARE_RECOVERY_FACTOR)
         self._update_max_prefetch()
 
     def check_body_size(self, request: Request) -> Problem | None:
-        """Return a `too-large` error if the request body exceeds `max_body`, otherwise None."""
-        if request.body is None or len(request.body) <= self.max_body:
+        """Return a `too-large` error if the request body exceeds `max_body_bytes`, otherwise None."""
+        if request.body is None or len(request.body) <= self.max_body_bytes:
             return None
-        return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body} bytes (MESHQ_MAX_BODY)")
+        return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body_bytes} bytes (MESHQ_MAX_BODY)")
 
     def _mark_full(self) -> None:
         if not self.is_full:
             self.is_full = True
-            self._queue_share /= 2
+            self._budget_share_per_queue /= 2
             self._update_max_prefetch()
-            self._memory.call_when_available(
-                self._memory.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
+            self._memory_budget.call_when_available(
+                self._memory_budget.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
             )
         self.on_change()
 
     def _update_max_prefetch(self) -> None:
         if self._message_count:
-            self._estimated_size = max(
-                self._byte_count / self._message_count, MESSAGE_SIZE_DECAY * self._estimated_size
+            self._estimated_message_bytes = max(
+                self._byte_count / self._message_count, MESSAGE_SIZE_DECAY * self._estimated_message_bytes
             )
             self._message_count = self._byte_count = 0
         self.max_prefetch = max(
             1,
-            int(self._queue_share * self._memory.max_bytes / max(SMALL_BODY_BYTES, BODY_COPIES * self._estimated_size)),
+            int(
+                self._budget_share_per_queue
+                * self._memory_budget.max_bytes
+                / max(SMALL_BODY_BYTES, BODY_COPIES_IN_MEMORY * self._estimated_message_bytes)
+            ),
         )
 
     def _resume(self) -> None:
         self.is_full = self.is_over_budget = False
         self.on_change()
-        deferred, self._deferred_settlements = self._deferred_settlements, []
-        for settle in deferred:
+        deferred_settlements, self._deferred_settlements = self._deferred_settlements, []
+        for settle in deferred_settlements:
             settle()
 
 
 class _DeferredDelivery:
-    def __init__(self, intake: IntakeBudget, delivery: Delivery) -> None:
-        self._intake = intake
+    def __init__(self, intake_budget: IntakeBudget, delivery: Delivery) -> None:
+        self._intake_budget = intake_budget
         self._delivery = delivery
 
     def __getattr__(self, name: str) -> object:
@@ -161,4 +168,4 @@ class _DeferredDelivery:
 
     def _settle(self, settle: Callable[[], None]) -> None:
         self._delivery.body = b""
-        self._intake.settle_or_defer(settle)
+        self._intake_budget.settle_or_defer(settle)

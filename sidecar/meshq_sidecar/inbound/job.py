@@ -33,9 +33,9 @@ class Job:
     reply_to: str = field(init=False)
     started_at: float = 0.0
     """Monotonic time at which the job was sent to the app, in seconds."""
-    lost_deliveries: int = 0
+    lost_delivery_count: int = 0
     """For a request-reply call: how often it was delivered to a consumer that disconnected and may have started it."""
-    claim_token: ClaimToken | None = None
+    idempotency_claim: ClaimToken | None = None
     on_settled: Callable[[], None] | None = None
     """Called when the job is settled, to unblock the next job with the same ordering key."""
 

@@ -37,47 +37,49 @@ class LinkPool:
     Args:
         http_client: Client for the app's HTTP port; None if the app has no port.
         max_body: Maximum body size, in bytes.
-        on_serving: Called with True when the first serving link opens, and with False when the last one closes.
+        on_serving_change: Called with True when the first serving link opens, and with False when the last one closes.
         response_budget: Limits the memory used by responses that the app has not read yet.
     """
 
     def __init__(
         self,
         http_client: HttpClient | None,
-        max_body: int,
-        on_serving: Callable[[bool], None],
+        max_body_bytes: int,
+        on_serving_change: Callable[[bool], None],
         response_budget: ResponseBufferBudget,
     ) -> None:
         self._http_client = http_client
-        self._max_body = max_body
-        self._on_serving = on_serving
+        self._max_body_bytes = max_body_bytes
+        self._on_serving_change = on_serving_change
         self._response_budget = response_budget
         self._links: list[Link] = []
-        self._serving: list[Link] = []
+        self._serving_links: list[Link] = []
         self._serving_since = 0.0
         self._port_seen_open = False
         """Whether the app's HTTP port has been seen open since the app opened its first link with handlers."""
-        self._unhealthy: set[Link] = set()
+        self._unhealthy_links: set[Link] = set()
         """Links that failed the last health check. They receive messages only if no link is healthy."""
 
     @property
     def is_serving(self) -> bool:
-        return bool(self._serving)
+        return bool(self._serving_links)
 
     @property
     def has_http_fallback(self) -> bool:
         """Whether requests that match no link handler are sent to the app's HTTP port."""
-        return self._http_client is not None and any(link.peer is not None and link.peer.port for link in self._serving)
+        return self._http_client is not None and any(
+            link.peer is not None and link.peer.port for link in self._serving_links
+        )
 
     def __len__(self) -> int:
         return len(self._links)
 
-    def accept(self, exchange: HttpExchange, handle: Callable[[LinkExchange], None]) -> None:
+    def accept(self, exchange: HttpExchange, handle_request: Callable[[LinkExchange], None]) -> None:
         """Handle `GET /v1/link` by upgrading the connection to `meshq-link/1`.
 
         Args:
             exchange: The upgrade request. Without the upgrade headers, the response is 426.
-            handle: Called with each request that the app sends over the link.
+            handle_request: Called with each request that the app sends over the link.
 
         Raises:
             ProblemError: The connection cannot be upgraded.
@@ -86,12 +88,12 @@ class LinkPool:
             exchange.respond(_upgrade_required_response())
             return
         link = Link(
-            handle,
-            max_body=self._max_body,
+            handle_request,
+            max_body=self._max_body_bytes,
             response_budget=self._response_budget,
             on_hello=self._on_hello,
             on_goodbye=self._on_goodbye,
-            on_disconnect=self._on_end,
+            on_disconnect=self._on_disconnect,
         )
         if not exchange.upgrade(frames.PROTOCOL, link):
             raise problem_error(
@@ -102,26 +104,30 @@ class LinkPool:
 
     def _on_hello(self, link: Link) -> None:
         if link.peer is not None and link.peer.serves:
-            self._serving.append(link)
-            if len(self._serving) == 1:
+            self._serving_links.append(link)
+            if len(self._serving_links) == 1:
                 self._serving_since, self._port_seen_open = asyncio.get_running_loop().time(), False
-                self._on_serving(True)
+                self._on_serving_change(True)
 
     def _on_goodbye(self, link: Link) -> None:
-        if link in self._serving:
-            self._serving.remove(link)
-            self._unhealthy.discard(link)
-            if not self._serving:
-                self._on_serving(False)
+        if link in self._serving_links:
+            self._serving_links.remove(link)
+            self._unhealthy_links.discard(link)
+            if not self._serving_links:
+                self._on_serving_change(False)
 
-    def _on_end(self, link: Link) -> None:
+    def _on_disconnect(self, link: Link) -> None:
         if link in self._links:
             self._links.remove(link)
         self._on_goodbye(link)
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
-        if self._serving:
-            link = self._serving[0] if len(self._serving) == 1 else min(self._serving, key=self._load_balancing_key)
+        if self._serving_links:
+            link = (
+                self._serving_links[0]
+                if len(self._serving_links) == 1
+                else min(self._serving_links, key=self._load_balancing_key)
+            )
             if self._http_client is not None and self.has_http_fallback:
                 return _FallbackRequest(self._http_client, self._port_seen_open, request, timeout, on_done).send(link)
             return link.request(request, timeout, on_done)
@@ -131,7 +137,7 @@ class LinkPool:
         return noop
 
     def _load_balancing_key(self, link: Link) -> tuple[bool, int]:
-        return link in self._unhealthy, link.pending_count
+        return link in self._unhealthy_links, link.pending_count
 
     async def check_health(
         self, timeout: float, probe_port: Callable[[], Awaitable[HealthCheckResult]] | None, *, port_expected: bool
@@ -156,15 +162,15 @@ class LinkPool:
 
         The app is healthy if any link is healthy, and overloaded if any link is overloaded.
         """
-        links = list(self._serving)
+        links = list(self._serving_links)
         if not links:
             return HealthCheckResult("the app has no open link")
-        results = await asyncio.gather(*(link.ping(timeout) for link in links))
-        results_by_link = zip(links, results, strict=True)
-        self._unhealthy = {
-            link for link, pongs in results_by_link if (pongs is None or pongs.error) and link in self._serving
+        ping_results = await asyncio.gather(*(link.ping(timeout) for link in links))
+        results_by_link = zip(links, ping_results, strict=True)
+        self._unhealthy_links = {
+            link for link, pongs in results_by_link if (pongs is None or pongs.error) and link in self._serving_links
         }
-        pongs = [link for link in results if link is not None]
+        pongs = [link for link in ping_results if link is not None]
         if not pongs:
             return HealthCheckResult(f"the app did not respond over its link within {timeout:g} s")
         error = "" if any(not link.error for link in pongs) else pongs[0].error
@@ -180,8 +186,10 @@ class LinkPool:
             port_expected: Whether a server is known to exist on the port, regardless of `port_result`.
         """
         self._port_seen_open = self._port_seen_open or port_expected or not port_result.error
-        elapsed = asyncio.get_running_loop().time() - self._serving_since
-        return port_result if self._port_seen_open or elapsed < PORT_STARTUP_GRACE_SECONDS else HealthCheckResult()
+        elapsed_seconds = asyncio.get_running_loop().time() - self._serving_since
+        return (
+            port_result if self._port_seen_open or elapsed_seconds < PORT_STARTUP_GRACE_SECONDS else HealthCheckResult()
+        )
 
     async def close(self) -> None:
         for link in list(self._links):
@@ -199,30 +207,32 @@ class _FallbackRequest:
         port_seen_open: bool,
         request: HttpRequest,
         timeout: float,
-        done: ResponseCallback,
+        on_done: ResponseCallback,
     ) -> None:
         self._http_client = http_client
         self._port_seen_open = port_seen_open
         self._request = request
         self._deadline = asyncio.get_running_loop().time() + timeout
-        self._on_done = done
-        self._cancel: Callable[[], None] | None = None
+        self._on_done = on_done
+        self._cancel_request: Callable[[], None] | None = None
 
     def send(self, link: Link) -> Callable[[], None]:
         cancel = link.request(self._request, self._deadline - asyncio.get_running_loop().time(), self._on_link_outcome)
-        self._cancel = self._cancel or cancel  # the request may already have fallen back to the port
+        self._cancel_request = self._cancel_request or cancel  # the request may already have fallen back to the port
         return self._abort
 
     def _abort(self) -> None:
-        if self._cancel is not None:
-            self._cancel()
+        if self._cancel_request is not None:
+            self._cancel_request()
 
     def _on_link_outcome(self, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, RequestFailure) or get_header(outcome.headers, _UNHANDLED_HEADER) is None:
             self._on_done(outcome)
             return
-        remaining = self._deadline - asyncio.get_running_loop().time()
-        self._cancel = self._http_client.request(self._request, remaining, partial(self._on_http_outcome, outcome))
+        remaining_seconds = self._deadline - asyncio.get_running_loop().time()
+        self._cancel_request = self._http_client.request(
+            self._request, remaining_seconds, partial(self._on_http_outcome, outcome)
+        )
 
     def _on_http_outcome(self, link_response: HttpResponse, outcome: HttpResponse | RequestFailure) -> None:
         """Complete the request with the outcome from the app's HTTP port, or else with the link's earlier response.
@@ -231,17 +241,17 @@ class _FallbackRequest:
         the port returns 404.
         """
         if isinstance(outcome, RequestFailure):
-            unhandled = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_seen_open
+            use_link_response = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_seen_open
         else:
-            unhandled = outcome.status == NOT_FOUND and link_response.status < NOT_FOUND
-        self._on_done(link_response if unhandled else outcome)
+            use_link_response = outcome.status == NOT_FOUND and link_response.status < NOT_FOUND
+        self._on_done(link_response if use_link_response else outcome)
 
 
 def _is_link_upgrade(request: HttpRequest) -> bool:
-    upgrade = get_header(request.headers, b"upgrade") or b""
-    connection = get_header(request.headers, b"connection") or b""
-    tokens = {token.strip().lower() for token in connection.split(b",")}
-    return upgrade.strip().lower() == frames.PROTOCOL.encode() and b"upgrade" in tokens
+    upgrade_header = get_header(request.headers, b"upgrade") or b""
+    connection_header = get_header(request.headers, b"connection") or b""
+    connection_options = {token.strip().lower() for token in connection_header.split(b",")}
+    return upgrade_header.strip().lower() == frames.PROTOCOL.encode() and b"upgrade" in connection_options
 
 
 def _upgrade_required_response() -> HttpResponse:

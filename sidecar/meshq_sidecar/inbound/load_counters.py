@@ -17,41 +17,44 @@ class _TopicCounters:
 
     busy_seconds: float = 0.0
     busy_seconds_squared: float = 0.0
-    handled: int = 0
-    failed: int = 0
-    requeued: int = 0
+    handled_count: int = 0
+    failed_count: int = 0
+    requeued_count: int = 0
     last_failure: str = ""
-    errors: int = 0
+    error_response_count: int = 0
 
 
 class InboundCounters:
     """Per-topic counts of handled and failed messages, which the load report provides to the autoscaler."""
 
     def __init__(self) -> None:
-        self._topics: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
+        self._counters_by_topic: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
         self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
         """Maps each topic to the number of its scheduled retries per second in which they are due."""
 
     def record_duration(self, topic: str, seconds: float) -> None:
-        counters = self._topics[topic]
+        counters = self._counters_by_topic[topic]
         counters.busy_seconds += seconds
         counters.busy_seconds_squared += seconds * seconds
-        counters.handled += 1
+        counters.handled_count += 1
 
     def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
-        if (counters := self._topics.get(topic)) is not None:
-            counters.failed += 1
+        if (counters := self._counters_by_topic.get(topic)) is not None:
+            counters.failed_count += 1
             counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
 
     def record_response(self, topic: str, response: HttpResponse) -> None:
         """Count a 5xx response that is returned to a waiting caller instead of being retried."""
-        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR and (counters := self._topics.get(topic)) is not None:
-            counters.errors += 1
+        if (
+            response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            and (counters := self._counters_by_topic.get(topic)) is not None
+        ):
+            counters.error_response_count += 1
             counters.last_failure = str(response.status)
 
     def record_requeue(self, topic: str) -> None:
         """Count a request-reply call that was returned to its queue."""
-        self._topics[topic].requeued += 1
+        self._counters_by_topic[topic].requeued_count += 1
 
     def record_retry(self, topic: str, due_at: float) -> None:
         """Count a retry that waits in the broker's delay queues until `due_at` (monotonic seconds)."""
@@ -69,8 +72,10 @@ class InboundCounters:
     @property
     def totals(self) -> tuple[float, int]:
         """Total processing time in seconds and total number of handled messages, over all topics."""
-        counts = self._topics.values()
-        return sum(counters.busy_seconds for counters in counts), sum(counters.handled for counters in counts)
+        all_counters = self._counters_by_topic.values()
+        return sum(counters.busy_seconds for counters in all_counters), sum(
+            counters.handled_count for counters in all_counters
+        )
 
-    def by_topic(self) -> dict[str, InboundStats]:
-        return {topic: InboundStats(*astuple(counters)) for topic, counters in self._topics.items()}
+    def get_stats_by_topic(self) -> dict[str, InboundStats]:
+        return {topic: InboundStats(*astuple(counters)) for topic, counters in self._counters_by_topic.items()}

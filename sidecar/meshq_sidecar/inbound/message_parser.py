@@ -15,7 +15,7 @@ from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_headers
 from meshq.core.interop.amqp_properties import AmqpProperties
 from meshq.core.names import InvalidNameError
-from meshq.core.protocol.message import Message, NativeMessage, Request, is_valid_id
+from meshq.core.protocol.message import Message, NativeMessage, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.selectors import Selector, parse_selector
 from meshq.interfaces import Delivery
@@ -25,39 +25,39 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Message]:
     """Decode a delivery into the one or more messages that it contains.
 
-    A native AMQP message becomes a single request, whose Celery envelope, if any, is left for `open_envelope`.
+    A native AMQP message becomes a single request, whose Celery envelope, if any, is left for `unwrap_celery_task`.
 
     Raises:
         DecodeError: The messages or the AMQP properties are malformed.
     """
     if delivery.content_type == CONTENT_TYPE:
         return decode(delivery.body)
-    request = as_request(delivery, source.external_queue)
-    if source.template is None and request.native is not None and request.native.error:
+    request = native_message_to_request(delivery, source.external_queue)
+    if source.path_template is None and request.native is not None and request.native.error:
         raise DecodeError(request.native.error)
     return [request]
 
 
-def open_envelope(request: Request, source: QueueSource) -> tuple[Request, str]:
+def unwrap_celery_task(request: Request, source: QueueSource) -> tuple[Request, str]:
     """Convert a Celery task message to the HTTP request for the app, unless an earlier attempt already did.
 
     Returns:
         The request, and a decode error that is "" on success. The app must not receive a request with an error.
     """
-    native = request.native
-    if native is None or native.body is not None:
+    native_message = request.native
+    if native_message is None or native_message.body is not None:
         return request, ""
-    if not source.celery:
-        return request, native.error
-    if is_valid_id(task_id := celery.get_task_id(request.headers)):
+    if not source.holds_celery_tasks:
+        return request, native_message.error
+    if is_valid_message_id(task_id := celery.get_task_id(request.headers)):
         request = request._replace(id=task_id)
-    if native.error:
-        return request, native.error
+    if native_message.error:
+        return request, native_message.error
     try:
         task_request = celery.unwrap_task(request)
     except (MissingFieldError, RecursionError) as error:
         return request, str(error)
-    return task_request._replace(native=native._replace(body=request.body)), ""
+    return task_request._replace(native=native_message._replace(body=request.body)), ""
 
 
 def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selector | None]:
@@ -79,7 +79,7 @@ def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selec
         raise DecodeError(f"invalid version selector in field s: {error}") from error
 
 
-def as_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:
+def native_message_to_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:
     """Convert a native AMQP message to a `POST /` request with the same body, and its properties as headers.
 
     The request keeps the message id if it is valid. A subscription's path template is applied later.
@@ -89,7 +89,7 @@ def as_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
         external_queue: The queue to which an operator can return the message, if any.
         error: Why the properties cannot be decoded, if that is already known.
     """
-    encoded = delivery.encoded_properties
+    encoded_properties = delivery.encoded_properties
     properties: dict[str, Any] = {}
     if not error:
         try:
@@ -98,15 +98,21 @@ def as_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
             error = str(decode_error)
     if error:
         with suppress(ValueError):  # a waiting client still needs its correlation id
-            properties = AmqpProperties(encoded).short_strings()
+            properties = AmqpProperties(encoded_properties).short_strings()
     headers = [(b"Host", b"localhost"), *to_http_headers(properties, rename_request_headers=True)]
     message_id = (
         delivery.message_id
-        if is_valid_id(delivery.message_id)
+        if is_valid_message_id(delivery.message_id)
         else f"{NATIVE_ID_PREFIX}{_PROCESS_NONCE}{next(_id_counter)}"
     )
     return Request(
-        message_id, "POST", b"/", headers, delivery.body, "", native=NativeMessage(external_queue, encoded, error)
+        message_id,
+        "POST",
+        b"/",
+        headers,
+        delivery.body,
+        "",
+        native=NativeMessage(external_queue, encoded_properties, error),
     )
 
 
@@ -116,7 +122,7 @@ _DELIVERY_COUNT_HEADERS = frozenset({b"x-delivery-count", b"x-acquired-count"})
 """Headers that the broker changes with each delivery."""
 
 
-def stable_id(request: Request) -> str:
+def get_stable_message_id(request: Request) -> str:
     """Return an id for a native AMQP message that stays the same across redeliveries.
 
     A message without its own id gets a hash of its content. Two identical messages then share an id, which is harmless.
@@ -124,7 +130,7 @@ def stable_id(request: Request) -> str:
     if not request.id.startswith(NATIVE_ID_PREFIX):
         return request.id
     # The first header is always Host, which marks the end of the body.
-    parts = [request.body or b"", *chain.from_iterable(_stable_headers(request))]
+    parts = [request.body or b"", *chain.from_iterable(_get_stable_headers(request))]
     return NATIVE_ID_PREFIX + sha256(b"\0".join(parts)).hexdigest()[:32]
 
 
@@ -135,10 +141,10 @@ def hash_content(delivery: Delivery) -> int:
     body.
     """
     if delivery.content_type != CONTENT_TYPE:
-        return hash((delivery.body, *_stable_headers(as_request(delivery))))
+        return hash((delivery.body, *_get_stable_headers(native_message_to_request(delivery))))
     return hash(delivery.body)
 
 
-def _stable_headers(request: Request) -> Headers:
+def _get_stable_headers(request: Request) -> Headers:
     """Return the headers that do not change between deliveries."""
-    return [item for item in request.headers if item[0].lower() not in _DELIVERY_COUNT_HEADERS]
+    return [header for header in request.headers if header[0].lower() not in _DELIVERY_COUNT_HEADERS]

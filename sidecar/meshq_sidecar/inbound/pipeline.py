@@ -41,9 +41,9 @@ class InboundContext(NamedTuple):
     identity: InstanceIdentity
     policy: InboundPolicy
     """This service's route policy, which defines the allowed callers and the retry policy."""
-    intake: IntakeBudget
-    app: AppClient
-    idempotency: IdempotencyGuard
+    intake_budget: IntakeBudget
+    app_client: AppClient
+    idempotency_guard: IdempotencyGuard
     settler: Settler
     journal: Journal
     tracer: Tracer | None
@@ -67,30 +67,30 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         self._metrics = context.metrics
         self._identity = context.identity
         self._policy = context.policy
-        self._intake = context.intake
-        self._app = context.app
-        self._idempotency = context.idempotency
+        self._intake_budget = context.intake_budget
+        self._app_client = context.app_client
+        self._idempotency_guard = context.idempotency_guard
         self._settler = context.settler
         self._journal = context.journal
         self._tracer = context.tracer
         self._served_by = str(context.identity)
         self._verifies_callers = context.verifies_callers
-        self._awaiting_claim: set[JobT] = set()
+        self._jobs_awaiting_idempotency_claim: set[JobT] = set()
         """Jobs that are waiting to claim their idempotency key."""
-        self._running: set[JobT] = set()
+        self._running_jobs: set[JobT] = set()
         self._on_idle: Callable[[], None] | None = None
 
     @property
     def in_flight(self) -> int:
-        return len(self._running)
+        return len(self._running_jobs)
 
     @property
     def in_flight_requests(self) -> Iterator[Request]:
-        return (job.request for job in self._running)
+        return (job.request for job in self._running_jobs)
 
     def find(self, message_id: str) -> Iterator[tuple[JobT, bool]]:
         """Yield each job that matches `message_id` (see `matches_id`), with a flag for whether it is in flight."""
-        for started, jobs in ((True, self._running), (False, self._unstarted_jobs)):
+        for started, jobs in ((True, self._running_jobs), (False, self._unstarted_jobs)):
             yield from ((job, started) for job in jobs if matches_id(job.request.id, message_id))
 
     @property
@@ -111,7 +111,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     def _check_admission(self, job: JobT) -> Problem | None:
         rejection = self._policy.check_caller(job.sender) if job.source.holds_calls else None
-        return rejection or self._intake.check_body_size(job.request)
+        return rejection or self._intake_budget.check_body_size(job.request)
 
     # --- waiting for capacity -----------------------------------------------------------------------------------------
 
@@ -134,24 +134,32 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         if not job.delivery.can_settle:
             self._abandon(job)
             return
-        decision = self._decide_start(job, job.selector)
+        decision = self._decide_whether_to_start(job, job.selector)
         if not isinstance(decision, StartAttempt):
             self._record_attempt(job, None, decision)
             self._settle(job, decision)
-        elif job.claim_token is None and should_deduplicate(job.request):
-            self._awaiting_claim.add(job)
-            on_result, is_needed = partial(self._on_claim_result, job), lambda: job in self._awaiting_claim
-            self._idempotency.claim(
-                job.request, job.source.topic, job.sender.idempotency_scope, on_result, job.source.subscriber, is_needed
+        elif job.idempotency_claim is None and should_deduplicate(job.request):
+            self._jobs_awaiting_idempotency_claim.add(job)
+            on_result, is_claim_needed = (
+                partial(self._on_claim_result, job),
+                lambda: job in self._jobs_awaiting_idempotency_claim,
+            )
+            self._idempotency_guard.claim(
+                job.request,
+                job.source.topic,
+                job.sender.idempotency_scope,
+                on_result,
+                job.source.subscriber,
+                is_claim_needed,
             )
         else:
             self._send_to_app(job)
 
     @abstractmethod
-    def _decide_start(self, job: JobT, selector: Selector | None) -> StartAttempt | DecisionT:
+    def _decide_whether_to_start(self, job: JobT, selector: Selector | None) -> StartAttempt | DecisionT:
         """Return `StartAttempt` if the job may start now, otherwise the decision on how to settle it unprocessed."""
 
-    def _remaining_ms(self, job: JobT) -> int | None:
+    def _get_remaining_ms(self, job: JobT) -> int | None:
         if job.request.remaining_ms is None and job.request.deadline_ms is None:
             return None
         queued_ms = int((self._clock.monotonic() - job.received_at) * 1000)
@@ -163,17 +171,17 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     def _on_claim_result(self, job: JobT, result: ClaimResult) -> None:
         """Continue processing a job once the attempt to claim its idempotency key has a result."""
-        self._awaiting_claim.discard(job)
+        self._jobs_awaiting_idempotency_claim.discard(job)
         match result:
             case ClaimAcquired(token, retry_state):
-                job.claim_token = token
+                job.idempotency_claim = token
                 if retry_state:
                     job.request = job.request._replace(retry_state=retry_state)
                 self._enqueue(job)
             case StoredResponse(response, served_by):
                 now, description = self._clock.monotonic(), f"{served_by} had already responded"
                 self._journal.record_event(job.request.id, now, "repeated", job.source.topic, description)
-                self._intake.reserve_response(job.delivery, response)
+                self._intake_budget.reserve_response(job.delivery, response)
                 self._respond(job, response, served_by)
             case problem:
                 self._reject(job, problem)
@@ -181,15 +189,15 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
     # --- in flight ----------------------------------------------------------------------------------------------------
 
     def _send_to_app(self, job: JobT) -> None:
-        self._running.add(job)
+        self._running_jobs.add(job)
         job.started_at = self._clock.monotonic()
         request = job.request
         if self._tracer is not None:
             request = self._tracer.start_attempt(job, request, job.source.topic, job.received_at)
-        self._app.send(request, job.source, job.sender, partial(self._on_outcome, job))
+        self._app_client.send(request, job.source, job.sender, partial(self._on_outcome, job))
 
     def _on_outcome(self, job: JobT, outcome: HttpResponse | RequestFailure) -> None:
-        self._intake.reserve_response(job.delivery, outcome)
+        self._intake_budget.reserve_response(job.delivery, outcome)
         self._complete_attempt(job, outcome, self._decide_settlement(job, outcome))
 
     @abstractmethod
@@ -205,17 +213,17 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     def _complete_attempt(self, job: JobT, outcome: HttpResponse | RequestFailure, decision: DecisionT) -> None:
         self._record_attempt(job, outcome, decision)
-        token, job.claim_token = job.claim_token, None
+        token, job.idempotency_claim = job.idempotency_claim, None
         if token is not None and outcome.status is not None:
             # Store the response before sending it, so that a later retry of the call finds it.
-            self._idempotency.complete(token, outcome, partial(self._finish_running, job, decision))
+            self._idempotency_guard.complete(token, outcome, partial(self._finish_running_job, job, decision))
             return
         if token is not None:
-            self._idempotency.release(token)
-        self._finish_running(job, decision)
+            self._idempotency_guard.release(token)
+        self._finish_running_job(job, decision)
 
-    def _finish_running(self, job: JobT, decision: DecisionT) -> None:
-        self._running.discard(job)
+    def _finish_running_job(self, job: JobT, decision: DecisionT) -> None:
+        self._running_jobs.discard(job)
         self._settle(job, decision)
         self.notify_if_idle()
 
@@ -231,10 +239,10 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
     def _reject(self, job: JobT, problem: Problem) -> None:
         """Settle the job with an error, without sending it to the app."""
 
-    def _release_claim(self, job: JobT) -> None:
-        if job.claim_token is not None:
-            self._idempotency.release(job.claim_token)
-            job.claim_token = None
+    def _release_idempotency_claim(self, job: JobT) -> None:
+        if job.idempotency_claim is not None:
+            self._idempotency_guard.release(job.idempotency_claim)
+            job.idempotency_claim = None
 
     def call_when_idle(self, callback: Callable[[], None]) -> None:
         """Call `callback` once no job is in flight or unsettled, immediately if that is already the case."""

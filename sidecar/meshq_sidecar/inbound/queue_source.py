@@ -19,7 +19,7 @@ class QueueSource(NamedTuple):
     """This service's topic, whose dead-letter queue receives failed messages."""
     path: bytes | None = None
     """The HTTP path to which the queue's messages are sent at the app; None if each message carries its own path."""
-    accepts: Callable[[Request], bool] | None = None
+    message_filter: Callable[[Request], bool] | None = None
     """The subscription's filter. Messages that do not match are acknowledged and dropped."""
     ordered: bool = False
     """Whether messages with the same key are handled in order."""
@@ -27,21 +27,21 @@ class QueueSource(NamedTuple):
     """For a subscription queue: the subscriber name, which is the namespace of its idempotency keys."""
     holds_results: bool = False
     """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
-    template: PathTemplate | None = None
+    path_template: PathTemplate | None = None
     """Template of the request path for messages from external AMQP clients."""
     retry_queue: str = ""
     """If `queue` is not managed by meshq: this service's own queue that holds the retries of its messages."""
     method: str = "POST"
-    """The HTTP method of the requests whose path is built from `template`."""
+    """The HTTP method of the requests whose path is built from `path_template`."""
     sends_replies: bool = True
     """Whether the app's responses are sent to external AMQP clients as replies."""
-    celery: bool = False
+    holds_celery_tasks: bool = False
     """Whether the messages are Celery tasks."""
-    dead_letters: ExternalSource | None = None
+    dead_letter_destination: ExternalSource | None = None
     """External queue or exchange that receives the dead letters."""
-    split: EventSplitter | None = None
+    event_splitter: EventSplitter | None = None
     """For a subscription whose events are split between major versions: selects the version for each event."""
-    forwarded_from: str = ""
+    forwarded_from_queue: str = ""
     """If `queue` holds one major version's share of a subscription's events: the subscription's main queue.
 
     Retries and replayed dead letters go to the main queue, because it outlives the per-version queue.
@@ -68,4 +68,4 @@ class QueueSource(NamedTuple):
     @property
     def holds_calls(self) -> bool:
         """Whether the queue holds calls, whose senders are checked against this service's route policy."""
-        return self.path is None and self.template is None and not self.holds_results
+        return self.path is None and self.path_template is None and not self.holds_results

@@ -54,24 +54,24 @@ class ReplyBatcher:
         self._metrics = metrics
         self._on_idle = on_idle
         self._find_denial = find_denial
-        self._pending: dict[str, list[tuple[str, bytes, Delivery]]] = {}
+        self._pending_replies: dict[str, list[tuple[str, bytes, Delivery]]] = {}
         """Maps each reply address to its replies from this event-loop iteration, as (call id, encoded reply, delivery).
         """
-        self._unsent: deque[_ReplyBatch] = deque()
-        self._recently_sent: deque[tuple[float, Publication]] = deque()
+        self._unsent_batches: deque[_ReplyBatch] = deque()
+        self._recently_sent_batches: deque[tuple[float, Publication]] = deque()
         """Recently sent batches, each with the monotonic time at which it was sent."""
         self._recently_sent_bytes = 0
         self._disconnected_at: float | None = None
 
     @property
     def is_idle(self) -> bool:
-        return not self._pending and not self._unsent
+        return not self._pending_replies and not self._unsent_batches
 
-    def add(self, message_id: str, record: bytes, reply_to: str, delivery: Delivery) -> None:
-        """Send `record` as the reply to the call `message_id`, and then acknowledge `delivery`."""
-        if not self._pending:
+    def add(self, message_id: str, encoded_reply: bytes, reply_to: str, delivery: Delivery) -> None:
+        """Send `encoded_reply` as the reply to the call `message_id`, and then acknowledge `delivery`."""
+        if not self._pending_replies:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._pending.setdefault(reply_to, []).append((message_id, record, delivery))
+        self._pending_replies.setdefault(reply_to, []).append((message_id, encoded_reply, delivery))
 
     def on_broker_state(self, state: BrokerState) -> None:
         """Track broker outages. After a reconnect, resend the most recent replies, then send the buffered replies."""
@@ -81,27 +81,32 @@ class ReplyBatcher:
             return
         if self._disconnected_at is not None:
             cutoff, self._disconnected_at = self._disconnected_at - RESEND_WINDOW_SECONDS, None
-            to_resend = [
-                _ReplyBatch(publication, ()) for sent_at, publication in self._recently_sent if sent_at >= cutoff
+            batches_to_resend = [
+                _ReplyBatch(publication, ())
+                for sent_at, publication in self._recently_sent_batches
+                if sent_at >= cutoff
             ]
-            self._recently_sent.clear()
+            self._recently_sent_batches.clear()
             self._recently_sent_bytes = 0
-            self._unsent.extendleft(reversed(to_resend))
-        while self._unsent:
-            if not self._try_send(self._unsent[0]):
+            self._unsent_batches.extendleft(reversed(batches_to_resend))
+        while self._unsent_batches:
+            if not self._try_send(self._unsent_batches[0]):
                 return
-            self._unsent.popleft()
+            self._unsent_batches.popleft()
         if self.is_idle:
             self._on_idle()
 
     def _flush(self) -> None:
-        pending, self._pending = self._pending, {}
-        for reply_to, replies in pending.items():
-            for group in split_into_batches(replies, lambda reply: len(reply[1]), MAX_BATCH_REPLIES):
-                ids, records, deliveries = zip(*group, strict=True)
+        pending_replies, self._pending_replies = self._pending_replies, {}
+        for reply_to, replies in pending_replies.items():
+            for reply_group in split_into_batches(replies, lambda reply: len(reply[1]), MAX_BATCH_REPLIES):
+                call_ids, encoded_replies, deliveries = zip(*reply_group, strict=True)
                 self._send(
                     _ReplyBatch(
-                        Publication(topology.REPLIES_EXCHANGE, reply_to, b"".join(records), ids[0], "reply"), deliveries
+                        Publication(
+                            topology.REPLIES_EXCHANGE, reply_to, b"".join(encoded_replies), call_ids[0], "reply"
+                        ),
+                        deliveries,
                     )
                 )
         if self.is_idle:
@@ -114,8 +119,8 @@ class ReplyBatcher:
     def _send(self, batch: _ReplyBatch) -> None:
         if self._try_send(batch):  # a new reply does not wait behind buffered ones
             return
-        if len(self._unsent) < MAX_UNSENT_BATCHES:
-            self._unsent.append(batch)
+        if len(self._unsent_batches) < MAX_UNSENT_BATCHES:
+            self._unsent_batches.append(batch)
         else:
             self._drop(batch)
 
@@ -136,12 +141,13 @@ class ReplyBatcher:
 
     def _on_sent(self, batch: _ReplyBatch) -> None:
         now = self._clock.monotonic()
-        self._recently_sent.append((now, batch.publication))
+        self._recently_sent_batches.append((now, batch.publication))
         self._recently_sent_bytes += len(batch.publication.body)
-        while self._recently_sent and (
-            self._recently_sent[0][0] < now - RESEND_WINDOW_SECONDS or self._recently_sent_bytes > MAX_RESEND_BYTES
+        while self._recently_sent_batches and (
+            self._recently_sent_batches[0][0] < now - RESEND_WINDOW_SECONDS
+            or self._recently_sent_bytes > MAX_RESEND_BYTES
         ):
-            _, publication = self._recently_sent.popleft()
+            _, publication = self._recently_sent_batches.popleft()
             self._recently_sent_bytes -= len(publication.body)
         _ack_batch(batch)
 

@@ -29,7 +29,7 @@ from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_id
+from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
 from meshq.core.selectors import Selector
 from meshq.interfaces import ConsumerHandle, Delivery
@@ -45,13 +45,13 @@ from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
 
 logger = logging.getLogger(__name__)
 
-SUSPECT_DELAY_SECONDS = 0.25
+POISON_SUSPECT_DELAY_SECONDS = 0.25
 """Delay between starting two requests that are suspected of crashing the app. Other calls run in between."""
 
-Decision = HttpResponse | Problem | Republish | DropRequest
+SettlementDecision = HttpResponse | Problem | Republish | DropRequest
 
 
-class RequestReplyPipeline(InboundPipeline[Job, Decision]):
+class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     """Consumes request-reply calls, delivers them to the app and publishes the replies.
 
     Args:
@@ -62,25 +62,25 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
 
     def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int) -> None:
         super().__init__(context)
-        self._sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
+        self._queue_sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
         self._prefetch = prefetch
-        self._ready = False
+        self._is_app_ready = False
         self._subscriptions: list[ConsumerHandle] = []
-        self._waiting: deque[Job] = deque()
+        self._waiting_jobs: deque[Job] = deque()
         self._poison_detector = PoisonRequestDetector()
-        self._suspect_delay_timer: asyncio.TimerHandle | None = None
+        self._poison_suspect_timer: asyncio.TimerHandle | None = None
         """While this timer runs, other calls take priority over suspected poison requests."""
         self._reply_batcher = ReplyBatcher(
             self._broker, self._clock, self._metrics, self.notify_if_idle, self._settler.find_denial
         )
-        self._recently_replied = RecentMessages(self._clock)
-        self._lost_before_start = RecentMessages(self._clock)
+        self._recently_replied_calls = RecentMessages(self._clock)
+        self._deliveries_lost_before_start = RecentMessages(self._clock)
         """Maps each call to the number of its deliveries that a connection loss cut off before the call had started.
 
         The broker's delivery count includes these deliveries, although they were not attempts.
         """
         self._broker.on_state_change(self._reply_batcher.on_broker_state)
-        self._app.limiter.add_source(self._dispatch_next, self._waiting)
+        self._app_client.limiter.add_source(self._dispatch_next, self._waiting_jobs)
 
     @property
     def consumer_count(self) -> int:
@@ -89,14 +89,14 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     # --- consumer lifecycle -------------------------------------------------------------------------------------------
 
     def resume(self) -> None:
-        if not self._ready:
-            self._delay_suspects()
-        self._ready = True
+        if not self._is_app_ready:
+            self._delay_poison_suspects()
+        self._is_app_ready = True
         self._start_consumers()
 
     def pause(self) -> None:
         """Stop consuming and requeue unstarted calls. In-flight calls continue. Idempotent."""
-        self._ready = False
+        self._is_app_ready = False
         self._stop_consuming()
 
     def set_prefetch(self, prefetch: int) -> None:
@@ -106,7 +106,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._stop_consuming()
         elif self._subscriptions:
             self._cancel_consumers()
-            self._requeue_excess(prefetch * len(self._sources))
+            self._requeue_excess_calls(prefetch * len(self._queue_sources))
         self._start_consumers()
 
     def apply_backpressure(self) -> None:
@@ -120,15 +120,15 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
 
     def requeue_older_than(self, cutoff: float) -> None:
         """Requeue unstarted calls that were received before `cutoff` (monotonic seconds)."""
-        for job in [job for job in self._waiting if job.received_at < cutoff]:
-            self._waiting.remove(job)
+        for job in [job for job in self._waiting_jobs if job.received_at < cutoff]:
+            self._waiting_jobs.remove(job)
             self._requeue_or_reject(job)
 
     def _start_consumers(self) -> None:
-        if self._ready and self._prefetch and not self._subscriptions and not self._intake.is_full:
+        if self._is_app_ready and self._prefetch and not self._subscriptions and not self._intake_budget.is_full:
             self._subscriptions = [
                 self._broker.subscribe(source.queue, self._prefetch, partial(self._on_delivery, source))
-                for source in self._sources
+                for source in self._queue_sources
             ]
 
     def _cancel_consumers(self) -> None:
@@ -138,24 +138,24 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
 
     def _stop_consuming(self) -> None:
         self._cancel_consumers()
-        unstarted = *self._waiting, *self._awaiting_claim
-        self._waiting.clear()
-        self._awaiting_claim.clear()
-        for job in unstarted:
+        unstarted_jobs = *self._waiting_jobs, *self._jobs_awaiting_idempotency_claim
+        self._waiting_jobs.clear()
+        self._jobs_awaiting_idempotency_claim.clear()
+        for job in unstarted_jobs:
             self._requeue_or_reject(job)
 
-    def _requeue_excess(self, max_calls: int) -> None:
+    def _requeue_excess_calls(self, max_calls: int) -> None:
         """Requeue the newest waiting calls until this instance holds at most `max_calls` calls.
 
         Ordered calls (those with `on_settled`) are kept, because their durable queue has its own prefetch.
         """
-        free_slots = max_calls - len(self._running) - len(self._awaiting_claim)
-        waiting = list(self._waiting)
-        self._waiting.clear()
-        for job in waiting:
+        free_slots = max_calls - len(self._running_jobs) - len(self._jobs_awaiting_idempotency_claim)
+        waiting_jobs = list(self._waiting_jobs)
+        self._waiting_jobs.clear()
+        for job in waiting_jobs:
             if job.on_settled is not None or free_slots > 0:
                 free_slots -= job.on_settled is None
-                self._waiting.append(job)
+                self._waiting_jobs.append(job)
             else:
                 self._requeue_or_reject(job)
 
@@ -171,14 +171,14 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
 
     def _decode_and_admit(self, source: QueueSource, delivery: Delivery) -> None:
         requests = [parse_request(message, source) for message in decode_delivery(delivery, source)]
-        reserved = bool(self._subscriptions) and self._intake.try_reserve(delivery)
-        if self._subscriptions and not reserved:
-            delivery = self._intake.defer_settlement(delivery)
+        is_memory_reserved = bool(self._subscriptions) and self._intake_budget.try_reserve(delivery)
+        if self._subscriptions and not is_memory_reserved:
+            delivery = self._intake_budget.defer_settlement(delivery)
         shared_delivery = share_delivery(delivery, len(requests))
         for request, selector in requests:
             sender = self._identify_sender(request, delivery)
             job = Job(source, shared_delivery, request, selector, sender, self._clock.monotonic())
-            if reserved:
+            if is_memory_reserved:
                 self.admit(job)
             else:  # the call was in transit when consuming stopped, or the intake budget is exhausted
                 self.requeue_unstarted(job)
@@ -193,7 +193,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         reply_to, message_id = delivery.reply_to, delivery.message_id
         if self._verifies_callers:
             reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
-        if not reply_to or not is_valid_id(message_id):
+        if not reply_to or not is_valid_message_id(message_id):
             self._settler.dead_letter_undecodable(delivery, source, version_error)
             return
         self._metrics.count("unsupported_wire_version")
@@ -215,19 +215,19 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             return
         if job.delivery.redelivered:
             self._metrics.count("redelivered")
-            if self._absorb_duplicate(job):
+            if self._merge_redelivery_into_original(job):
                 return
         rejection = self._check_admission(job)
         if rejection is None:
             self._enqueue(job)
         else:  # if an earlier delivery may have started the call, report that to the caller instead of the rejection
-            decision = self._decide_start(job, None)
+            decision = self._decide_whether_to_start(job, None)
             self._reject(job, decision if isinstance(decision, Problem) else rejection)
 
     def requeue_unstarted(self, job: Job) -> None:
         """Return a received call to its queue without starting it."""
         self._count_lost_deliveries(job)
-        if not (job.delivery.redelivered and self._absorb_duplicate(job)):
+        if not (job.delivery.redelivered and self._merge_redelivery_into_original(job)):
             self._requeue_or_reject(job)
 
     def _count_lost_deliveries(self, job: Job) -> None:
@@ -240,23 +240,32 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         delivery = job.delivery
         if not delivery.redelivered:
             return
-        count, unstarted = delivery.delivery_count or 0, self._lost_before_start.get(job.attempt_key)
-        lost = job.lost_deliveries = max(count, 1) if unstarted is None or count < unstarted else count - unstarted
-        if lost > 1:
+        delivery_count, unstarted_count = (
+            delivery.delivery_count or 0,
+            self._deliveries_lost_before_start.get(job.attempt_key),
+        )
+        lost_count = job.lost_delivery_count = (
+            max(delivery_count, 1)
+            if unstarted_count is None or delivery_count < unstarted_count
+            else delivery_count - unstarted_count
+        )
+        if lost_count > 1:
             request = job.request
-            job.request = request._replace(attempt=request.attempt + lost, crash_count=request.crash_count + lost)
+            job.request = request._replace(
+                attempt=request.attempt + lost_count, crash_count=request.crash_count + lost_count
+            )
 
-    def _absorb_duplicate(self, job: Job) -> bool:
+    def _merge_redelivery_into_original(self, job: Job) -> bool:
         """Return whether a redelivered call is already in flight or completed here. If so, drop the duplicate job."""
-        for running in self._running:
-            if running.attempt_key == job.attempt_key:
-                if running.delivery.can_settle:  # the sender published the call twice; one reply serves both
+        for running_job in self._running_jobs:
+            if running_job.attempt_key == job.attempt_key:
+                if running_job.delivery.can_settle:  # the sender published the call twice; one reply serves both
                     job.delivery.ack()
                 else:
-                    running.delivery = job.delivery
+                    running_job.delivery = job.delivery
                 self._on_job_done(job)
                 return True
-        if self._recently_replied.get(job.attempt_key) is not None:
+        if self._recently_replied_calls.get(job.attempt_key) is not None:
             job.delivery.ack()
             self._on_job_done(job)
             return True
@@ -265,13 +274,13 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     # --- waiting for capacity -----------------------------------------------------------------------------------------
 
     def _enqueue(self, job: Job) -> None:
-        if self._app.limiter.has_capacity and not self._waiting and not self._is_suspect(job):
+        if self._app_client.limiter.has_capacity and not self._waiting_jobs and not self._is_poison_suspect(job):
             self._dispatch(job)
         else:
-            self._waiting.append(job)
-            self._app.limiter.dispatch()
+            self._waiting_jobs.append(job)
+            self._app_client.limiter.dispatch()
 
-    def _is_suspect(self, job: Job) -> bool:
+    def _is_poison_suspect(self, job: Job) -> bool:
         return (
             self._poison_detector.has_recent_crash(self._clock.monotonic())
             and self._poison_detector.get_crash_count(job.request) > 0
@@ -280,48 +289,50 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     def _pop_next_job(self) -> Job | None:
         job = self._select_next_job()
         if job is not None:
-            self._waiting.remove(job)
+            self._waiting_jobs.remove(job)
         return job
 
     def _select_next_job(self) -> Job | None:
         """Select the next queued call, isolating suspected poison requests.
 
         A suspect runs last and only when the app is idle, so that a crash harms no other call and identifies its cause.
-        If the app stays busy, the suspect runs after `SUSPECT_DELAY_SECONDS`, but not alongside a call with fewer
+        If the app stays busy, the suspect runs after `POISON_SUSPECT_DELAY_SECONDS`, but not alongside a call with fewer
         crashes that is on its last attempt.
         """
         if not self._poison_detector.has_recent_crash(self._clock.monotonic()):
-            return self._waiting[0]
-        suspicion_levels = [self._poison_detector.get_crash_count(job.request) for job in self._waiting]
-        if not any(suspicion_levels):
-            return self._waiting[0]
-        min_suspicion = min(filter(None, suspicion_levels))
-        if self._suspect_delay_timer is None and any(
-            0 < job.request.crash_count < min_suspicion for job in self._running
+            return self._waiting_jobs[0]
+        crash_counts = [self._poison_detector.get_crash_count(job.request) for job in self._waiting_jobs]
+        if not any(crash_counts):
+            return self._waiting_jobs[0]
+        min_crash_count = min(filter(None, crash_counts))
+        if self._poison_suspect_timer is None and any(
+            0 < job.request.crash_count < min_crash_count for job in self._running_jobs
         ):
-            self._delay_suspects()
-        if self._suspect_delay_timer is not None:
-            if 0 in suspicion_levels:
-                return self._waiting[suspicion_levels.index(0)]
-            if self._app.limiter.in_flight or self._poison_detector.is_app_suspect:
+            self._delay_poison_suspects()
+        if self._poison_suspect_timer is not None:
+            if 0 in crash_counts:
+                return self._waiting_jobs[crash_counts.index(0)]
+            if self._app_client.limiter.in_flight or self._poison_detector.is_app_suspect:
                 return None
-        self._delay_suspects()
-        return self._waiting[suspicion_levels.index(min_suspicion)]
+        self._delay_poison_suspects()
+        return self._waiting_jobs[crash_counts.index(min_crash_count)]
 
-    def _delay_suspects(self) -> None:
-        if self._suspect_delay_timer is not None:
-            self._suspect_delay_timer.cancel()
-        self._suspect_delay_timer = asyncio.get_running_loop().call_later(
-            SUSPECT_DELAY_SECONDS, self._on_suspect_delay_elapsed
+    def _delay_poison_suspects(self) -> None:
+        if self._poison_suspect_timer is not None:
+            self._poison_suspect_timer.cancel()
+        self._poison_suspect_timer = asyncio.get_running_loop().call_later(
+            POISON_SUSPECT_DELAY_SECONDS, self._on_poison_suspect_delay_elapsed
         )
 
-    def _on_suspect_delay_elapsed(self) -> None:
-        self._suspect_delay_timer = None
-        self._app.limiter.dispatch()
+    def _on_poison_suspect_delay_elapsed(self) -> None:
+        self._poison_suspect_timer = None
+        self._app_client.limiter.dispatch()
 
-    def _decide_start(self, job: Job, selector: Selector | None) -> StartAttempt | DropRequest | Problem | Republish:
+    def _decide_whether_to_start(
+        self, job: Job, selector: Selector | None
+    ) -> StartAttempt | DropRequest | Problem | Republish:
         return decide_before_call(
-            job.request, job.lost_deliveries > 0, selector, self._identity.version, self._remaining_ms(job)
+            job.request, job.lost_delivery_count > 0, selector, self._identity.version, self._get_remaining_ms(job)
         )
 
     # --- in flight ----------------------------------------------------------------------------------------------------
@@ -339,30 +350,30 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self, job: Job, outcome: HttpResponse | RequestFailure
     ) -> HttpResponse | Problem | Republish:
         self._update_poison_detector(job.request, outcome)
-        decision = decide_after_call(job.request, outcome, self._policy.retry.attempts)
+        decision = decide_after_call(job.request, outcome, self._policy.retry_policy.attempts)
         if isinstance(decision, HttpResponse):
-            self._app.counters.record_response(job.source.topic, decision)
+            self._app_client.inbound_counters.record_response(job.source.topic, decision)
         elif isinstance(decision, Problem) or decision.reason is RepublishReason.RETRY:
-            self._app.counters.record_failure(job.source.topic, outcome)
+            self._app_client.inbound_counters.record_failure(job.source.topic, outcome)
         return decision
 
     def _update_poison_detector(self, request: Request, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, HttpResponse):
             self._poison_detector.record_response(request)
         elif outcome.kind is FailureKind.CONNECTION_BROKEN:
-            self._delay_suspects()
-            seconds = self._poison_detector.record_crash(
-                request, self._app.last_crash.in_flight, self._clock.monotonic()
+            self._delay_poison_suspects()
+            block_seconds = self._poison_detector.record_crash(
+                request, self._app_client.last_crash.in_flight_count, self._clock.monotonic()
             )
-            if seconds is not None:
+            if block_seconds is not None:
                 logger.warning(
                     "poison request detected: the app resets the connection on every %s %s; blocking it for %g s",
-                    request.method, request.target.partition(b"?")[0].decode("latin-1"), seconds,
+                    request.method, request.target.partition(b"?")[0].decode("latin-1"), block_seconds,
                 )  # fmt: skip
 
     # --- settled ------------------------------------------------------------------------------------------------------
 
-    def _settle(self, job: Job, decision: Decision) -> None:
+    def _settle(self, job: Job, decision: SettlementDecision) -> None:
         match decision:
             case HttpResponse():
                 self._respond(job, decision)
@@ -376,8 +387,8 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
 
     def _respond(self, job: Job, response: HttpResponse, served_by: str = "") -> None:
         request = job.request
-        keep_length = request.method == "HEAD" or response.status == 304
-        headers = filter_response_headers(response.headers, keep_length)
+        keep_content_length = request.method == "HEAD" or response.status == 304
+        headers = filter_response_headers(response.headers, keep_content_length)
         message = Response(
             request.id, response.status, headers, response.body, served_by or self._served_by, request.attempt
         )
@@ -406,12 +417,12 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         if not job.reply_to or job.request.mirrored:  # no caller is waiting for the reply
             self._ack_without_reply(job)
             return
-        self._recently_replied.put(job.attempt_key)
+        self._recently_replied_calls.put(job.attempt_key)
         self._reply_batcher.add(job.request.id, body, job.reply_to, job.delivery)
         self._on_job_done(job)
 
     def _ack_without_reply(self, job: Job) -> None:
-        self._recently_replied.put(job.attempt_key)
+        self._recently_replied_calls.put(job.attempt_key)
         job.delivery.ack()
         self._on_job_done(job)
 
@@ -420,7 +431,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
 
         A republished copy has no `redelivered` flag, so the next consumer could not detect the earlier attempt.
         """
-        decision = self._decide_start(job, None)
+        decision = self._decide_whether_to_start(job, None)
         if isinstance(decision, Problem) and job.delivery.can_settle:
             self._reject(job, decision)
         else:
@@ -432,32 +443,35 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._abandon(job)
             return
         request = decision.request._replace(
-            remaining_ms=self._remaining_ms(job), verified_caller=job.sender.verified_name
+            remaining_ms=self._get_remaining_ms(job), verified_caller=job.sender.verified_name
         )
         if republish_call(self._broker, job.source.topic, job.delivery, request):
-            self._app.counters.record_requeue(job.source.topic)
+            self._app_client.inbound_counters.record_requeue(job.source.topic)
             self._on_job_done(job)
         else:
             detail = "an instance had no capacity for the call and could not requeue it; the call was not started"
             self._reject(job, Problem(Code.UNAVAILABLE, detail))
 
     def _abandon(self, job: Job) -> None:
-        count = job.delivery.delivery_count
-        if count is not None:
-            self._lost_before_start.put(job.attempt_key, count + 1 - job.lost_deliveries)
+        delivery_count = job.delivery.delivery_count
+        if delivery_count is not None:
+            self._deliveries_lost_before_start.put(job.attempt_key, delivery_count + 1 - job.lost_delivery_count)
         self._on_job_done(job)
 
     def _on_job_done(self, job: Job) -> None:
         """Release a job's resources after its delivery was settled or replaced by a redelivery."""
-        self._release_claim(job)
+        self._release_idempotency_claim(job)
         on_settled, job.on_settled = job.on_settled, None
         if on_settled is not None:
             on_settled()
 
     @property
     def _unstarted_jobs(self) -> Iterable[Job]:
-        return (*self._waiting, *self._awaiting_claim)
+        return (*self._waiting_jobs, *self._jobs_awaiting_idempotency_claim)
 
     @property
     def _is_idle(self) -> bool:
-        return not (self._running or self._waiting or self._awaiting_claim) and self._reply_batcher.is_idle
+        return (
+            not (self._running_jobs or self._waiting_jobs or self._jobs_awaiting_idempotency_claim)
+            and self._reply_batcher.is_idle
+        )

@@ -20,24 +20,31 @@ class InboundPolicy:
 
     Args:
         service: Name of this service.
-        snapshots: Provides the registry snapshot with the current route policy.
+        snapshot_source: Provides the registry snapshot with the current route policy.
         retry: Retry policy to use if the route policy has none.
         verifies_callers: Whether the broker authenticates callers.
     """
 
-    def __init__(self, service: str, snapshots: SnapshotSource, retry: RetryPolicy, *, verifies_callers: bool) -> None:
+    def __init__(
+        self,
+        service: str,
+        snapshot_source: SnapshotSource,
+        default_retry_policy: RetryPolicy,
+        *,
+        verifies_callers: bool,
+    ) -> None:
         self._service = service
-        self._snapshots = snapshots
-        self._default_retry = retry
+        self._snapshot_source = snapshot_source
+        self._default_retry_policy = default_retry_policy
         self._verifies_callers = verifies_callers
 
     @property
-    def retry(self) -> RetryPolicy:
-        policy = self._snapshots.snapshot.policies.get(self._service)
-        return self._default_retry if policy is None or policy.retry is None else policy.retry
+    def retry_policy(self) -> RetryPolicy:
+        policy = self._snapshot_source.snapshot.policies.get(self._service)
+        return self._default_retry_policy if policy is None or policy.retry is None else policy.retry
 
     def check_caller(self, sender: SenderIdentity) -> Problem | None:
-        policy = self._snapshots.snapshot.policies.get(self._service)
+        policy = self._snapshot_source.snapshot.policies.get(self._service)
         if policy is None or policy.allow is None:
             return None
         name = sender.name or "an anonymous caller"
@@ -51,12 +58,12 @@ class InboundPolicy:
             return None
         return Problem(Code.DENIED, f"the route policy of {policy.service} does not allow calls from {name}")
 
-    def check_publisher(self, user: str) -> Problem | None:
+    def check_publisher(self, broker_user: str) -> Problem | None:
         """Apply `check_caller` to an undecodable message, of which only the publishing broker user is known.
 
         The check is skipped if this service or an operator republished the message, because the publisher is then not
         the original sender.
         """
-        if not self._verifies_callers or user in (self._service, OPERATOR_NAME):
+        if not self._verifies_callers or broker_user in (self._service, OPERATOR_NAME):
             return None
-        return self.check_caller(SenderIdentity(user, bool(user)))
+        return self.check_caller(SenderIdentity(broker_user, bool(broker_user)))

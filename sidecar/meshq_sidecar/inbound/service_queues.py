@@ -33,37 +33,39 @@ class ServiceQueues:
     Attributes:
         consumers: Consumes the durable queues. `RequestReplyPipeline` consumes the call queues itself.
         topic: Topic of the service's own major version.
-        topics: Topics of all major versions that the app serves.
-        durable: Whether the service has durable queues (MESHQ_DURABLE).
+        served_topics: Topics of all major versions that the app serves.
+        has_durable_queues: Whether the service has durable queues (MESHQ_DURABLE).
         ordered: Whether the service has queues for ordered messages (MESHQ_ORDERED).
     """
 
     broker: Broker
     consumers: DurableConsumers
     service: str
-    topic: str
-    topics: Sequence[str]
-    durable: bool
-    ordered: bool
+    own_topic: str
+    served_topics: Sequence[str]
+    has_durable_queues: bool
+    has_ordered_queues: bool
 
     async def open(self) -> None:
         """Declare and consume the queues that every app needs, even one that only makes outbound calls."""
-        required = shared_topology()
-        if self.durable:
-            required += dead_letter_topology(self.topic) + results_topology(self.service)
-        await self.broker.declare(required)
-        if self.durable:
-            self._consume(QueueSource(topology.results_queue(self.service), self.topic, holds_results=True))
+        required_topology = shared_topology()
+        if self.has_durable_queues:
+            required_topology += dead_letter_topology(self.own_topic) + results_topology(self.service)
+        await self.broker.declare(required_topology)
+        if self.has_durable_queues:
+            self._consume(QueueSource(topology.results_queue(self.service), self.own_topic, holds_results=True))
 
     async def serve(self) -> None:
         """Declare and consume the queues that an app needs in order to receive calls."""
-        if not self.durable:
-            await self.broker.declare(sum(map(call_topology, self.topics), Topology()))
+        if not self.has_durable_queues:
+            await self.broker.declare(sum(map(call_topology, self.served_topics), Topology()))
             return
-        await self.broker.declare(sum((service_topology(topic, self.ordered) for topic in self.topics), Topology()))
-        for topic in self.topics:
+        await self.broker.declare(
+            sum((service_topology(topic, self.has_ordered_queues) for topic in self.served_topics), Topology())
+        )
+        for topic in self.served_topics:
             self._consume(QueueSource(topology.work_queue(topic), topic))
-            for partition in range(topology.PARTITIONS if self.ordered else 0):
+            for partition in range(topology.PARTITION_COUNT if self.has_ordered_queues else 0):
                 self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
 
     def _consume(self, source: QueueSource) -> None:
@@ -75,9 +77,9 @@ class ServiceQueues:
 
         Waits until the broker is available. For ordered queues, only the first partition is checked.
         """
-        queues = [] if self.ordered else [topology.key_queue(topic, 0) for topic in self.topics]
-        if not self.durable:
-            queues += [topology.results_queue(self.service), *map(topology.work_queue, self.topics)]
+        queues = [] if self.has_ordered_queues else [topology.key_queue(topic, 0) for topic in self.served_topics]
+        if not self.has_durable_queues:
+            queues += [topology.results_queue(self.service), *map(topology.work_queue, self.served_topics)]
         while True:
             connected = self.broker.state.can_consume
             all_stats = await self.broker.stats(queues)

@@ -18,7 +18,7 @@ from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery.decisions import SendToDeadLetters, is_expired, is_safe_to_retry
 from meshq.core.errors import Problem
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import AttemptKey, DeadLetter, Request, is_valid_id
+from meshq.core.protocol.message import AttemptKey, DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import (
     CONTENT_TYPE,
     DecodeError,
@@ -32,16 +32,16 @@ from meshq.core.traffic.sinks import describe_destination
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Publication, PublishOutcome
 from meshq.tasks import TimerGroup
 from meshq_sidecar.inbound.identity import SenderIdentity
-from meshq_sidecar.inbound.message_parser import as_request, hash_content
+from meshq_sidecar.inbound.message_parser import hash_content, native_message_to_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.recent_messages import RecentMessages
-from meshq_sidecar.inbound.version_skew import build_deferral
+from meshq_sidecar.inbound.version_skew import build_deferral_publication
 
 logger = logging.getLogger(__name__)
 
 MIN_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS = 1.0, 15.0
 """Bounds of the exponential backoff for retrying a failed publication."""
-WINDOW_FULL_RETRY_SECONDS = 0.05
+CONFIRM_WINDOW_FULL_RETRY_SECONDS = 0.05
 """Retry delay if a publication failed only because too many messages were awaiting a publisher confirm."""
 MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS = 5
 """Maximum attempts to publish a dead letter to an exchange or queue that meshq does not manage.
@@ -56,7 +56,7 @@ DIRECT_REPLY_TO_PREFIX = "amq.rabbitmq.reply-to."
 
 @dataclass(eq=False)
 class PendingSettlement:
-    """A message that will be acknowledged once its `unconfirmed` publications have been confirmed."""
+    """A message that will be acknowledged once its `unconfirmed_count` publications have been confirmed."""
 
     attempt_key: AttemptKey
     delivery: Delivery
@@ -64,9 +64,9 @@ class PendingSettlement:
     """This service's topic, which determines the dead-letter queue."""
     on_settled: Callable[[], None] | None = None
     """Called once the message is acknowledged. If its connection was lost, called at the same point without the ack."""
-    unconfirmed: int = 0
+    unconfirmed_count: int = 0
     dead_lettered: bool = False
-    on_undelivered: Callable[[], None] | None = None
+    on_reply_undelivered: Callable[[], None] | None = None
     """Called instead of `on_settled` if the reply reaches no client. The message then stays unsettled."""
     build_too_large_reply: Callable[[], Publication] | None = None
     """Builds the error reply that replaces a native AMQP reply that is too large for the broker."""
@@ -86,7 +86,7 @@ class PendingSettlement:
 
 
 def _get_message_id(delivery: Delivery) -> str:
-    return delivery.message_id if is_valid_id(delivery.message_id) else dead_letters.UNKNOWN_ID
+    return delivery.message_id if is_valid_message_id(delivery.message_id) else dead_letters.UNKNOWN_ID
 
 
 def attempt_key_from_id(message_id: str) -> AttemptKey:
@@ -127,37 +127,37 @@ class Settler:
         A service without one handles only request-reply calls, and its dead letters are only logged.
         """
         self._timers = TimerGroup()
-        self._pending: set[PendingSettlement] = set()
-        self._by_key: dict[tuple[str, AttemptKey], PendingSettlement] = {}
-        self._settled_without_ack = RecentMessages(clock)
+        self._pending_settlements: set[PendingSettlement] = set()
+        self._settlements_by_key: dict[tuple[str, AttemptKey], PendingSettlement] = {}
+        self._messages_settled_without_ack = RecentMessages(clock)
         """Messages that were settled but could not be acknowledged, because their connection was lost."""
         self._pending_results: dict[str, list[tuple[bytes, PendingSettlement]]] = {}
         """Maps each reply address to the encoded results that became ready for it in this event-loop iteration."""
 
     @property
     def is_idle(self) -> bool:
-        return not self._pending
+        return not self._pending_settlements
 
     def close(self) -> None:
         """Cancel all retries. Unsettled messages stay in their queues."""
         self._timers.close()
 
-    def publish_result(self, settlement: PendingSettlement, reply_to: str, record: bytes) -> None:
+    def publish_result(self, settlement: PendingSettlement, reply_to: str, encoded_result: bytes) -> None:
         """Publish the encoded result `record` to `reply_to`, and then acknowledge the message."""
         self._track(settlement, 1)
         if not self._pending_results:
             asyncio.get_running_loop().call_soon(self._flush_results)
-        self._pending_results.setdefault(reply_to, []).append((record, settlement))
+        self._pending_results.setdefault(reply_to, []).append((encoded_result, settlement))
 
     def publish_retry(self, settlement: PendingSettlement, request: Request, delay: int, queue: str) -> None:
         """Publish `request` to `queue` with a broker-side delay of `delay` seconds, then acknowledge the message."""
-        key, reply_to, priority = (
+        routing_key, reply_to, priority = (
             topology.delay_routing_key(delay, queue),
             settlement.delivery.reply_to,
             settlement.delivery.priority,
         )
         publication = Publication(
-            topology.DELAY_EXCHANGE, key, encode_request(request), request.id, "retry", reply_to, None, priority
+            topology.DELAY_EXCHANGE, routing_key, encode_request(request), request.id, "retry", reply_to, None, priority
         )
         self.publish_all(settlement, publication)
 
@@ -171,9 +171,9 @@ class Settler:
         self,
         settlement: PendingSettlement,
         decision: SendToDeadLetters,
-        attempts: int,
+        attempt_count: int,
         sender: SenderIdentity,
-        results: Sequence[Publication],
+        failure_replies: Sequence[Publication],
         request: Request | None = None,
     ) -> None:
         """Publish the message to its topic's dead-letter queue, notify its sender, and acknowledge it.
@@ -181,9 +181,9 @@ class Settler:
         Args:
             settlement: The message to settle.
             decision: The reason for dead-lettering.
-            attempts: Number of attempts made.
+            attempt_count: Number of attempts made.
             sender: The message's original sender.
-            results: Publications that report the failure to the sender.
+            failure_replies: Publications that report the failure to the sender.
             request: The decoded request. It replaces the delivered body for a native AMQP message, which a replay could
                 not restore otherwise, and when its `Meshq-Retry-State` must reach the next attempt.
         """
@@ -193,17 +193,17 @@ class Settler:
             if request is not None and (request.native or request.retry_state)
             else delivery.body
         )
-        dead_letter = self._build_dead_letter(settlement, decision, delivery.queue, body, attempts, sender)
+        dead_letter = self._build_dead_letter(settlement, decision, delivery.queue, body, attempt_count, sender)
         if not self.has_dead_letter_queue:
             self.ack(settlement)
         elif settlement.native_dead_letter is None:
-            self.publish_all(settlement, dead_letter, *results)
+            self.publish_all(settlement, dead_letter, *failure_replies)
         else:
-            self._track(settlement, 1 + len(results))
+            self._track(settlement, 1 + len(failure_replies))
             self._dead_letter_externally(
                 settlement, settlement.native_dead_letter, dead_letter, MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS
             )
-            for result in results:
+            for result in failure_replies:
                 self._publish([settlement], result, 0)
 
     def dead_letter_undecodable(self, delivery: Delivery, source: QueueSource, error: Exception) -> None:
@@ -217,18 +217,20 @@ class Settler:
             detail = f"processing failed: {type(error).__name__}: {detail[:200]}"
         message_id, request = _get_message_id(delivery), None
         if delivery.content_type != CONTENT_TYPE:  # a replay would take the bare body for a mesh record
-            request = as_request(delivery, source.external_queue, detail)
+            request = native_message_to_request(delivery, source.external_queue, detail)
             message_id = request.id
         settlement = PendingSettlement(attempt_key_from_id(message_id), delivery, source.topic)
         self.dead_letter(
             settlement, SendToDeadLetters(dead_letters.UNDECODABLE, detail), 0, SenderIdentity("", False), (), request
         )
 
-    def defer_unsupported_version(self, delivery: Delivery, topic: str, reason: str, since_ms: int) -> None:
+    def defer_unsupported_version(self, delivery: Delivery, topic: str, reason: str, deferred_since_ms: int) -> None:
         """Requeue a message with a delay, so that an upgraded sidecar can decode its newer wire format version."""
         self._metrics.count("unsupported_wire_version")
         message_id = _get_message_id(delivery)
-        publication = build_deferral(delivery, message_id, reason, since_ms, self._clock.mesh_ms(), self._identity)
+        publication = build_deferral_publication(
+            delivery, message_id, reason, deferred_since_ms, self._clock.mesh_ms(), self._identity
+        )
         self.publish_all(PendingSettlement(attempt_key_from_id(message_id), delivery, topic), publication)
 
     def ack(self, settlement: PendingSettlement) -> None:
@@ -236,26 +238,26 @@ class Settler:
         if settlement.delivery.can_settle:
             settlement.delivery.ack()
         else:
-            self._settled_without_ack.put(settlement.key, hash_content(settlement.delivery))
+            self._messages_settled_without_ack.put(settlement.key, hash_content(settlement.delivery))
         self._untrack(settlement, settlement.on_settled)
 
     def reattach_redelivery(self, attempt_key: AttemptKey, delivery: Delivery) -> bool:
         """Attach a redelivery to the message's pending or completed settlement, and return whether there was one."""
         key, content_hash = (delivery.queue, attempt_key), hash_content(delivery)
-        if self._settled_without_ack.get(key) == content_hash:
-            self._settled_without_ack.discard(key)
+        if self._messages_settled_without_ack.get(key) == content_hash:
+            self._messages_settled_without_ack.discard(key)
             delivery.ack()
             return True
-        settlement = self._by_key.get(key)
+        settlement = self._settlements_by_key.get(key)
         if settlement is None or settlement.delivery.can_settle or hash_content(settlement.delivery) != content_hash:
             return False  # if the first delivery is still live, this is a second message with the same id
         settlement.delivery = delivery
         return True
 
     def _track(self, settlement: PendingSettlement, publication_count: int) -> None:
-        settlement.unconfirmed = publication_count
-        self._pending.add(settlement)
-        self._by_key[settlement.key] = settlement
+        settlement.unconfirmed_count = publication_count
+        self._pending_settlements.add(settlement)
+        self._settlements_by_key[settlement.key] = settlement
 
     def _build_dead_letter(
         self,
@@ -263,7 +265,7 @@ class Settler:
         decision: SendToDeadLetters,
         queue: str,
         body: bytes,
-        attempts: int,
+        attempt_count: int,
         sender: SenderIdentity,
     ) -> Publication:
         """Build a dead letter, and record it in the log and the metrics.
@@ -288,7 +290,7 @@ class Settler:
             body,
             decision.status,
             decision.excerpt,
-            attempts,
+            attempt_count,
             sender.verified_name,
         )
         body, reply_to = encode_dead_letter(dead_letter), settlement.delivery.reply_to
@@ -347,10 +349,10 @@ class Settler:
             self._broker.publish(native_dead_letter, on_outcome)
 
     def _flush_results(self) -> None:
-        pending, self._pending_results = self._pending_results, {}
-        for reply_to, records in pending.items():
-            for group in split_into_batches(records, lambda result: len(result[0]), MAX_BATCH_REPLIES):
-                bodies, settlements = zip(*group, strict=True)
+        pending_results, self._pending_results = self._pending_results, {}
+        for reply_to, records in pending_results.items():
+            for result_group in split_into_batches(records, lambda result: len(result[0]), MAX_BATCH_REPLIES):
+                bodies, settlements = zip(*result_group, strict=True)
                 publication = Publication(
                     topology.REPLIES_EXCHANGE, reply_to, b"".join(bodies), settlements[0].message_id, "result"
                 )
@@ -374,7 +376,7 @@ class Settler:
         logger.error("cannot publish results to %s: %s", publication.routing_key, problem.detail)
         if publication.native_properties is not None:
             for settlement in settlements:
-                self._on_undelivered(settlement)
+                self._on_reply_undelivered(settlement)
             return
         records = {record.id: record for record in decode(publication.body)}
         for settlement in settlements:
@@ -385,11 +387,11 @@ class Settler:
                     dead_letters.UNSENDABLE,
                     f"the message was processed, but publishing its result is not permitted: {problem.detail}",
                 )
-                body, anonymous = encode(records[settlement.message_id]), SenderIdentity("", False)
+                body, anonymous_sender = encode(records[settlement.message_id]), SenderIdentity("", False)
                 self._publish(
                     [settlement],
                     self._build_dead_letter(
-                        settlement, decision, publication.routing_key, body, settlement.attempt_key[1], anonymous
+                        settlement, decision, publication.routing_key, body, settlement.attempt_key[1], anonymous_sender
                     ),
                     0,
                 )
@@ -402,10 +404,10 @@ class Settler:
                 # The sender's results queue no longer exists, so there is no recipient.
                 self._metrics.count("result_unroutable")
                 for settlement in settlements:
-                    self._on_undelivered(settlement)
+                    self._on_reply_undelivered(settlement)
                 return
         elif outcome is PublishOutcome.TOO_LARGE:
-            self._publish_smaller(settlements, publication, retry_count)
+            self._publish_truncated(settlements, publication, retry_count)
             return
         elif outcome is not PublishOutcome.CONFIRMED:
             self._retry(settlements, publication, retry_count, outcome)
@@ -413,7 +415,7 @@ class Settler:
         for settlement in settlements:
             self._on_confirmed(settlement)
 
-    def _publish_smaller(
+    def _publish_truncated(
         self, settlements: list[PendingSettlement], publication: Publication, retry_count: int
     ) -> None:
         """Publish a truncated version of a message that is too large for the broker, or an error in its place."""
@@ -424,8 +426,8 @@ class Settler:
             return
         if publication.exchange == topology.DELAY_EXCHANGE:
             (settlement,), (record,) = settlements, decode(publication.body)
-            if isinstance(record, Request) and (smaller := record.with_native_body()) is not record:
-                self._publish(settlements, publication._replace(body=encode(smaller)), retry_count)
+            if isinstance(record, Request) and (smaller_request := record.with_native_body()) is not record:
+                self._publish(settlements, publication._replace(body=encode(smaller_request)), retry_count)
                 return
             caller = record.verified_caller if isinstance(record, Request) else ""
             decision = SendToDeadLetters(
@@ -447,8 +449,8 @@ class Settler:
             self._retry(settlements, publication, retry_count, PublishOutcome.TOO_LARGE)
 
     def _on_confirmed(self, settlement: PendingSettlement) -> None:
-        settlement.unconfirmed -= 1
-        if settlement.unconfirmed == 0:
+        settlement.unconfirmed_count -= 1
+        if settlement.unconfirmed_count == 0:
             self.ack(settlement)
 
     def _retry(
@@ -466,26 +468,26 @@ class Settler:
                 publication.exchange, publication.routing_key,
             )  # fmt: skip
         delay = (
-            WINDOW_FULL_RETRY_SECONDS
+            CONFIRM_WINDOW_FULL_RETRY_SECONDS
             if outcome is PublishOutcome.FULL
             else backoff_seconds(retry_count, MIN_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS)
         )
         self._timers.call_later(delay, self._publish, settlements, publication, min(retry_count + 1, 8))
 
-    def _on_undelivered(self, settlement: PendingSettlement) -> None:
+    def _on_reply_undelivered(self, settlement: PendingSettlement) -> None:
         """Continue a settlement whose reply or result could not be routed to any recipient."""
-        if settlement.on_undelivered is None:
+        if settlement.on_reply_undelivered is None:
             self._on_confirmed(settlement)
         else:
-            self._untrack(settlement, settlement.on_undelivered)
+            self._untrack(settlement, settlement.on_reply_undelivered)
 
     def _untrack(self, settlement: PendingSettlement, callback: Callable[[], None] | None) -> None:
-        self._pending.discard(settlement)
-        if self._by_key and self._by_key.get(settlement.key) is settlement:
-            del self._by_key[settlement.key]
+        self._pending_settlements.discard(settlement)
+        if self._settlements_by_key and self._settlements_by_key.get(settlement.key) is settlement:
+            del self._settlements_by_key[settlement.key]
         if callback is not None:
             callback()
-        if not self._pending:
+        if not self._pending_settlements:
             self.on_idle()
 
 
@@ -508,10 +510,10 @@ def republish_call(broker: Broker, topic: str, delivery: Delivery, request: Requ
     if is_expired(request.remaining_ms):
         delivery.ack()
         return True
-    key = topology.call_destination(topic, request.key).key
+    routing_key = topology.call_destination(topic, request.key).key
     body = encode_request(request)
     publication = Publication(
-        topology.CALLS_EXCHANGE, key, body, request.id, "call", delivery.reply_to, request.remaining_ms
+        topology.CALLS_EXCHANGE, routing_key, body, request.id, "call", delivery.reply_to, request.remaining_ms
     )
     if broker.send(publication):
         delivery.ack()

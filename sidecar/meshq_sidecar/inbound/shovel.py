@@ -57,8 +57,8 @@ class StoppedVersionShovel:
         """The topics of the stopped major versions from whose queues this instance moves messages."""
         self._current_topic = ""
         """The topic of the current major version, to which messages are moved."""
-        self._changed = asyncio.Event()
-        self._pinned_counts: dict[str, int] = {}
+        self._stopped_topics_changed = asyncio.Event()
+        self._unmovable_counts_by_queue: dict[str, int] = {}
         """Maps each queue to the number of its messages that explicitly address the stopped version, and so stay there.
 
         A queue is read again only if it holds more messages than that.
@@ -68,34 +68,37 @@ class StoppedVersionShovel:
         stopped_topics = tuple(self._find_stopped_topics(snapshot))
         if stopped_topics != self._stopped_topics:
             self._stopped_topics = stopped_topics
-            self._changed.set()
+            self._stopped_topics_changed.set()
 
     def _find_stopped_topics(self, snapshot: Snapshot) -> Iterator[str]:
-        name = self._identity.service
-        service, policy = snapshot.services.get(name), snapshot.get_policy(name)
+        service_name = self._identity.service
+        service, policy = snapshot.services.get(service_name), snapshot.get_policy(service_name)
         if service is None or not service.majors or snapshot.stale or policy.weights:
             return
-        current, traffic_shares = current_major(service, policy.current), get_default_weights(service, policy.current)
-        if current not in traffic_shares:
-            current = max(traffic_shares)
-        self._current_topic = topic_name(name, current)
-        if service.first_ready_id(current) != self._identity.instance:
+        target_major, traffic_shares = (
+            current_major(service, policy.current),
+            get_default_weights(service, policy.current),
+        )
+        if target_major not in traffic_shares:
+            target_major = max(traffic_shares)
+        self._current_topic = topic_name(service_name, target_major)
+        if service.first_ready_instance_id(target_major) != self._identity.instance:
             return
         for major in service.majors:
             if major not in traffic_shares and all(
                 instance.state in UNAVAILABLE_STATES for instance in service.get_instances(major)
             ):
-                yield topic_name(name, major)
+                yield topic_name(service_name, major)
 
     async def run(self) -> None:
         timeout: float | None = None
         while True:
             timeout = (
                 SWEEP_DELAY_AFTER_CHANGE_SECONDS
-                if await wait_for_event(self._changed, timeout)
+                if await wait_for_event(self._stopped_topics_changed, timeout)
                 else SWEEP_INTERVAL_SECONDS
             )
-            self._changed.clear()
+            self._stopped_topics_changed.clear()
             try:
                 for stopped_topic in self._stopped_topics:
                     await self._sweep(stopped_topic)
@@ -109,33 +112,40 @@ class StoppedVersionShovel:
                 timeout = None
 
     async def _sweep(self, stopped_topic: str) -> None:
-        partition_queues = (topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITIONS))
+        partition_queues = (
+            topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITION_COUNT)
+        )
         for stats in await self._broker.stats(
             [topology.call_queue(stopped_topic), topology.work_queue(stopped_topic), *partition_queues]
         ):
-            queue, ready = stats.queue, stats.ready or 0
-            if ready > self._pinned_counts.get(queue, 0):
-                ready -= await self._move_all(queue, stopped_topic)
-            self._pinned_counts[queue] = ready
+            queue, ready_count = stats.queue, stats.ready or 0
+            if ready_count > self._unmovable_counts_by_queue.get(queue, 0):
+                ready_count -= await self._move_queue_messages(queue, stopped_topic)
+            self._unmovable_counts_by_queue[queue] = ready_count
 
-    async def _move_all(self, queue: str, stopped_topic: str) -> int:
+    async def _move_queue_messages(self, queue: str, stopped_topic: str) -> int:
         """Move the messages that specify no version from one queue to the current version, and return their number.
 
         Raises:
             BrokerUnavailableError: The queue could not be read.
         """
-        browsed = await self._broker.browse(queue, MAX_MESSAGES_PER_SWEEP)
+        browse_result = await self._broker.browse(queue, MAX_MESSAGES_PER_SWEEP)
         try:
-            moved = await asyncio.gather(*(self._move(delivery, stopped_topic) for delivery in browsed.deliveries))
-        finally:
-            await browsed.release()
-        if any(moved):
-            logger.info(
-                "moved %d messages that specify no version from queue %s to %s", sum(moved), queue, self._current_topic
+            moved_counts = await asyncio.gather(
+                *(self._move_delivery(delivery, stopped_topic) for delivery in browse_result.deliveries)
             )
-        return sum(moved)
+        finally:
+            await browse_result.release()
+        if any(moved_counts):
+            logger.info(
+                "moved %d messages that specify no version from queue %s to %s",
+                sum(moved_counts),
+                queue,
+                self._current_topic,
+            )
+        return sum(moved_counts)
 
-    async def _move(self, delivery: Delivery, stopped_topic: str) -> int:
+    async def _move_delivery(self, delivery: Delivery, stopped_topic: str) -> int:
         """Move the delivery's requests that specify no version to the current version, and return their number.
 
         A request that specifies a version stays in its queue, or is republished to the end of it.
@@ -177,13 +187,13 @@ class StoppedVersionShovel:
         Returns whether the broker confirmed it.
         """
         destination = work_destination(target_topic, request.key)
-        outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
+        outcome_future: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
         publication = Publication(
             destination.exchange, destination.key, encode_request(request), request.id, "call", delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
-        self._broker.publish(publication, partial(resolve_future, outcome))
-        if await outcome is not PublishOutcome.CONFIRMED:
+        self._broker.publish(publication, partial(resolve_future, outcome_future))
+        if await outcome_future is not PublishOutcome.CONFIRMED:
             return False
         delivery.ack()
         return True

@@ -6,7 +6,7 @@ envelope is a dead-letter record with the reason `ENVELOPE_REASON`.
 """
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, is_valid_id
+from meshq.core.protocol.message import DeadLetter, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter
 from meshq.interfaces import Delivery, Publication
 
@@ -20,7 +20,7 @@ MAX_DEFERRAL_MS = 7 * 24 * 3600 * 1000
 """Age at which a message that no instance can decode is considered corrupt and is dead-lettered."""
 
 
-def compute_delay(elapsed_ms: int) -> int:
+def compute_deferral_delay(elapsed_ms: int) -> int:
     """Return the delay before the next delivery of a deferred message, in seconds.
 
     The delay is a power of two, so that the message passes through only one of the broker's delay queues.
@@ -28,7 +28,7 @@ def compute_delay(elapsed_ms: int) -> int:
     return min(max(MIN_DELAY_SECONDS, (1 << (elapsed_ms // 1000).bit_length()) // 2), MAX_DELAY_SECONDS)
 
 
-def build_deferral(
+def build_deferral_publication(
     delivery: Delivery, message_id: str, detail: str, first_seen_ms: int, now_ms: int, identity: str
 ) -> Publication:
     """Build the publication that returns the delivery to its queue after a delay.
@@ -41,10 +41,10 @@ def build_deferral(
         now_ms: The current mesh time.
         identity: This instance, as recorded in the envelope.
     """
-    key = topology.delay_routing_key(compute_delay(now_ms - first_seen_ms), delivery.queue)
+    routing_key = topology.delay_routing_key(compute_deferral_delay(now_ms - first_seen_ms), delivery.queue)
     body = wrap_delivery(delivery, message_id, first_seen_ms, detail, identity)
     return Publication(
-        topology.DELAY_EXCHANGE, key, body, message_id, "later", delivery.reply_to, None, delivery.priority
+        topology.DELAY_EXCHANGE, routing_key, body, message_id, "later", delivery.reply_to, None, delivery.priority
     )
 
 
@@ -53,7 +53,7 @@ def wrap_delivery(
 ) -> bytes:
     """Return an envelope with the delivery's body and sender, which `unwrap_delivery` restores."""
     # truncated below to the maximum length of a service name
-    user = delivery.user_id if is_valid_id(delivery.user_id) else ""
+    user = delivery.user_id if is_valid_message_id(delivery.user_id) else ""
     record = DeadLetter(
         message_id, ENVELOPE_REASON, detail, delivery.queue, first_seen_ms, identity, delivery.body, sender=user[:63]
     )

@@ -31,7 +31,7 @@ class CurrentVersionWriter:
 
         None if there has been no such call, or if the registry already records a current major version.
         """
-        self._is_decided = False
+        self._is_current_version_decided = False
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
@@ -39,15 +39,17 @@ class CurrentVersionWriter:
         if service is None:
             return
         policy = snapshot.get_policy(self._service)
-        self._is_decided = bool(policy.weights) or get_first_call_record(service, policy.current, 0) is None
-        if self._is_decided:
+        self._is_current_version_decided = (
+            bool(policy.weights) or get_first_call_record(service, policy.current, 0) is None
+        )
+        if self._is_current_version_decided:
             self._first_called_major = None
-        if service.first_ready_id() == self._instance and self._get_pending_record() is not None:
+        if service.first_ready_instance_id() == self._instance and self._get_pending_record() is not None:
             self._request_sync()
 
     def on_unversioned_call(self, topic: str) -> None:
         """Record that a call that specified no version arrived for `topic`, which may make that version current."""
-        if not self._is_decided and self._first_called_major is None:
+        if not self._is_current_version_decided and self._first_called_major is None:
             self._first_called_major = parse_topic(topic)[1]
             self._request_sync()
 

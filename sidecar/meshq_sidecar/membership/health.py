@@ -45,12 +45,12 @@ class AppHealthMonitor:
     ) -> None:
         self.is_healthy = False
         self.was_ever_healthy = False
-        self.reason = "the app has not been probed yet"
+        self.unhealthy_reason = "the app has not been probed yet"
         self._probe = probe
         self._on_change = on_change
         self._adjust_capacity = adjust_capacity
-        self._throttled = False
-        self._failures = 0
+        self._is_app_throttled = False
+        self._consecutive_failures = 0
         self._probe_requested = asyncio.Event()
 
     async def run(self) -> None:
@@ -64,30 +64,30 @@ class AppHealthMonitor:
 
     def on_connection_refused(self) -> None:
         """Mark the app unhealthy immediately because a connection to it was refused."""
-        self._failures = FAILURE_THRESHOLD
+        self._consecutive_failures = FAILURE_THRESHOLD
         self._set_health(False, "the app refuses connections")
         self._probe_requested.set()
 
     @property
     def _probe_interval(self) -> float:
-        if not self.is_healthy or self._failures:
+        if not self.is_healthy or self._consecutive_failures:
             return UNHEALTHY_PROBE_INTERVAL_SECONDS
-        return THROTTLED_PROBE_INTERVAL_SECONDS if self._throttled else HEALTHY_PROBE_INTERVAL_SECONDS
+        return THROTTLED_PROBE_INTERVAL_SECONDS if self._is_app_throttled else HEALTHY_PROBE_INTERVAL_SECONDS
 
     def _on_probe_result(self, result: HealthCheckResult) -> None:
         if not result.error:
-            self._failures = 0
-            self._throttled = self._adjust_capacity(result.overloaded)
+            self._consecutive_failures = 0
+            self._is_app_throttled = self._adjust_capacity(result.overloaded)
             self._set_health(True, "")
             return
-        self._failures += 1
+        self._consecutive_failures += 1
         if not self.is_healthy:
-            self.reason = result.error
-        elif self._failures >= FAILURE_THRESHOLD:
+            self.unhealthy_reason = result.error
+        elif self._consecutive_failures >= FAILURE_THRESHOLD:
             self._set_health(False, result.error)
 
     def _set_health(self, healthy: bool, reason: str) -> None:
-        self.reason = reason
+        self.unhealthy_reason = reason
         if healthy != self.is_healthy:
             self.is_healthy = healthy
             self.was_ever_healthy = self.was_ever_healthy or healthy

@@ -54,8 +54,8 @@ class Membership:
         start_consuming: Called when the instance should start consuming messages.
         stop_consuming: Called when it should stop.
         drain: Called when an operator requests a drain.
-        load: Returns the current load, which is sent with each heartbeat.
-        report: Returns the load report, which is sent with each heartbeat.
+        get_load: Returns the current load, which is sent with each heartbeat.
+        build_load_report: Returns the load report, which is sent with each heartbeat.
     """
 
     def __init__(
@@ -67,18 +67,18 @@ class Membership:
         *,
         start_consuming: Callable[[], None],
         stop_consuming: Callable[[], None],
-        drain: Callable[[], None],
-        load: Callable[[], InstanceLoad],
-        report: Callable[[], LoadReport],
+        begin_drain: Callable[[], None],
+        get_load: Callable[[], InstanceLoad],
+        build_load_report: Callable[[], LoadReport],
     ) -> None:
         self._settings = settings
-        self._drain = drain
-        self.usage = TopicUsage()
+        self._begin_drain = begin_drain
+        self.topic_usage = TopicUsage()
         initial_inputs = ReadinessInputs(serves=bool(settings.majors), waiting=bool(settings.wait_for))
         self.state_machine = InstanceStateMachine(
             initial_inputs, start_consuming, stop_consuming, lambda state: self.registration.set_state(state)
         )
-        self.own_pause = PauseState(clock, self._on_pause_change)
+        self.app_pause = PauseState(clock, self._on_pause_change)
         self.operator_pause = PauseState(clock, self._on_pause_change)
         instance = Instance(
             settings.service,
@@ -88,17 +88,17 @@ class Membership:
             self.state_machine.status.reported_state,
             workload=settings.workload,
         )
-        self.current_version = CurrentVersionWriter(
+        self.current_version_writer = CurrentVersionWriter(
             registry, settings.service, settings.instance, lambda: self.registration.request_sync()
         )
         self.registration = Registration(
             registry,
             clock,
             instance,
-            load,
-            report,
-            self.usage,
-            self.current_version,
+            get_load,
+            build_load_report,
+            self.topic_usage,
+            self.current_version_writer,
             lambda: self.state_machine.update(fenced=True),
         )
         self.missing_dependencies = settings.wait_for
@@ -107,10 +107,10 @@ class Membership:
         It stays empty once all have been ready, so a later outage of a dependency does not stop this instance.
         """
         self.in_panic_mode = False
-        self.commands = OperatorCommands()
+        self.operator_commands = OperatorCommands()
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
         self.watcher.on_change(self.on_snapshot)
-        self.watcher.on_change(self.current_version.on_snapshot)
+        self.watcher.on_change(self.current_version_writer.on_snapshot)
 
     async def open(self, tasks: BackgroundTasks) -> None:
         address, port = await detect_own_address(self._settings.registry_url), self._settings.app_port
@@ -123,18 +123,18 @@ class Membership:
 
     async def wait_for_first_snapshot(self) -> None:
         """Wait briefly for the first registry snapshot, whose route policy lists the allowed callers."""
-        await wait_for_event(self.watcher.first_attempt_done, FIRST_SNAPSHOT_TIMEOUT_SECONDS)
+        await wait_for_event(self.watcher.first_read_attempted, FIRST_SNAPSHOT_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
         """Stop the pause timers and save the snapshot. Call this after the background tasks are closed."""
-        self.own_pause.stop_timer()
+        self.app_pause.stop_timer()
         self.operator_pause.stop_timer()
         await self.watcher.save()
 
     def _on_pause_change(self) -> None:
-        own_pause, operator_pause = self.own_pause.active, self.operator_pause.active
-        self.registration.set_pause(own_pause)
-        self.state_machine.update(paused=own_pause is not None, paused_by_operator=operator_pause is not None)
+        app_pause, operator_pause = self.app_pause.active_pause, self.operator_pause.active_pause
+        self.registration.set_pause(app_pause)
+        self.state_machine.update(paused=app_pause is not None, paused_by_operator=operator_pause is not None)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         service = snapshot.services.get(self._settings.service)
@@ -152,22 +152,22 @@ class Membership:
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
         # A pause applies to the instance id. A drain applies only to the process that was registered when it was
         # requested.
-        drain = own_record.commands.drain and own_record.generation == self.registration.generation
-        self.commands = own_record.commands._replace(drain=drain)
+        should_drain = own_record.commands.drain and own_record.generation == self.registration.generation
+        self.operator_commands = own_record.commands._replace(drain=should_drain)
         if not stale:  # apply stale commands, but do not write them back over possibly newer ones
-            self.registration.set_commands(self.commands)
-        self.operator_pause.apply_command(self.commands.pause)
-        if drain:
-            self._drain()
+            self.registration.set_commands(self.operator_commands)
+        self.operator_pause.apply_command(self.operator_commands.pause)
+        if should_drain:
+            self._begin_drain()
 
-    def _set_panic_mode(self, panic: bool) -> None:
-        if panic and not self.in_panic_mode:
+    def _set_panic_mode(self, in_panic_mode: bool) -> None:
+        if in_panic_mode and not self.in_panic_mode:
             logger.error("every instance of %s is unhealthy: its messages wait in their queues", self._settings.service)
-        elif self.in_panic_mode and not panic:
+        elif self.in_panic_mode and not in_panic_mode:
             logger.info("%s has healthy instances again", self._settings.service)
-        self.in_panic_mode = panic
+        self.in_panic_mode = in_panic_mode
 
-    def checks(self) -> dict[str, str]:
+    def run_readiness_checks(self) -> dict[str, str]:
         checks = {"registry": self._get_registry_error()}
         if self.missing_dependencies:
             checks["waitFor"] = f"waiting for a ready instance of {', '.join(map(str, self.missing_dependencies))}"
@@ -181,26 +181,26 @@ class Membership:
         """
         if not self.watcher.has_snapshot:
             return self.watcher.error
-        if self.registration.fenced or not (self.registration.was_registered or self.watcher.from_disk):
+        if self.registration.fenced or not (self.registration.was_registered or self.watcher.is_snapshot_from_disk):
             return self.registration.error
         return ""
 
     def as_json(self) -> dict[str, Any]:
-        instance, missing = self.registration.instance, self.missing_dependencies
+        instance, missing_dependencies = self.registration.instance, self.missing_dependencies
         return {
             "service": instance.service,
             "version": str(instance.version),
             "instance": instance.id,
             "state": self.state_machine.status.state.value,
-            "consuming": self.state_machine.status.consumes,
+            "consuming": self.state_machine.status.should_consume,
             "registered": self.registration.generation is not None and not self.registration.fenced,
             "address": instance.address,
             "endpoints": dict(instance.endpoints),
             "metadata": dict(instance.metadata),
             "pause": self._pause_as_json(),
-            "commands": {"pause": self.operator_pause.as_json(), "drain": self.commands.drain},
+            "commands": {"pause": self.operator_pause.as_json(), "drain": self.operator_commands.drain},
             "waitFor": {
-                str(dependency): "missing" if dependency in missing else "ready"
+                str(dependency): "missing" if dependency in missing_dependencies else "ready"
                 for dependency in self._settings.wait_for
             },
             "snapshot": self._snapshot_as_json(),
@@ -208,7 +208,7 @@ class Membership:
 
     def _pause_as_json(self) -> dict[str, Any] | None:
         """Return the active pause as JSON, or None. An operator's pause takes precedence over the app's own."""
-        for paused_by, pause in (("operator", self.operator_pause), ("self", self.own_pause)):
+        for paused_by, pause in (("operator", self.operator_pause), ("self", self.app_pause)):
             if (pause_json := pause.as_json()) is not None:
                 return {**pause_json, "by": paused_by}
         return None
@@ -219,9 +219,9 @@ class Membership:
             return None
         return {
             "revision": watcher.snapshot.revision,
-            "age": round(watcher.age, 1),
+            "age": round(watcher.snapshot_age_seconds, 1),
             "stale": watcher.snapshot.stale,
-            "fromDisk": watcher.from_disk,
+            "fromDisk": watcher.is_snapshot_from_disk,
         }
 
 
@@ -239,19 +239,19 @@ class InstanceStateMachine:
         stop_consuming: Callable[[], None],
         report_state: Callable[[InstanceState], None],
     ) -> None:
-        self.inputs = initial_inputs
+        self.readiness_inputs = initial_inputs
         self._start_consuming = start_consuming
         self._stop_consuming = stop_consuming
         self._report_state = report_state
-        self.status = evaluate_readiness(initial_inputs)._replace(consumes=False)
+        self.status = evaluate_readiness(initial_inputs)._replace(should_consume=False)
 
     def update(self, **changes: bool) -> None:
         """Update fields of `ReadinessInputs` by name, and re-evaluate the state."""
-        self.inputs = self.inputs._replace(**changes)
-        previous, self.status = self.status, evaluate_readiness(self.inputs)
-        if self.status.reported_state is not previous.reported_state:
+        self.readiness_inputs = self.readiness_inputs._replace(**changes)
+        previous_status, self.status = self.status, evaluate_readiness(self.readiness_inputs)
+        if self.status.reported_state is not previous_status.reported_state:
             self._report_state(self.status.reported_state)
-        if self.status.consumes and not previous.consumes:
+        if self.status.should_consume and not previous_status.should_consume:
             self._start_consuming()
-        elif previous.consumes and not self.status.consumes:
+        elif previous_status.should_consume and not self.status.should_consume:
             self._stop_consuming()

@@ -13,23 +13,23 @@ from contextlib import suppress
 from meshq.core.hosts import parse_url_hosts
 
 RESOLVE_TIMEOUT_SECONDS = 1.0
-DEFAULT_ROUTE_PROBE_ADDRESSES = ("192.0.2.1", "2001:db8::1")
+DEFAULT_ROUTE_TEST_ADDRESSES = ("192.0.2.1", "2001:db8::1")
 """Documentation addresses (RFC 5737, RFC 3849). They are never assigned, so they match the default route."""
 _DISCARD_PORT = 9
 
 
 async def detect_own_address(registry_url: str) -> str:
     """Return the IP address to advertise. It is a loopback address only if the machine has no other."""
-    loopback = "127.0.0.1"
+    loopback_address = "127.0.0.1"
     registry_addresses, host_addresses = await asyncio.gather(
         _resolve_hosts(parse_url_hosts(registry_url)), _resolve_hosts([socket.gethostname()])
     )
-    for candidate in (*registry_addresses, *DEFAULT_ROUTE_PROBE_ADDRESSES, *host_addresses):
-        source = _get_source_address(candidate)
-        if source and not ipaddress.ip_address(source).is_loopback:
-            return source
-        loopback = source or loopback
-    return loopback
+    for destination_address in (*registry_addresses, *DEFAULT_ROUTE_TEST_ADDRESSES, *host_addresses):
+        source_address = _get_source_address(destination_address)
+        if source_address and not ipaddress.ip_address(source_address).is_loopback:
+            return source_address
+        loopback_address = source_address or loopback_address
+    return loopback_address
 
 
 async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:

@@ -28,7 +28,7 @@ class PauseState:
     """
 
     def __init__(self, clock: Clock, on_change: Callable[[], None]) -> None:
-        self.active: ActivePause | None = None
+        self.active_pause: ActivePause | None = None
         self._clock = clock
         self._on_change = on_change
         self._timer: asyncio.TimerHandle | None = None
@@ -51,9 +51,9 @@ class PauseState:
 
     def as_json(self) -> dict[str, Any] | None:
         """Return the pause's reason and its expiry in mesh time, or None if there is no pause."""
-        if self.active is None:
+        if self.active_pause is None:
             return None
-        reason, ends_at = self.active
+        reason, ends_at = self.active_pause
         if ends_at is None:
             return views.pause_as_json(Pause(reason))
         remaining_ms = round((ends_at - self._clock.monotonic()) * 1000)
@@ -66,8 +66,8 @@ class PauseState:
     def _set_pause(self, pause: ActivePause | None) -> None:
         self.stop_timer()
         if pause is not None and pause.ends_at is not None:
-            remaining = max(0.0, pause.ends_at - self._clock.monotonic())
-            self._timer = asyncio.get_running_loop().call_later(remaining, self.resume)
-        if pause != self.active:
-            self.active = pause
+            remaining_seconds = max(0.0, pause.ends_at - self._clock.monotonic())
+            self._timer = asyncio.get_running_loop().call_later(remaining_seconds, self.resume)
+        if pause != self.active_pause:
+            self.active_pause = pause
             self._on_change()

@@ -45,9 +45,9 @@ class Registration:
 
     Attributes:
         load: Returns the current load for each heartbeat.
-        report: Returns the load report for each heartbeat.
-        usage: The topics that this service has sent messages to.
-        current_version: Flushed after each heartbeat.
+        build_load_report: Returns the load report for each heartbeat.
+        topic_usage: The topics that this service has sent messages to.
+        current_version_writer: Flushed after each heartbeat.
         on_fenced: Called when another process has registered with the same instance id.
     """
 
@@ -58,10 +58,10 @@ class Registration:
 
     It excludes any pause, which is sent separately as a remaining duration.
     """
-    load: Callable[[], InstanceLoad]
-    report: Callable[[], LoadReport]
-    usage: TopicUsage
-    current_version: CurrentVersionWriter
+    get_load: Callable[[], InstanceLoad]
+    build_load_report: Callable[[], LoadReport]
+    topic_usage: TopicUsage
+    current_version_writer: CurrentVersionWriter
     on_fenced: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -74,59 +74,59 @@ class Registration:
         self.state_changed_at = self.clock.monotonic()
         """Monotonic time at which `instance.state` last changed, in seconds."""
         self._pause: ActivePause | None = None
-        initial = self.instance
-        self._reported: tuple[InstanceState, ActivePause | None, Mapping[str, str]] = (
-            initial.state,
+        initial_record = self.instance
+        self._last_reported_values: tuple[InstanceState, ActivePause | None, Mapping[str, str]] = (
+            initial_record.state,
             None,
-            initial.metadata,
+            initial_record.metadata,
         )
-        self._registered_majors = initial.majors
-        self._changed = asyncio.Event()
+        self._registered_majors = initial_record.majors
+        self._changed_event = asyncio.Event()
         self._request_lock = asyncio.Lock()
-        self._leaving = False
+        self._is_deregistering = False
         self._heartbeat_task: asyncio.Task[None] | None = None
-        self._registration_bucket = TokenBucket(REGISTRATIONS_PER_SECOND, REGISTRATION_BURST)
+        self._registration_rate_limiter = TokenBucket(REGISTRATIONS_PER_SECOND, REGISTRATION_BURST)
 
     def set_address(self, address: str, endpoints: Mapping[str, str]) -> None:
         """Set the advertised address and endpoints. Must be called before the first registration."""
         self.instance = replace(self.instance, address=address, endpoints=endpoints)
 
     def set_majors(self, majors: tuple[int, ...]) -> None:
-        self._set_desired(replace(self.instance, majors=majors))
+        self._set_desired_record(replace(self.instance, majors=majors))
 
     def set_state(self, state: InstanceState) -> None:
         if state is not self.instance.state:
             self.state_changed_at = self.clock.monotonic()
-            self._set_desired(replace(self.instance, state=state))
+            self._set_desired_record(replace(self.instance, state=state))
 
     def set_metadata(self, metadata: Mapping[str, str]) -> None:
-        self._set_desired(replace(self.instance, metadata=metadata))
+        self._set_desired_record(replace(self.instance, metadata=metadata))
 
     def set_pause(self, pause: ActivePause | None) -> None:
         if pause != self._pause:
             self._pause = pause
-            self._changed.set()
+            self._changed_event.set()
 
     def set_commands(self, commands: OperatorCommands) -> None:
         """Remember an operator's latest pause and drain commands, to restore them if the registry loses its data."""
         self.instance = replace(self.instance, commands=commands)
 
-    def _set_desired(self, desired: Instance) -> None:
-        if desired != self.instance:
-            self.instance = desired
-            self._changed.set()
+    def _set_desired_record(self, desired_record: Instance) -> None:
+        if desired_record != self.instance:
+            self.instance = desired_record
+            self._changed_event.set()
 
     async def run(self) -> None:
         """Register, send heartbeats and report changes, until cancelled, fenced or deregistered."""
         self._heartbeat_task = asyncio.current_task()
-        backoff = MIN_BACKOFF_SECONDS
-        while not self._leaving:
-            self._changed.clear()
+        backoff_seconds = MIN_BACKOFF_SECONDS
+        while not self._is_deregistering:
+            self._changed_event.clear()
             try:
                 async with self._request_lock:
-                    await self._sync()
+                    await self._sync_with_registry()
                 self._set_error("")
-                backoff = MIN_BACKOFF_SECONDS
+                backoff_seconds = MIN_BACKOFF_SECONDS
             except FencedError:
                 self.error = (
                     f"another process has since registered as {self.instance.id}, "
@@ -139,20 +139,20 @@ class Registration:
                 return
             except Exception as error:  # noqa: BLE001 - no error may stop the heartbeats
                 self._set_error(describe_registry_error(error, self.error))
-                await asyncio.sleep(backoff * random.uniform(0.5, 1.5))
-                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+                await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
+                backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
                 continue
-            await wait_for_event(self._changed, HEARTBEAT_INTERVAL_SECONDS * random.uniform(0.9, 1.1))
+            await wait_for_event(self._changed_event, HEARTBEAT_INTERVAL_SECONDS * random.uniform(0.9, 1.1))
 
     def request_sync(self) -> None:
-        self._changed.set()
+        self._changed_event.set()
 
     async def deregister(self) -> None:
         """Wait for any pending registry request, then deregister on a best-effort basis.
 
         The instance never registers again, even if this call is cancelled.
         """
-        self._leaving = True
+        self._is_deregistering = True
         try:
             async with self._request_lock:
                 await self._deregister()
@@ -168,55 +168,57 @@ class Registration:
         except Exception as error:  # noqa: BLE001 - the process is exiting, and its lease will expire
             logger.info("failed to deregister this instance from the registry: %s", error)
 
-    async def _sync(self) -> None:
+    async def _sync_with_registry(self) -> None:
         generation = self.generation
         if generation is None or self._registered_majors != self.instance.majors:
-            await asyncio.sleep(self._registration_bucket.reserve(self.clock.monotonic()))
-            if self._leaving:  # `deregister` may have been called during the sleep
+            await asyncio.sleep(self._registration_rate_limiter.reserve(self.clock.monotonic()))
+            if self._is_deregistering:  # `deregister` may have been called during the sleep
                 return
             generation = await self._register()
         await self._push_changes(generation)
-        desired = self.instance
-        heartbeat = await self.registry.heartbeat(desired.service, desired.id, generation, self.load(), self.report())
+        desired_record = self.instance
+        heartbeat = await self.registry.heartbeat(
+            desired_record.service, desired_record.id, generation, self.get_load(), self.build_load_report()
+        )
         if heartbeat is None:  # the registry lost its data or evicted this instance: register again immediately
             self.generation = None
-            self._changed.set()
+            self._changed_event.set()
             return
         self.clock.synchronize(heartbeat.now_ms)
         now = self.clock.monotonic()
-        topics = self.usage.get_due_topics(now)
+        topics = self.topic_usage.get_due_topics(now)
         if topics:
             await self.registry.record_calls(self.instance.service, topics)
-            self.usage.mark_reported(topics, now)
-        await self.current_version.flush()
+            self.topic_usage.mark_reported(topics, now)
+        await self.current_version_writer.flush()
 
     async def _register(self) -> int:
-        desired, pause = self.instance, self._pause
+        desired_record, pause = self.instance, self._pause
         # The registry's clock determines when the pause expires, so `_push_changes` sends the remaining duration.
-        record = replace(desired, load=self.load(), pause=None if pause is None else Pause(pause.reason))
+        record = replace(desired_record, load=self.get_load(), pause=None if pause is None else Pause(pause.reason))
         generation = self.generation = await self.registry.register(record)
-        self._registered_majors = desired.majors
+        self._registered_majors = desired_record.majors
         self.was_registered = True
         indefinite_pause = None if pause is None else ActivePause(pause.reason, None)
-        self._reported = (desired.state, indefinite_pause, desired.metadata)
+        self._last_reported_values = (desired_record.state, indefinite_pause, desired_record.metadata)
         return generation
 
     async def _push_changes(self, generation: int) -> None:
-        registry, desired = self.registry, self.instance
-        pause, (state, reported_pause, metadata) = self._pause, self._reported
-        if state is not desired.state:
-            await registry.set_state(desired.service, desired.id, generation, desired.state)
+        registry, desired_record = self.registry, self.instance
+        pause, (state, reported_pause, metadata) = self._pause, self._last_reported_values
+        if state is not desired_record.state:
+            await registry.set_state(desired_record.service, desired_record.id, generation, desired_record.state)
         if reported_pause != pause:
             if pause is None:
-                await registry.resume(desired.service, desired.id, generation)
+                await registry.resume(desired_record.service, desired_record.id, generation)
             else:
                 remaining_ms = (
                     None if pause.ends_at is None else max(1, round((pause.ends_at - self.clock.monotonic()) * 1000))
                 )
-                await registry.pause(desired.service, desired.id, pause.reason, remaining_ms, generation)
-        if metadata != desired.metadata:
-            await registry.set_metadata(desired.service, desired.id, generation, desired.metadata)
-        self._reported = (desired.state, pause, desired.metadata)
+                await registry.pause(desired_record.service, desired_record.id, pause.reason, remaining_ms, generation)
+        if metadata != desired_record.metadata:
+            await registry.set_metadata(desired_record.service, desired_record.id, generation, desired_record.metadata)
+        self._last_reported_values = (desired_record.state, pause, desired_record.metadata)
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:

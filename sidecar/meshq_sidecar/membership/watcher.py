@@ -56,22 +56,22 @@ class RegistryWatcher:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
         """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
-        self.from_disk = False
-        self.first_attempt_done = asyncio.Event()
+        self.is_snapshot_from_disk = False
+        self.first_read_attempted = asyncio.Event()
         """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
         self._registry = registry
         self._clock = clock
         self._cache = cache
         self._own_service = own_service
-        self._cached: CachedSnapshot | None = None
+        self._cached_snapshot: CachedSnapshot | None = None
         """The snapshot that was read from disk at startup."""
-        self._confirmed_at = 0.0
+        self._snapshot_confirmed_at = 0.0
         """Monotonic time at which the registry last confirmed that the snapshot is current."""
-        self._bucket = TokenBucket(SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST)
+        self._read_rate_limiter = TokenBucket(SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST)
         self._recovery = SnapshotRecovery()
         self._restorer = RegistryRestorer(registry)
         self._callbacks: list[Callable[[Snapshot], None]] = []
-        self._unsaved: Snapshot | None = None
+        self._unsaved_snapshot: Snapshot | None = None
         self._save_requested = asyncio.Event()
 
     @property
@@ -79,39 +79,39 @@ class RegistryWatcher:
         return self.snapshot is not EMPTY_SNAPSHOT
 
     @property
-    def age(self) -> float:
+    def snapshot_age_seconds(self) -> float:
         """Seconds since the registry last confirmed that the snapshot is current."""
-        return self._clock.monotonic() - self._confirmed_at
+        return self._clock.monotonic() - self._snapshot_confirmed_at
 
     def on_change(self, callback: Callable[[Snapshot], None]) -> None:
         """Register a callback for every new snapshot, including one that has only been marked stale."""
         self._callbacks.append(callback)
 
     async def watch(self) -> None:
-        if self._cache is not None and (cached := await asyncio.to_thread(self._cache.load)) is not None:
-            self._cached = cached
-            self._recovery.seed(cached.snapshot)
-        backoff = MIN_BACKOFF_SECONDS
+        if self._cache is not None and (cached_snapshot := await asyncio.to_thread(self._cache.load)) is not None:
+            self._cached_snapshot = cached_snapshot
+            self._recovery.seed(cached_snapshot.snapshot)
+        backoff_seconds = MIN_BACKOFF_SECONDS
         while True:
             try:
-                await asyncio.sleep(self._bucket.reserve(self._clock.monotonic()))
+                await asyncio.sleep(self._read_rate_limiter.reserve(self._clock.monotonic()))
                 self._on_snapshot(await self._registry.snapshot())
-                self.first_attempt_done.set()
-                backoff = MIN_BACKOFF_SECONDS
+                self.first_read_attempted.set()
+                backoff_seconds = MIN_BACKOFF_SECONDS
                 await self._restorer.restore(
                     {
-                        service: lost
-                        for service, lost in self._recovery.lost_data.items()
+                        service: lost_data
+                        for service, lost_data in self._recovery.lost_data.items()
                         if service == self._own_service
                     }
                 )
                 await self._wait_for_change()
             except Exception as error:  # noqa: BLE001 - no error may stop the watch loop
                 self._set_error(describe_registry_error(error, self.error))
-                self._fall_back_to_stale()
-                self.first_attempt_done.set()
-                await asyncio.sleep(backoff * random.uniform(0.5, 1.5))
-                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+                self._fall_back_to_stale_snapshot()
+                self.first_read_attempted.set()
+                await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
+                backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
 
     async def run_save_loop(self) -> None:
         while self._cache is not None:
@@ -121,7 +121,7 @@ class RegistryWatcher:
 
     async def save(self) -> None:
         """Write the latest snapshot to disk, unless it is already saved."""
-        snapshot, self._unsaved = self._unsaved, None
+        snapshot, self._unsaved_snapshot = self._unsaved_snapshot, None
         self._save_requested.clear()
         if self._cache is not None and snapshot is not None:
             await asyncio.to_thread(self._cache.save, snapshot, self._clock.mesh_ms())
@@ -133,36 +133,38 @@ class RegistryWatcher:
                 "the registry lost data; keeping the lost instances for %g s, so that they can register again",
                 REREGISTRATION_WINDOW_SECONDS,
             )
-        self._confirmed_at = now
-        self.from_disk = False
+        self._snapshot_confirmed_at = now
+        self.is_snapshot_from_disk = False
         self._set_snapshot(self._recovery.snapshot)
         self._set_error("")
         if not self._recovery.is_recovering:
-            self._unsaved = self.snapshot
+            self._unsaved_snapshot = self.snapshot
             self._save_requested.set()
 
     async def _wait_for_change(self) -> None:
-        now = self._clock.monotonic
-        deadline = min(now() + RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2), self._recovery.recovery_deadline)
-        while (remaining := deadline - now()) > 0:
+        get_time = self._clock.monotonic
+        deadline = min(
+            get_time() + RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2), self._recovery.recovery_deadline
+        )
+        while (remaining_seconds := deadline - get_time()) > 0:
             revision = await self._registry.wait_for_change(
-                self.snapshot.revision, min(LONG_POLL_TIMEOUT_SECONDS, remaining)
+                self.snapshot.revision, min(LONG_POLL_TIMEOUT_SECONDS, remaining_seconds)
             )
             if revision != self.snapshot.revision:
                 return
-            self._confirmed_at = now()
+            self._snapshot_confirmed_at = get_time()
 
-    def _fall_back_to_stale(self) -> None:
+    def _fall_back_to_stale_snapshot(self) -> None:
         if self.has_snapshot:
             if not self.snapshot.stale:
                 self._set_snapshot(replace(self.snapshot, stale=True))
-        elif self._cached is not None:
-            age_seconds = max(0.0, (self._clock.mesh_ms() - self._cached.saved_ms) / 1000)
+        elif self._cached_snapshot is not None:
+            age_seconds = max(0.0, (self._clock.mesh_ms() - self._cached_snapshot.saved_ms) / 1000)
             logger.warning("using the registry snapshot cached on disk (age: %.0f s)", age_seconds)
-            self._confirmed_at = self._clock.monotonic() - age_seconds
-            self.from_disk = True
-            self._recovery.snapshot = self._cached.snapshot
-            self._set_snapshot(self._cached.snapshot)
+            self._snapshot_confirmed_at = self._clock.monotonic() - age_seconds
+            self.is_snapshot_from_disk = True
+            self._recovery.snapshot = self._cached_snapshot.snapshot
+            self._set_snapshot(self._cached_snapshot.snapshot)
 
     def _set_snapshot(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot

@@ -20,15 +20,15 @@ from meshq.core.http import (
     filter_response_headers,
     split_headers,
 )
-from meshq.core.ip import is_forbidden
+from meshq.core.ip import is_forbidden_address
 from meshq.interfaces import HttpClient, HttpExchange
 from meshq.tasks import BackgroundTasks
 
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64
-CONNECT_PROBE_TIMEOUT_SECONDS = 0.5
+REACHABILITY_CHECK_TIMEOUT_SECONDS = 0.5
 """Time allowed for the TCP connection that tests whether a host in the Kubernetes cluster is reachable."""
-PROBE_CACHE_TTL_SECONDS = 5.0
+REACHABILITY_CACHE_TTL_SECONDS = 5.0
 """How long to cache whether a host in the Kubernetes cluster accepts connections."""
 
 
@@ -36,17 +36,19 @@ class PassthroughProxy:
     """A forward proxy for hosts outside the mesh.
 
     Args:
-        connect: Creates an HTTP client for an IP address and port.
-        lookup: Resolves a host name through the cluster's DNS. Returns None if it has no address.
+        create_client: Creates an HTTP client for an IP address and port.
+        resolve_cluster_host: Resolves a host name through the cluster's DNS. Returns None if it has no address.
     """
 
     def __init__(
-        self, connect: Callable[[str, int], HttpClient], lookup: Callable[[str], Awaitable[str | None]]
+        self,
+        create_client: Callable[[str, int], HttpClient],
+        resolve_cluster_host: Callable[[str], Awaitable[str | None]],
     ) -> None:
-        self._connect = connect
-        self._lookup = lookup
+        self._create_client = create_client
+        self._resolve_cluster_host = resolve_cluster_host
         self._clients: dict[tuple[str, int], HttpClient] = {}
-        self._probe_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
+        self._reachability_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
         """Maps (host, port) to the host's IP address (None if it is unreachable) and the entry's expiry time."""
         self._tasks = BackgroundTasks()
 
@@ -87,22 +89,24 @@ class PassthroughProxy:
 
         A network policy may drop packets silently, so the attempt has a short timeout and its result is cached.
         """
-        now = asyncio.get_running_loop().time
-        ip, expires_at = self._probe_cache.get((host, port), (None, 0.0))
-        if now() < expires_at:
+        get_time = asyncio.get_running_loop().time
+        ip, expires_at = self._reachability_cache.get((host, port), (None, 0.0))
+        if get_time() < expires_at:
             return ip
         try:
-            async with asyncio.timeout(CONNECT_PROBE_TIMEOUT_SECONDS):
-                ip = await self._lookup(host)
-                if ip is not None and (is_forbidden(ip) or _is_local_address(ip)):
+            async with asyncio.timeout(REACHABILITY_CHECK_TIMEOUT_SECONDS):
+                ip = await self._resolve_cluster_host(host)
+                if ip is not None and (is_forbidden_address(ip) or _is_local_address(ip)):
                     ip = None
                 if ip is not None:
                     _, writer = await asyncio.open_connection(ip, port)
                     writer.close()
         except OSError:
             ip = None
-        self._probe_cache = {key: entry for key, entry in self._probe_cache.items() if now() < entry[1]}
-        self._probe_cache[host, port] = ip, now() + PROBE_CACHE_TTL_SECONDS
+        self._reachability_cache = {
+            key: entry for key, entry in self._reachability_cache.items() if get_time() < entry[1]
+        }
+        self._reachability_cache[host, port] = ip, get_time() + REACHABILITY_CACHE_TTL_SECONDS
         return ip
 
     async def _send(
@@ -124,7 +128,7 @@ class PassthroughProxy:
             ):
                 on_connection_refused()
             else:
-                exchange.respond(_to_response(outcome, host, keep_length=request.method == b"HEAD"))
+                exchange.respond(_to_response(outcome, host, keep_content_length=request.method == b"HEAD"))
 
         exchange.on_disconnect(
             (await self._get_client(*address)).request(upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome)
@@ -134,9 +138,9 @@ class PassthroughProxy:
         client = self._clients.get((ip, port))
         if client is None:
             if len(self._clients) >= MAX_CLIENTS:
-                oldest = next(iter(self._clients))
-                await self._clients.pop(oldest).close()
-            client = self._clients[ip, port] = self._connect(ip, port)
+                oldest_address = next(iter(self._clients))
+                await self._clients.pop(oldest_address).close()
+            client = self._clients[ip, port] = self._create_client(ip, port)
         return client
 
 
@@ -147,7 +151,7 @@ async def _resolve(host: str, port: int) -> str | Problem:
         return Problem(Code.BAD_GATEWAY, f"cannot resolve {host}: {error.strerror or error}")
     ip = str(address_infos[0][4][0])
     try:
-        forbidden = is_forbidden(ip) or _is_local_address(ip)
+        forbidden = is_forbidden_address(ip) or _is_local_address(ip)
     except OSError as error:  # no IPv6 here, or too many open files
         return Problem(Code.BAD_GATEWAY, f"{host} resolves to {ip}, which the sidecar cannot reach: {error.strerror}")
     if forbidden:
@@ -168,9 +172,9 @@ def _is_local_address(ip: str) -> bool:
     return True
 
 
-def _to_response(outcome: HttpResponse | RequestFailure, host: str, keep_length: bool) -> HttpResponse:
+def _to_response(outcome: HttpResponse | RequestFailure, host: str, keep_content_length: bool) -> HttpResponse:
     if isinstance(outcome, HttpResponse):
-        headers = filter_response_headers(outcome.headers, keep_length or outcome.status == 304)
+        headers = filter_response_headers(outcome.headers, keep_content_length or outcome.status == 304)
         return HttpResponse(outcome.status, headers, outcome.body)
     code = Code.DEADLINE if outcome.kind is FailureKind.TIMEOUT else Code.BAD_GATEWAY
     return Problem(code, f"{host}: {outcome.detail}").as_response()

@@ -48,17 +48,17 @@ routing by `Host` would make the app call itself in a loop.
 class AddressingMode(NamedTuple):
     """The method by which an outbound request identifies its destination."""
 
-    route: str
-    """The value of the `route` label in the metrics for calls that use this addressing mode."""
+    metric_label: str
+    """The value of the `metric_label` label in the metrics for calls that use this addressing mode."""
     transparent: bool
     """Whether the mode is meant for apps that are unaware of the mesh."""
 
 
 BY_PATH = AddressingMode("/v1/call/{address}/{path}", transparent=False)
-BY_HOST = AddressingMode("host", transparent=False)
+BY_HOST_HEADER = AddressingMode("host", transparent=False)
 BY_PROXY = AddressingMode("proxy", transparent=True)
 BY_PORT = AddressingMode("port", transparent=True)
-BY_NAME = AddressingMode("host", transparent=True)
+BY_DNS_NAME = AddressingMode("host", transparent=True)
 
 CONNECT_UNSUPPORTED_DETAIL = "CONNECT is not supported: the mesh carries HTTP requests, not connections"
 
@@ -72,35 +72,35 @@ class OutboundProxy:
     Args:
         settings: The sidecar's configuration.
         caller: Sends the calls.
-        api: Handles requests to the sidecar's own API.
+        api_handler: Handles requests to the sidecar's own API.
         resolver: Maps captured cluster DNS names to services.
         passthrough: Forwards requests to hosts outside the mesh.
         has_received_key: Returns whether the app received this idempotency key from another service.
-        in_flight_requests: Returns the inbound requests that the app is processing.
+        get_in_flight_requests: Returns the inbound requests that the app is processing.
     """
 
     def __init__(
         self,
         settings: Settings,
         caller: Caller,
-        api: ApiHandler,
+        api_handler: ApiHandler,
         resolver: HostResolver,
-        passthrough: PassthroughProxy,
-        has_received_key: Callable[[bytes], bool] = lambda key: False,
-        in_flight_requests: Callable[[], Iterable[Request]] = tuple,
+        passthrough_proxy: PassthroughProxy,
+        has_received_key: Callable[[bytes], bool] = lambda idempotency_key: False,
+        get_in_flight_requests: Callable[[], Iterable[Request]] = tuple,
     ) -> None:
         self._caller = caller
-        self._api = api
+        self._api_handler = api_handler
         self._resolver = resolver
-        self._passthrough = passthrough
+        self._passthrough_proxy = passthrough_proxy
         self._passthrough_hosts = frozenset(settings.passthrough)
         self._domain = settings.domain
-        self._token = settings.api_token.encode()
-        self._intercept = settings.intercept
+        self._api_token = settings.api_token.encode()
+        self._addresses_by_intercept_port = settings.intercept
         self._checks_origin = settings.origins == "local"
         """Whether to reject cross-origin requests, because a browser may be running on this machine."""
-        self._has_received_key = has_received_key
-        self._in_flight_requests = in_flight_requests
+        self._has_received_idempotency_key = has_received_key
+        self._get_in_flight_requests = get_in_flight_requests
         # Cached because apps use the same few hosts and origins repeatedly.
         self._parse_host = lru_cache(maxsize=1024)(classify_host)
         self._is_foreign_origin = lru_cache(maxsize=1024)(is_foreign_origin)
@@ -113,7 +113,9 @@ class OutboundProxy:
             raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
         parsed_headers = split_headers(request.headers)
         self._check_origin(exchange, parsed_headers)
-        if self._token and not compare_digest(parsed_headers.control.get(b"meshq-token", b""), self._token):
+        if self._api_token and not compare_digest(
+            parsed_headers.control_headers.get(b"meshq-token", b""), self._api_token
+        ):
             raise problem_error(Code.DENIED, "this sidecar requires a token: send its MESHQ_API_TOKEN as Meshq-Token")
         if target.startswith(b"/") or target == b"*":
             self._route_by_host(exchange, parsed_headers, target)
@@ -121,7 +123,7 @@ class OutboundProxy:
             self._route_proxy_request(exchange, parsed_headers, target)
 
     def make_intercept_handler(self, port: int) -> Callable[[HttpExchange], None]:
-        address = self._intercept[port]
+        address = self._addresses_by_intercept_port[port]
 
         def handle(exchange: HttpExchange) -> None:
             request = exchange.request
@@ -147,7 +149,7 @@ class OutboundProxy:
             raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
         parsed_headers = split_headers(request.headers)
         self._check_origin(exchange, parsed_headers)
-        target, host = request.target, parsed_headers.inspected.get(b"host", b"").decode("latin-1")
+        target, host = request.target, parsed_headers.inspected_headers.get(b"host", b"").decode("latin-1")
         if not target.startswith(b"/") and target != b"*":
             host, target = _parse_absolute_url(target).netloc, to_origin_form(target)
         destination = self._resolve_host(host)
@@ -160,31 +162,35 @@ class OutboundProxy:
             else None
         )
         if cluster_host is None:
-            self._call(exchange, parsed_headers, destination, target, BY_NAME)
+            self._call(exchange, parsed_headers, destination, target, BY_DNS_NAME)
         else:
             port = urlsplit(f"//{host}").port or 80
-            self._passthrough.try_forward(
-                exchange, cluster_host, port, target, lambda: self._call_scaled_to_zero(exchange, destination, target)
+            self._passthrough_proxy.try_forward(
+                exchange,
+                cluster_host,
+                port,
+                target,
+                lambda: self._call_scaled_to_zero_service(exchange, destination, target),
             )
 
-    def _call_scaled_to_zero(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
+    def _call_scaled_to_zero_service(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
         """Call a service that is scaled to zero. The call waits in its queue and activates the service."""
         try:
-            self._call(exchange, split_headers(exchange.request.headers), address, target, BY_NAME)
+            self._call(exchange, split_headers(exchange.request.headers), address, target, BY_DNS_NAME)
         except ProblemError as error:
             exchange.respond(error.problem.as_response())
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         ignores_host = target.startswith(_HOST_INDEPENDENT_PREFIXES)
         if ignores_host and not self._checks_origin:
-            self._handle_local(exchange, parsed_headers, target)
+            self._handle_localhost_request(exchange, parsed_headers, target)
             return
-        host = parsed_headers.inspected.get(b"host") or b"localhost"
+        host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
         destination = self._resolve_host(host.decode("latin-1"))
         if destination is HostKind.LOCAL or (ignores_host and destination is not HostKind.EXTERNAL):
-            self._handle_local(exchange, parsed_headers, target)
+            self._handle_localhost_request(exchange, parsed_headers, target)
         elif isinstance(destination, Address):
-            self._call(exchange, parsed_headers, destination, target, BY_HOST)
+            self._call(exchange, parsed_headers, destination, target, BY_HOST_HEADER)
         else:
             raise problem_error(
                 Code.MISDIRECTED,
@@ -197,13 +203,13 @@ class OutboundProxy:
         url = _parse_absolute_url(target)
         name, port = url.hostname or "", url.port or 80
         if {name, f"{name}:{port}"} & self._passthrough_hosts:
-            self._passthrough.forward(exchange, name, port, to_origin_form(target))
+            self._passthrough_proxy.forward(exchange, name, port, to_origin_form(target))
             return
         destination = self._resolve_host(url.netloc)
         if isinstance(destination, Address):
             self._call(exchange, parsed_headers, destination, to_origin_form(target), BY_PROXY)
         elif destination is HostKind.LOCAL:
-            self._handle_local(exchange, parsed_headers, to_origin_form(target))
+            self._handle_localhost_request(exchange, parsed_headers, to_origin_form(target))
         else:
             raise problem_error(
                 Code.MISDIRECTED,
@@ -211,16 +217,16 @@ class OutboundProxy:
                 "add the host to NO_PROXY or to MESHQ_PASSTHROUGH",
             )
 
-    def _handle_local(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
+    def _handle_localhost_request(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         if target.startswith(PATH_PREFIX):
             address, path, prefix = split_path(target)
             self._call(exchange, parsed_headers, address, path, BY_PATH, prefix)
         else:
-            deadline_ms = parse_deadline_header(parsed_headers.control)
+            deadline_ms = parse_deadline_header(parsed_headers.control_headers)
             if deadline_ms is not None and self._is_propagated_deadline(deadline_ms):
                 # The app copied this deadline from an inbound request. It does not apply to the event.
-                del parsed_headers.control[b"meshq-deadline"]
-            self._api(exchange, parsed_headers, target)
+                del parsed_headers.control_headers[b"meshq-deadline"]
+            self._api_handler(exchange, parsed_headers, target)
 
     def _call(
         self,
@@ -235,12 +241,14 @@ class OutboundProxy:
         # Ignore a `Prefer` header that the app copied from its inbound request: it was meant for the app.
         transparent = mode.transparent or (
             inbound_request is not None
-            and parsed_headers.inspected.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
+            and parsed_headers.inspected_headers.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
         )
         call = parse_call(
-            exchange.request, address, target, prefix, parsed_headers, mode.route, transparent=transparent
+            exchange.request, address, target, prefix, parsed_headers, mode.metric_label, transparent=transparent
         )
-        if (key := parsed_headers.inspected.get(b"idempotency-key")) is not None and self._has_received_key(key):
+        if (
+            idempotency_key := parsed_headers.inspected_headers.get(b"idempotency-key")
+        ) is not None and self._has_received_idempotency_key(idempotency_key):
             call = call._replace(key_forwarded=True)
         if call.durable is None:
             # Drop a copied ordering key: the inbound request blocks that key while the app is processing it.
@@ -252,14 +260,14 @@ class OutboundProxy:
         exchange.on_disconnect(self._caller.call(call, exchange.respond))
 
     def _is_propagated_deadline(self, deadline_ms: int) -> bool:
-        return any(request.deadline_ms == deadline_ms for request in self._in_flight_requests())
+        return any(request.deadline_ms == deadline_ms for request in self._get_in_flight_requests())
 
     def _find_inbound_request(self, parsed_headers: SplitHeaders) -> Request | None:
         """Return the in-flight inbound request whose headers the app copied to this call, matched by message id."""
-        message_id = parsed_headers.control.get(b"meshq-message-id")
+        message_id = parsed_headers.control_headers.get(b"meshq-message-id")
         if message_id is None:
             return None
-        return next((request for request in self._in_flight_requests() if request.id.encode() == message_id), None)
+        return next((request for request in self._get_in_flight_requests() if request.id.encode() == message_id), None)
 
     def _check_origin(self, exchange: HttpExchange, parsed_headers: SplitHeaders, *, check_host: bool = False) -> None:
         """Reject cross-origin requests from web pages.
@@ -270,7 +278,9 @@ class OutboundProxy:
         if not self._checks_origin:
             return
         method, _, headers, _ = exchange.request
-        origin, host = (parsed_headers.inspected.get(name, b"").decode("latin-1") for name in (b"origin", b"host"))
+        origin, host = (
+            parsed_headers.inspected_headers.get(name, b"").decode("latin-1") for name in (b"origin", b"host")
+        )
         cross_origin = self._is_cross_origin(origin) if origin else is_cross_site(headers)
         if check_host and host and not cross_origin:
             cross_origin = self._is_cross_origin(f"http://{host}")

@@ -37,11 +37,11 @@ class HostResolver:
         Raises:
             ProblemError: `host` could be a service, but no registry snapshot has been received yet.
         """
-        snapshot, cluster = self._get_snapshot(), self.zone.cluster
-        if cluster is None:
+        snapshot, cluster_zone = self._get_snapshot(), self.zone.cluster
+        if cluster_zone is None:
             return None
         if snapshot is EMPTY_SNAPSHOT:
-            service = parse_cluster_name(host, cluster)
+            service = parse_cluster_name(host, cluster_zone)
             if service is not None and service not in self.zone.excluded_services:
                 raise problem_error(
                     Code.UNAVAILABLE,
@@ -57,24 +57,26 @@ class HostResolver:
         Returns:
             The fully qualified name, or None if the service has instances or this service may not call it.
         """
-        snapshot, cluster = self._get_snapshot(), self.zone.cluster
-        record = snapshot.services.get(service)
+        snapshot, cluster_zone = self._get_snapshot(), self.zone.cluster
+        service_record = snapshot.services.get(service)
         if (
-            cluster is None
-            or record is None
-            or record.instances
+            cluster_zone is None
+            or service_record is None
+            or service_record.instances
             or not snapshot.get_policy(service).is_allowed(self._own_service)
         ):
             return None
-        return cluster_fqdn(service, cluster)
+        return cluster_fqdn(service, cluster_zone)
 
     def as_json(self, port: int, resolvers: Sequence[str]) -> dict[str, Any]:
         """Return the DNS section of `/v1/self`, given the sidecar's DNS `port` and the upstream `resolvers`."""
-        cluster = self.zone.cluster
+        cluster_zone = self.zone.cluster
         return {
             "port": port,
             "resolvers": list(resolvers),
-            "capture": None if cluster is None else {"namespace": cluster.namespace, "domain": cluster.domain},
+            "capture": None
+            if cluster_zone is None
+            else {"namespace": cluster_zone.namespace, "domain": cluster_zone.domain},
         }
 
     def log_config_warnings(self, settings: Settings, resolvers: Sequence[str]) -> None:
@@ -100,25 +102,27 @@ class HostResolver:
             )
 
 
-def build_zone(settings: Settings, search: Sequence[str], *, ipv6: bool) -> Zone:
+def build_zone(settings: Settings, search_domains: Sequence[str], *, ipv6: bool) -> Zone:
     """Build the mesh DNS zone.
 
     Args:
         settings: The sidecar's configuration.
-        search: The search list from the pod's resolv.conf.
+        search_domains: The search list from the pod's resolv.conf.
         ipv6: Whether the sidecar listens on ::1.
     """
-    cluster = detect_cluster_zone(search) if settings.dns_capture else None
-    excluded = frozenset[str]()
-    if cluster is not None:
+    cluster_zone = detect_cluster_zone(search_domains) if settings.dns_capture else None
+    excluded_services = frozenset[str]()
+    if cluster_zone is not None:
         # The broker, the registry and passthrough hosts have cluster names too, but must not be captured.
         hosts = map(
             _normalize_host,
             (*parse_url_hosts(settings.broker_url), *parse_url_hosts(settings.registry_url), *settings.passthrough),
         )
-        excluded = frozenset(service for host in hosts if (service := parse_cluster_name(host, cluster)) is not None)
+        excluded_services = frozenset(
+            service for host in hosts if (service := parse_cluster_name(host, cluster_zone)) is not None
+        )
     port = HTTP_PORT if HTTP_PORT in settings.host_ports else (*settings.host_ports, settings.port)[0]
-    return Zone(settings.domain, port, ipv6, cluster, excluded)
+    return Zone(settings.domain, port, ipv6, cluster_zone, excluded_services)
 
 
 def _normalize_host(text: str) -> str:

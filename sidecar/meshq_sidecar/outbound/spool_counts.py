@@ -24,7 +24,7 @@ class SpoolCounts:
     """
 
     def __init__(self, spool: Spool) -> None:
-        self.by_topic: dict[str, int] = {}
+        self.counts_by_topic: dict[str, int] = {}
         for _ in range(min(spool.message_count, MAX_STARTUP_SCAN_RECORDS)):
             record = spool.read_next()
             if record is not None:
@@ -34,18 +34,18 @@ class SpoolCounts:
     def increment(self, publication: Publication) -> None:
         topic = _get_topic(publication.exchange, publication.routing_key)
         if topic is not None:
-            self.by_topic[topic] = self.by_topic.get(topic, 0) + 1
+            self.counts_by_topic[topic] = self.counts_by_topic.get(topic, 0) + 1
 
     def decrement(self, publication: Publication) -> None:
         topic = _get_topic(publication.exchange, publication.routing_key)
-        if topic is None or topic not in self.by_topic:
+        if topic is None or topic not in self.counts_by_topic:
             return
-        self.by_topic[topic] -= 1
-        if not self.by_topic[topic]:
-            del self.by_topic[topic]
+        self.counts_by_topic[topic] -= 1
+        if not self.counts_by_topic[topic]:
+            del self.counts_by_topic[topic]
 
 
 @lru_cache(maxsize=1024)  # apps send to the same few destinations repeatedly
-def _get_topic(exchange: str, key: str) -> str | None:
-    name = parse_queue_name(f"{NAME_PREFIX}{key}") if exchange == topology.CALLS_EXCHANGE else None
-    return None if name is None else name.topic
+def _get_topic(exchange: str, routing_key: str) -> str | None:
+    parsed_queue_name = parse_queue_name(f"{NAME_PREFIX}{routing_key}") if exchange == topology.CALLS_EXCHANGE else None
+    return None if parsed_queue_name is None else parsed_queue_name.topic

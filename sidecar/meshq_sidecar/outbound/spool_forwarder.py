@@ -31,7 +31,7 @@ from meshq.core.backoff import backoff_seconds
 from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.names import parse_topic
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import DeadLetter, Request, is_valid_id
+from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.sinks import ORDERING_KEY_HEADER
@@ -103,60 +103,60 @@ class SpoolForwarder:
         self._identity = identity
         self._error = ""
         """Why the oldest spooled message cannot be forwarded to the broker; "" if there is no error."""
-        self.counts = SpoolCounts(spool)
-        self._pending_appends = 0
+        self.spool_counts = SpoolCounts(spool)
+        self._pending_append_count = 0
         # Destinations and messages that can be neither forwarded nor dead-lettered:
         self._suspended_destinations: set[ExchangeAndKey] = set()
-        self._skipped_records: set[int] = set()
+        self._skipped_sequence_numbers: set[int] = set()
         """Sequence numbers of the spooled messages that are skipped while their destination is suspended."""
-        self._failed_records: set[int] = set()
+        self._failed_sequence_numbers: set[int] = set()
         """Sequence numbers of the spooled messages that could be neither forwarded nor dead-lettered."""
         self._suspension_reason = ""
         self._suspension_timer: asyncio.TimerHandle | None = None
         # Messages in flight:
-        self._in_flight: dict[int, _InFlightRecord] = {}
+        self._in_flight_records: dict[int, _InFlightRecord] = {}
         """The messages that await a publisher confirm, by spool sequence number."""
         self._in_flight_bytes = 0
-        self._busy_scopes: set[OrderingScope] = set()
+        self._in_flight_ordering_scopes: set[OrderingScope] = set()
         self._next_record: _PendingRecord | None = None
         """A record that was already read from the spool and must be sent first."""
-        self._window = MAX_IN_FLIGHT
+        self._in_flight_limit = MAX_IN_FLIGHT
         # After a failure:
-        self._stalled = False
+        self._is_sending_paused = False
         """Whether a failure has stopped sending until all in-flight messages have an outcome."""
         self._consecutive_failures = 0
-        self._consecutive_polls = 0
+        self._consecutive_broker_polls = 0
         """Number of consecutive attempts that found the broker unavailable or at its limit of unconfirmed messages."""
         self._rejection_scores: dict[ExchangeAndKey, int] = {}
         """Maps each destination to the weighted count of its rejections since it last accepted a message."""
         self._timer: asyncio.TimerHandle | None = None
-        self._polling_broker = False
+        self._is_polling_broker = False
         """Whether `_timer` is polling for the broker's availability, as opposed to backing off after a failure."""
-        self._pumping = False
+        self._is_forwarding = False
         self._closed = False
-        self._emptied = asyncio.Event()
+        self._spool_emptied_event = asyncio.Event()
         broker.on_state_change(self._on_broker_state)
 
-    def accept(self, publication: Publication, done: Callable[[SpoolOutcome], None]) -> None:
-        """Append a message to the spool for forwarding, and call `done` with the outcome of the write."""
-        self._pending_appends += 1
-        self._spool.append(publication, partial(self._on_spooled, publication, done))
+    def accept(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
+        """Append a message to the spool for forwarding, and call `on_done` with the outcome of the write."""
+        self._pending_append_count += 1
+        self._spool.append(publication, partial(self._on_spooled, publication, on_done))
 
     def _on_spooled(
-        self, publication: Publication, done: Callable[[SpoolOutcome], None], outcome: SpoolOutcome
+        self, publication: Publication, on_done: Callable[[SpoolOutcome], None], outcome: SpoolOutcome
     ) -> None:
-        self._pending_appends -= 1
+        self._pending_append_count -= 1
         if outcome is SpoolOutcome.WRITTEN:
-            self.counts.increment(publication)
+            self.spool_counts.increment(publication)
         try:
-            done(outcome)
+            on_done(outcome)
         finally:
-            self._pump()
+            self._forward_records()
 
     @property
     def is_idle(self) -> bool:
         """Whether the spool is empty, apart from messages that are skipped because their destination keeps failing."""
-        return not self._pending_appends and self._spool.message_count == len(self._skipped_records)
+        return not self._pending_append_count and self._spool.message_count == len(self._skipped_sequence_numbers)
 
     def should_spool(self, publication: Publication) -> bool:
         """Return whether the message must go through the spool, so that it does not overtake spooled messages."""
@@ -168,12 +168,12 @@ class SpoolForwarder:
 
         It is "" if there is no error, and also during an ordinary broker outage.
         """
-        return self._error or (self._suspension_reason if self._failed_records else "")
+        return self._error or (self._suspension_reason if self._failed_sequence_numbers else "")
 
     def start(self) -> None:
         if self._spool.message_count:
             logger.info("%d spooled messages are waiting to be forwarded to the broker", self._spool.message_count)
-        self._pump()
+        self._forward_records()
 
     async def close(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the spool to empty, then stop forwarding.
@@ -183,8 +183,8 @@ class SpoolForwarder:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not self.is_idle:
-                    self._emptied.clear()
-                    await self._emptied.wait()
+                    self._spool_emptied_event.clear()
+                    await self._spool_emptied_event.wait()
         self._closed = True
         self._cancel_timer()
         if self._suspension_timer is not None:
@@ -195,34 +195,34 @@ class SpoolForwarder:
                 self._spool.message_count,
             )
 
-    def _pump(self) -> None:
-        if self._pumping:
+    def _forward_records(self) -> None:
+        if self._is_forwarding:
             return
-        self._pumping = True
+        self._is_forwarding = True
         try:
             if self._send_batch():
-                asyncio.get_running_loop().call_soon(self._pump)
+                asyncio.get_running_loop().call_soon(self._forward_records)
         finally:
-            self._pumping = False
+            self._is_forwarding = False
             if self.is_idle:
-                self._emptied.set()
+                self._spool_emptied_event.set()
 
     def _send_batch(self) -> bool:
         """Send up to `MAX_SENDS_PER_ITERATION` messages, and return whether more may be ready."""
         for _ in range(MAX_SENDS_PER_ITERATION):
             if not self._can_send():
                 return False
-            pending, self._next_record = self._next_record, None
-            record = self._spool.read_next() if pending is None else pending.record
+            pending_record, self._next_record = self._next_record, None
+            record = self._spool.read_next() if pending_record is None else pending_record.record
             if record is None:
                 return False
             if (
-                record.sequence in self._skipped_records
+                record.sequence in self._skipped_sequence_numbers
                 or get_destination(record.publication) in self._suspended_destinations
             ):
-                self._skipped_records.add(record.sequence)
-            elif pending is not None and pending.dead_letter_detail:
-                self._dead_letter(record, pending.dead_letter_detail)
+                self._skipped_sequence_numbers.add(record.sequence)
+            elif pending_record is not None and pending_record.dead_letter_detail:
+                self._dead_letter(record, pending_record.dead_letter_detail)
             else:
                 self._send(record)
             if self._next_record is not None:
@@ -230,51 +230,51 @@ class SpoolForwarder:
         return True
 
     def _can_send(self) -> bool:
-        if self._closed or self._stalled or self._timer is not None:
+        if self._closed or self._is_sending_paused or self._timer is not None:
             return False
-        return len(self._in_flight) < self._window and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
+        return len(self._in_flight_records) < self._in_flight_limit and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
 
     def _send(self, record: SpoolRecord) -> None:
         """Publish the record, or hold it back while a message with the same ordering key is in flight."""
-        scopes = _get_ordering_scopes(record.publication)
-        if not self._busy_scopes.isdisjoint(scopes):
+        ordering_scopes = _get_ordering_scopes(record.publication)
+        if not self._in_flight_ordering_scopes.isdisjoint(ordering_scopes):
             self._next_record = _PendingRecord(record)
             return
         publication = with_expiration(record.publication, self._clock)
         if publication is None:
             self._dead_letter(record, DEADLINE_PASSED_DETAIL)
             return
-        self._track_in_flight(_InFlightRecord(record, scopes, self._window == 1))
+        self._track_in_flight(_InFlightRecord(record, ordering_scopes, self._in_flight_limit == 1))
         try:
             self._broker.publish(publication, partial(self._on_publish_outcome, record.sequence))
         except (ValueError, OverflowError) as error:  # the record has a value that AMQP cannot encode
-            if record.sequence in self._in_flight:
+            if record.sequence in self._in_flight_records:
                 self._pop_in_flight(record.sequence)
                 self._dead_letter(record, f"the message cannot be encoded for the broker: {error}")
 
-    def _track_in_flight(self, entry: _InFlightRecord) -> None:
-        self._in_flight[entry.record.sequence] = entry
-        self._in_flight_bytes += len(entry.record.publication.body)
-        self._busy_scopes |= entry.ordering_scopes
+    def _track_in_flight(self, in_flight_record: _InFlightRecord) -> None:
+        self._in_flight_records[in_flight_record.record.sequence] = in_flight_record
+        self._in_flight_bytes += len(in_flight_record.record.publication.body)
+        self._in_flight_ordering_scopes |= in_flight_record.ordering_scopes
 
-    def _pop_in_flight(self, number: int) -> _InFlightRecord:
-        entry = self._in_flight.pop(number)
-        self._in_flight_bytes -= len(entry.record.publication.body)
-        self._busy_scopes -= entry.ordering_scopes
-        return entry
+    def _pop_in_flight(self, sequence_number: int) -> _InFlightRecord:
+        in_flight_record = self._in_flight_records.pop(sequence_number)
+        self._in_flight_bytes -= len(in_flight_record.record.publication.body)
+        self._in_flight_ordering_scopes -= in_flight_record.ordering_scopes
+        return in_flight_record
 
-    def _on_publish_outcome(self, number: int, outcome: PublishOutcome) -> None:
-        entry = self._pop_in_flight(number)
-        publication = entry.record.publication
+    def _on_publish_outcome(self, sequence_number: int, outcome: PublishOutcome) -> None:
+        in_flight_record = self._pop_in_flight(sequence_number)
+        publication = in_flight_record.record.publication
         if outcome is PublishOutcome.CONFIRMED:
-            self._on_forwarded(entry.record)
+            self._on_forwarded(in_flight_record.record)
         elif outcome is PublishOutcome.UNROUTABLE and _may_be_unroutable(publication):
             self._metrics.count("event_unrouted")
-            self._on_forwarded(entry.record)
+            self._on_forwarded(in_flight_record.record)
         elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL):
-            self._wait_for_broker(_PendingRecord(entry.record))
+            self._wait_for_broker(_PendingRecord(in_flight_record.record))
         else:
-            self._on_publish_failed(entry, outcome)
+            self._on_publish_failed(in_flight_record, outcome)
         self._resume()
 
     def _on_forwarded(self, record: SpoolRecord) -> None:
@@ -284,43 +284,45 @@ class SpoolForwarder:
     def _remove_record(self, record: SpoolRecord) -> None:
         """Remove a forwarded or dead-lettered message from the spool, and reset the failure counters."""
         self._spool.remove(record)
-        self._failed_records.discard(record.sequence)
-        self.counts.decrement(record.publication)
+        self._failed_sequence_numbers.discard(record.sequence)
+        self.spool_counts.decrement(record.publication)
         if not self._spool.message_count:
-            self.counts.by_topic.clear()  # corrupt records are never decremented
-        if not self._stalled:
-            self._window = min(self._window + 1, MAX_IN_FLIGHT)
-            self._consecutive_failures = self._consecutive_polls = 0
+            self.spool_counts.counts_by_topic.clear()  # corrupt records are never decremented
+        if not self._is_sending_paused:
+            self._in_flight_limit = min(self._in_flight_limit + 1, MAX_IN_FLIGHT)
+            self._consecutive_failures = self._consecutive_broker_polls = 0
             self._error = ""
 
-    def _wait_for_broker(self, pending: _PendingRecord) -> None:
+    def _wait_for_broker(self, pending_record: _PendingRecord) -> None:
         """Keep a record for a later attempt, because the broker is unavailable or has too many unconfirmed messages."""
-        self._next_record = pending
-        if not self._in_flight and self._timer is None:
-            self._polling_broker = True
+        self._next_record = pending_record
+        if not self._in_flight_records and self._timer is None:
+            self._is_polling_broker = True
             self._start_timer(
-                backoff_seconds(self._consecutive_polls, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
+                backoff_seconds(self._consecutive_broker_polls, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
             )
-            self._consecutive_polls += 1
+            self._consecutive_broker_polls += 1
             self._error = ""
 
-    def _on_publish_failed(self, entry: _InFlightRecord, outcome: PublishOutcome) -> None:
-        if self._stalled:  # it was in flight with an earlier failure, and will be resent anyway
+    def _on_publish_failed(self, in_flight_record: _InFlightRecord, outcome: PublishOutcome) -> None:
+        if self._is_sending_paused:  # it was in flight with an earlier failure, and will be resent anyway
             return
         if outcome is PublishOutcome.TOO_LARGE:
-            self._dead_letter(entry.record, FAILURE_DETAILS[outcome])
+            self._dead_letter(in_flight_record.record, FAILURE_DETAILS[outcome])
             return
-        publication = entry.record.publication
-        score = self._record_rejection(get_destination(publication), outcome, entry.sent_alone)
-        exhausted = score >= MAX_REJECTION_SCORE
-        if exhausted and entry.sent_alone:
-            self._dead_letter(entry.record, FAILURE_DETAILS[outcome])
+        publication = in_flight_record.record.publication
+        rejection_score = self._record_rejection(get_destination(publication), outcome, in_flight_record.sent_alone)
+        is_rejection_limit_reached = rejection_score >= MAX_REJECTION_SCORE
+        if is_rejection_limit_reached and in_flight_record.sent_alone:
+            self._dead_letter(in_flight_record.record, FAILURE_DETAILS[outcome])
             return
-        self._stall()
-        if not exhausted:
+        self._pause_sending()
+        if not is_rejection_limit_reached:
             # A message that was not sent alone may be valid, and may only have lost its channel.
             self._back_off(
-                f"failed to forward a message to {publication.routing_key}: {FAILURE_DETAILS[outcome]}" if score else ""
+                f"failed to forward a message to {publication.routing_key}: {FAILURE_DETAILS[outcome]}"
+                if rejection_score
+                else ""
             )
 
     def _record_rejection(self, exchange_and_key: ExchangeAndKey, outcome: PublishOutcome, sent_alone: bool) -> int:
@@ -329,22 +331,22 @@ class SpoolForwarder:
         An unknown outcome counts only if the message was `sent_alone`, because otherwise another message may have
         caused it.
         """
-        score = self._rejection_scores.pop(exchange_and_key, 0)
+        rejection_score = self._rejection_scores.pop(exchange_and_key, 0)
         if sent_alone or outcome is not PublishOutcome.UNKNOWN:
-            score = min(score + REJECTION_WEIGHTS[outcome], MAX_REJECTION_SCORE)
+            rejection_score = min(rejection_score + REJECTION_WEIGHTS[outcome], MAX_REJECTION_SCORE)
         if len(self._rejection_scores) >= MAX_DESTINATIONS:
             self._rejection_scores.pop(next(iter(self._rejection_scores)))
-        self._rejection_scores[exchange_and_key] = score
-        return score
+        self._rejection_scores[exchange_and_key] = rejection_score
+        return rejection_score
 
-    def _stall(self) -> None:
-        self._stalled = True
-        self._window = 1
+    def _pause_sending(self) -> None:
+        self._is_sending_paused = True
+        self._in_flight_limit = 1
 
     def _back_off(self, error: str) -> None:
         self._error = error
         self._consecutive_failures += 1
-        self._polling_broker = False
+        self._is_polling_broker = False
         self._start_timer(
             random.uniform(
                 MIN_BACKOFF_SECONDS,
@@ -353,16 +355,16 @@ class SpoolForwarder:
         )
 
     def _resume(self) -> None:
-        if self._stalled and not self._in_flight:
-            self._stalled = False
+        if self._is_sending_paused and not self._in_flight_records:
+            self._is_sending_paused = False
             self._next_record = None
             self._spool.rewind()
-        self._pump()
+        self._forward_records()
 
     def _dead_letter(self, record: SpoolRecord, detail: str) -> None:
         publication = record.publication
         message_id, now_ms = (
-            publication.message_id if is_valid_id(publication.message_id) else "unknown",
+            publication.message_id if is_valid_message_id(publication.message_id) else "unknown",
             self._clock.mesh_ms(),
         )
         content = publication.body
@@ -388,14 +390,14 @@ class SpoolForwarder:
         dead_letter_publication = Publication(
             topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue, body, message_id, "dead"
         )
-        self._track_in_flight(_InFlightRecord(record, frozenset(), self._window == 1))
+        self._track_in_flight(_InFlightRecord(record, frozenset(), self._in_flight_limit == 1))
         self._broker.publish(dead_letter_publication, partial(self._on_dead_letter_outcome, record.sequence, detail))
 
-    def _on_dead_letter_outcome(self, number: int, detail: str, outcome: PublishOutcome) -> None:
-        record = self._pop_in_flight(number).record
-        key, queue = record.publication.routing_key, self._dead_letter_queue
+    def _on_dead_letter_outcome(self, sequence_number: int, detail: str, outcome: PublishOutcome) -> None:
+        record = self._pop_in_flight(sequence_number).record
+        routing_key, queue = record.publication.routing_key, self._dead_letter_queue
         if outcome is PublishOutcome.CONFIRMED:
-            logger.error("dead-lettered message %s for %s: %s", record.publication.message_id, key, detail)
+            logger.error("dead-lettered message %s for %s: %s", record.publication.message_id, routing_key, detail)
             self._metrics.count(f"dead_lettered:{_dead_letter_reason(detail)}")
             self._rejection_scores.pop((topology.DEAD_LETTER_EXCHANGE, queue), None)
             self._remove_record(record)
@@ -406,14 +408,14 @@ class SpoolForwarder:
             self._record_rejection((topology.DEAD_LETTER_EXCHANGE, queue), outcome, sent_alone=True)
             < MAX_REJECTION_SCORE
         ):
-            self._stall()
+            self._pause_sending()
             self._back_off(
-                f"a message for {key} cannot be sent ({detail}), "
+                f"a message for {routing_key} cannot be sent ({detail}), "
                 f"and dead-lettering it to {queue} failed too: {FAILURE_DETAILS[outcome]}"
             )
         else:
             self._suspension_reason = (
-                f"messages stay in the spool: those for {key} cannot be sent ({detail}), and dead-lettering them to "
+                f"messages stay in the spool: those for {routing_key} cannot be sent ({detail}), and dead-lettering them to "
                 f"{queue} failed too ({FAILURE_DETAILS[outcome]}). "
                 f"Correct the cause; the sidecar retries every {SUSPENSION_SECONDS:.0f} s"
             )
@@ -426,10 +428,10 @@ class SpoolForwarder:
         On the record's first failure, all other messages for its destination are skipped too.
         """
         self._error = ""
-        self._skipped_records.add(record.sequence)
-        if record.sequence not in self._failed_records:
+        self._skipped_sequence_numbers.add(record.sequence)
+        if record.sequence not in self._failed_sequence_numbers:
             logger.error("skipping spooled message %s: %s", record.publication.message_id, self._suspension_reason)
-            self._failed_records.add(record.sequence)
+            self._failed_sequence_numbers.add(record.sequence)
             self._suspended_destinations.add(get_destination(record.publication))
         if self._suspension_timer is None:
             self._suspension_timer = asyncio.get_running_loop().call_later(
@@ -440,8 +442,8 @@ class SpoolForwarder:
         """Resume forwarding to all suspended destinations, starting with the oldest spooled message."""
         self._suspension_timer = None
         self._suspended_destinations.clear()
-        self._skipped_records.clear()
-        self._stall()
+        self._skipped_sequence_numbers.clear()
+        self._pause_sending()
         self._resume()
 
     def _start_timer(self, seconds: float) -> None:
@@ -450,7 +452,7 @@ class SpoolForwarder:
 
     def _on_timer(self) -> None:
         self._cancel_timer()
-        self._pump()
+        self._forward_records()
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -458,7 +460,7 @@ class SpoolForwarder:
         self._timer = None
 
     def _on_broker_state(self, state: BrokerState) -> None:
-        if state.can_publish and self._polling_broker and self._timer is not None:
+        if state.can_publish and self._is_polling_broker and self._timer is not None:
             self._on_timer()
 
 
@@ -476,18 +478,18 @@ def _may_be_unroutable(publication: Publication) -> bool:
 
 def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
     """Return the (exchange, routing key, ordering key) tuples of a publication; none if it has no ordering key."""
-    exchange, key = publication.exchange, publication.routing_key
+    exchange, routing_key = publication.exchange, publication.routing_key
     if publication.native_properties is not None:
         ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
-        return frozenset() if ordering_key is None else frozenset([(exchange, key, ordering_key)])
-    if exchange != topology.EVENTS_EXCHANGE and not (exchange == topology.CALLS_EXCHANGE and ".key." in key):
+        return frozenset() if ordering_key is None else frozenset([(exchange, routing_key, ordering_key)])
+    if exchange != topology.EVENTS_EXCHANGE and not (exchange == topology.CALLS_EXCHANGE and ".key." in routing_key):
         return frozenset()
     try:
         messages = decode(publication.body)
     except DecodeError:
         return frozenset()
     return frozenset(
-        (exchange, key, message.key) for message in messages if isinstance(message, Request) and message.key
+        (exchange, routing_key, message.key) for message in messages if isinstance(message, Request) and message.key
     )
 
 

@@ -1,4 +1,4 @@
-"""Reads an event log (a RabbitMQ stream) and copies each message to the queue of a `replay` subscription."""
+"""Reads an event log (a RabbitMQ stream) and copies each message to the queue of a `replay_spec` subscription."""
 
 import asyncio
 import logging
@@ -7,19 +7,19 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, is_valid_id
+from meshq.core.protocol.message import Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
-from meshq_sidecar.inbound.message_parser import as_request
+from meshq_sidecar.inbound.message_parser import native_message_to_request
 from meshq_sidecar.inbound.version_skew import wrap_delivery
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
 
-MAX_UNCONFIRMED = 200
+MAX_UNCONFIRMED_COPIES = 200
 """Maximum number of messages read from the event log whose copies the broker has not confirmed yet."""
-RETRY_DELAY_SECONDS, WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
+RETRY_DELAY_SECONDS, CONFIRM_WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
 """Delay before a failed publication is retried.
 
 The shorter delay applies if it failed only because too many messages were awaiting a publisher confirm.
@@ -42,34 +42,34 @@ class LogReader:
     Args:
         broker: The broker to read from and publish to.
         clock: Provides the mesh time for the copies.
-        replay: The replay to perform.
-        start: The position at which to start reading.
-        started_ms: Mesh time at which the replay first started.
-        changed: Set when `confirmed_offset` advances or the reader closes.
+        replay_spec: The replay to perform.
+        start_position: The position at which to start reading.
+        replay_started_ms: Mesh time at which the replay first started.
+        progress_event: Set when `confirmed_offset` advances or the reader closes.
     """
 
     def __init__(
         self,
         broker: Broker,
         clock: Clock,
-        replay: ReplaySpec,
-        start: ReplayStart,
-        started_ms: int,
-        changed: asyncio.Event,
+        replay_spec: ReplaySpec,
+        start_position: ReplayStart,
+        replay_started_ms: int,
+        progress_event: asyncio.Event,
     ) -> None:
         self._broker = broker
         self._clock = clock
-        self._replay = replay
-        self._started_ms = started_ms
-        self._changed = changed
-        self._routing_key = topology.delay_routing_key(0, replay.queue)
-        self._unacked: deque[_PendingCopy] = deque()
+        self._replay_spec = replay_spec
+        self._replay_started_ms = replay_started_ms
+        self._progress_event = progress_event
+        self._routing_key = topology.delay_routing_key(0, replay_spec.queue)
+        self._unacked_copies: deque[_PendingCopy] = deque()
         """Messages that were read from the event log and are not yet acknowledged, in log order."""
-        self._unsent: deque[_PendingCopy] = deque()
-        self._last_offset = start - 1 if isinstance(start, int) else -1
+        self._unsent_copies: deque[_PendingCopy] = deque()
+        self._last_offset = start_position - 1 if isinstance(start_position, int) else -1
         """The offset of the last message received."""
-        self._in_flight = 0
-        self._window = MAX_UNCONFIRMED
+        self._in_flight_count = 0
+        self._in_flight_limit = MAX_UNCONFIRMED_COPIES
         """Maximum number of unconfirmed publications.
 
         Each failure halves it and each success adds one, because resending a full window would further slow an
@@ -78,18 +78,20 @@ class LogReader:
         self._paused = False
         self._sending = False
         self.closed = False
-        self._subscription = broker.subscribe(replay.log, MAX_UNCONFIRMED, self._on_delivery, offset=start)
+        self._subscription = broker.subscribe(
+            replay_spec.log_stream, MAX_UNCONFIRMED_COPIES, self._on_delivery, offset=start_position
+        )
 
     @property
     def is_idle(self) -> bool:
         """Whether every message that was read from the event log has been copied and acknowledged."""
-        return not self._unacked
+        return not self._unacked_copies
 
     async def flush(self) -> None:
         """Wait for the outcome of all in-flight publications. Call this after `close`."""
-        while self._in_flight:
-            self._changed.clear()
-            await self._changed.wait()
+        while self._in_flight_count:
+            self._progress_event.clear()
+            await self._progress_event.wait()
 
     @property
     def confirmed_offset(self) -> int | None:
@@ -98,36 +100,38 @@ class LogReader:
         None if the copy of the oldest unacknowledged message is not confirmed yet.
         """
         last_offset = None
-        for pending in self._unacked:
-            if not pending.confirmed:
+        for pending_copy in self._unacked_copies:
+            if not pending_copy.confirmed:
                 break
-            last_offset = pending.offset
+            last_offset = pending_copy.offset
         return last_offset
 
     def acknowledge(self, last_offset: int) -> None:
         """Acknowledge messages up to and including `last_offset`, so that the broker delivers more from the log."""
-        while self._unacked and self._unacked[0].offset <= last_offset:
-            self._unacked.popleft().delivery.ack()
+        while self._unacked_copies and self._unacked_copies[0].offset <= last_offset:
+            self._unacked_copies.popleft().delivery.ack()
 
     def close(self) -> None:
         if not self.closed:
             self.closed = True
             self._subscription.cancel()
-            self._changed.set()
+            self._progress_event.set()
 
     def _on_delivery(self, delivery: Delivery) -> None:
         offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
-        message_id = delivery.message_id if is_valid_id(delivery.message_id) else f"log-{offset}"
-        body = _build_copy_body(delivery, message_id, self._replay.event_topic, self._clock.mesh_ms(), self._started_ms)
-        pending = _PendingCopy(
+        message_id = delivery.message_id if is_valid_message_id(delivery.message_id) else f"log-{offset}"
+        body = _build_copy_body(
+            delivery, message_id, self._replay_spec.event_topic, self._clock.mesh_ms(), self._replay_started_ms
+        )
+        pending_copy = _PendingCopy(
             delivery,
             offset,
             Publication(
                 topology.DELAY_EXCHANGE, self._routing_key, body, message_id, "event", priority=delivery.priority
             ),
         )
-        self._unacked.append(pending)
-        self._unsent.append(pending)
+        self._unacked_copies.append(pending_copy)
+        self._unsent_copies.append(pending_copy)
         self._send()
 
     def _send(self) -> None:
@@ -139,35 +143,40 @@ class LogReader:
             return
         self._sending = True
         try:
-            while self._unsent and self._in_flight < self._window and not (self._paused or self.closed):
-                pending = self._unsent.popleft()
-                self._in_flight += 1
-                self._broker.publish(pending.publication, partial(self._on_publish_outcome, pending))
+            while (
+                self._unsent_copies
+                and self._in_flight_count < self._in_flight_limit
+                and not (self._paused or self.closed)
+            ):
+                pending_copy = self._unsent_copies.popleft()
+                self._in_flight_count += 1
+                self._broker.publish(pending_copy.publication, partial(self._on_publish_outcome, pending_copy))
         finally:
             self._sending = False
 
-    def _on_publish_outcome(self, pending: _PendingCopy, outcome: PublishOutcome) -> None:
-        self._in_flight -= 1
+    def _on_publish_outcome(self, pending_copy: _PendingCopy, outcome: PublishOutcome) -> None:
+        self._in_flight_count -= 1
         if self.closed:
-            self._changed.set()
+            self._progress_event.set()
         if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be this close to the limit
             logger.error(
                 "skipping event %s in a stream replay: it is larger than the broker accepts",
-                pending.publication.message_id,
+                pending_copy.publication.message_id,
             )
         if outcome in (PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE):
-            pending.confirmed = True
-            self._window = min(MAX_UNCONFIRMED, self._window + 1)
-            if pending is self._unacked[0]:
-                self._changed.set()
+            pending_copy.confirmed = True
+            self._in_flight_limit = min(MAX_UNCONFIRMED_COPIES, self._in_flight_limit + 1)
+            if pending_copy is self._unacked_copies[0]:
+                self._progress_event.set()
             self._send()
             return
-        self._unsent.append(pending)
-        self._window = max(1, self._window // 2)
+        self._unsent_copies.append(pending_copy)
+        self._in_flight_limit = max(1, self._in_flight_limit // 2)
         if not self._paused:
             self._paused = True
             asyncio.get_running_loop().call_later(
-                WINDOW_FULL_RETRY_SECONDS if outcome is PublishOutcome.FULL else RETRY_DELAY_SECONDS, self._resume
+                CONFIRM_WINDOW_FULL_RETRY_SECONDS if outcome is PublishOutcome.FULL else RETRY_DELAY_SECONDS,
+                self._resume,
             )
 
     def _resume(self) -> None:
@@ -183,7 +192,9 @@ def _get_offset(delivery: Delivery, default: int) -> int:
         return default
 
 
-def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_ms: int, started_ms: int) -> bytes:
+def _build_copy_body(
+    delivery: Delivery, message_id: str, event_topic: str, now_ms: int, replay_started_ms: int
+) -> bytes:
     """Encode a message from the event log for the subscription's queue, recording its authenticated sender.
 
     The broker will report this service as the copy's publisher, so receivers trust the sender named in the body.
@@ -191,8 +202,8 @@ def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_
     sender. Messages from an external stream are never decoded as meshq's wire format.
     """
     if not event_topic or delivery.content_type != CONTENT_TYPE:
-        request = as_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
-        return encode_request(request._replace(replay_ms=started_ms))
+        request = native_message_to_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
+        return encode_request(request._replace(replay_ms=replay_started_ms))
     try:
         messages = decode(delivery.body)
     except DecodeError:
@@ -201,4 +212,4 @@ def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_
         return wrap_delivery(delivery, message_id, now_ms)
     request = messages[0]
     verified_caller = delivery.user_id if delivery.user_id == request.caller else ""
-    return encode_request(request._replace(verified_caller=verified_caller, replay_ms=started_ms))
+    return encode_request(request._replace(verified_caller=verified_caller, replay_ms=replay_started_ms))

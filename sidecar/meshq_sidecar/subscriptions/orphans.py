@@ -40,30 +40,30 @@ class OrphanCleaner:
     """Finds and removes the orphaned subscriptions of this instance's service and major version.
 
     Attributes:
-        subscriptions: This instance's subscriptions.
+        subscription_manager: This instance's subscriptions.
         is_ready: Returns whether this instance is ready.
     """
 
     broker: Broker
     registry: Registry
     clock: Clock
-    subscriptions: SubscriptionManager
+    subscription_manager: SubscriptionManager
     is_ready: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        self._topic = self.subscriptions.topic
-        self._service, self._major = self.subscriptions.service, self.subscriptions.major
+        self._topic = self.subscription_manager.topic
+        self._service, self._major = self.subscription_manager.service, self.subscription_manager.major
         self._next_log_at: dict[str, float] = {}
-        self._changed = asyncio.Event()
+        self._subscriptions_changed = asyncio.Event()
         self._last_change_at = self.clock.monotonic()
         """Monotonic time at which the app last created or changed a subscription."""
-        self._draining: dict[str, tuple[SubscriptionRecord, float]] = {}
+        self._draining_orphans: dict[str, tuple[SubscriptionRecord, float]] = {}
         """Orphaned subscriptions whose remaining events are being delivered to the app, with the monotonic start time.
         """
 
     def on_subscription_changed(self) -> None:
         self._last_change_at = self.clock.monotonic()
-        self._changed.set()
+        self._subscriptions_changed.set()
 
     async def on_subscription_removed(self, record: SubscriptionRecord, *, replaced: bool = False) -> None:
         """Clean up after a subscription that the app deleted or replaced.
@@ -72,7 +72,7 @@ class OrphanCleaner:
         are orphaned, unless another instance declares the subscription. After a replacement they are still delivered to
         the app.
         """
-        own_queues, _ = self._partition_queues(record)
+        own_queues, _ = self._split_own_and_shared_queues(record)
         if not await self.broker.stats(own_queues):
             with suppress(RegistryUnavailableError):
                 await self.registry.remove_subscription(self._service, record)
@@ -80,18 +80,18 @@ class OrphanCleaner:
             await self._start_draining(record)
 
     async def _start_draining(self, record: SubscriptionRecord) -> None:
-        if record.record_key not in self._draining:
-            self._draining[record.record_key] = record, self.clock.monotonic()
-            await self.subscriptions.consume_orphan(record.subscription)
+        if record.record_key not in self._draining_orphans:
+            self._draining_orphans[record.record_key] = record, self.clock.monotonic()
+            await self.subscription_manager.consume_orphan(record.subscription)
 
     async def run(self) -> None:
         while True:
-            self._changed.clear()
+            self._subscriptions_changed.clear()
             try:
                 await self.sweep()
             except RegistryUnavailableError as error:
                 logger.debug("cannot check for orphaned subscriptions: %s", error)
-            await wait_for_event(self._changed, REPORT_INTERVAL_SECONDS)
+            await wait_for_event(self._subscriptions_changed, REPORT_INTERVAL_SECONDS)
 
     async def sweep(self) -> None:
         """Report this instance's subscriptions to the registry, and drain, log or delete each orphaned subscription.
@@ -100,43 +100,47 @@ class OrphanCleaner:
             RegistryUnavailableError: The subscription records cannot be read or written.
         """
         records = await self._sync_records()
-        await self._release_drained({record.record_key: record for record in records})
+        await self._release_drained_orphans({record.record_key: record for record in records})
         for record in (candidate for candidate in records if candidate.is_orphaned) if self.is_ready() else ():
-            backlog = await self._count_backlog(record)
+            backlog_count = await self._count_backlog(record)
             replaced = record.is_dispatched_by_event and self._is_app_fully_subscribed
-            if backlog and replaced:
+            if backlog_count and replaced:
                 logger.info(
-                    "delivering %d events that an earlier release left in subscription %s", backlog, record.record_key
+                    "delivering %d events that an earlier release left in subscription %s",
+                    backlog_count,
+                    record.record_key,
                 )
                 await self._start_draining(record)
-            elif backlog:
-                self._log_orphan(record, backlog)
-            elif backlog == 0 and (replaced or not self._may_resubscribe(record)):
+            elif backlog_count:
+                self._log_orphan(record, backlog_count)
+            elif backlog_count == 0 and (replaced or not self._may_resubscribe(record)):
                 await self._delete_orphan(record)
 
     def _may_resubscribe(self, record: SubscriptionRecord) -> bool:
         """Return whether the app may still resubscribe, and would miss events if the subscription were removed."""
-        is_still_declared = self.subscriptions.is_declared_by_other_version(record.declaration)
+        is_still_declared = self.subscription_manager.is_declared_by_other_version(record.declaration)
         return record.created_by_app and record.idle_ms < RESUBSCRIBE_GRACE_MS and not is_still_declared
 
     @property
     def _is_app_fully_subscribed(self) -> bool:
         """Whether the app uses the SDK and has finished creating its subscriptions, which it does one at a time."""
-        settled = 1000 * (self.clock.monotonic() - self._last_change_at) >= ORPHANED_AFTER_MS
-        return settled and any(record.is_dispatched_by_event for record in self.subscriptions.list_records())
+        is_stable = 1000 * (self.clock.monotonic() - self._last_change_at) >= ORPHANED_AFTER_MS
+        return is_stable and any(record.is_dispatched_by_event for record in self.subscription_manager.list_records())
 
-    async def _release_drained(self, records: Mapping[str, SubscriptionRecord]) -> None:
+    async def _release_drained_orphans(self, records: Mapping[str, SubscriptionRecord]) -> None:
         """Stop consuming orphaned subscriptions that are empty or declared again. `sweep` later deletes empty ones."""
-        for field, (record, started_at) in list(self._draining.items()):
-            own_queues, _ = self._partition_queues(record)
-            latest = records.get(field)
+        for record_key, (record, started_at) in list(self._draining_orphans.items()):
+            own_queues, _ = self._split_own_and_shared_queues(record)
+            latest_record = records.get(record_key)
             if (
-                latest is None
-                or latest.idle_ms < 1000 * (self.clock.monotonic() - started_at - REPORT_INTERVAL_SECONDS / 2)
-                or (latest.is_orphaned and all(stats.ready == 0 for stats in await self.broker.stats(own_queues)))
+                latest_record is None
+                or latest_record.idle_ms < 1000 * (self.clock.monotonic() - started_at - REPORT_INTERVAL_SECONDS / 2)
+                or (
+                    latest_record.is_orphaned and all(stats.ready == 0 for stats in await self.broker.stats(own_queues))
+                )
             ):
-                del self._draining[field]
-                self.subscriptions.release_orphan(record.subscription)
+                del self._draining_orphans[record_key]
+                self.subscription_manager.release_orphan(record.subscription)
 
     async def remove(self, name: str) -> int | None:
         """Remove the orphaned subscription with this name if its queues are empty.
@@ -151,27 +155,29 @@ class OrphanCleaner:
             record for record in await self._sync_records() if record.is_orphaned and record.subscription.name == name
         ]
         backlogs = [(record, await self._count_backlog(record)) for record in orphans]
-        for record, backlog in backlogs:
-            if backlog == 0:
+        for record, backlog_count in backlogs:
+            if backlog_count == 0:
                 await self._delete_orphan(record)
-        return sum(backlog or 0 for _, backlog in backlogs) if backlogs else None
+        return sum(backlog_count or 0 for _, backlog_count in backlogs) if backlogs else None
 
     async def _sync_records(self) -> list[SubscriptionRecord]:
         """Report this instance's subscriptions to the registry, and return all those recorded for its major version."""
-        records = await self.registry.sync_subscriptions(self._service, self.subscriptions.list_records())
+        records = await self.registry.sync_subscriptions(self._service, self.subscription_manager.list_records())
         return [record for record in records if record.major == self._major]
 
-    def _partition_queues(self, record: SubscriptionRecord) -> tuple[list[str], set[str]]:
+    def _split_own_and_shared_queues(self, record: SubscriptionRecord) -> tuple[list[str], set[str]]:
         """Return the queues that only this subscription uses, and those that it shares with an active subscription.
 
         Queues are shared when a subscription's mode changes between `shared` and `replay`.
         """
-        subscriptions = self.subscriptions
-        if subscriptions.is_declared_by_other_version(record.declaration):
+        subscription_manager = self.subscription_manager
+        if subscription_manager.is_declared_by_other_version(record.declaration):
             return [], set()
-        record_queues = set(subscriptions.get_queues(record.declaration))
+        record_queues = set(subscription_manager.get_queues(record.declaration))
         active_queues = {
-            queue for active in subscriptions.list_records() for queue in subscriptions.get_queues(active.declaration)
+            queue
+            for active_record in subscription_manager.list_records()
+            for queue in subscription_manager.get_queues(active_record.declaration)
         }
         return sorted(record_queues - active_queues), record_queues & active_queues
 
@@ -181,7 +187,7 @@ class OrphanCleaner:
         The result is None if the broker reports no count, or if a queue has a consumer, such as a sidecar that has not
         reported its subscriptions yet.
         """
-        own_queues, _ = self._partition_queues(record)
+        own_queues, _ = self._split_own_and_shared_queues(record)
         queue_stats = await self.broker.stats(own_queues)
         if not self.broker.state.can_consume or any(stats.consumers or stats.ready is None for stats in queue_stats):
             return None
@@ -195,8 +201,8 @@ class OrphanCleaner:
         """
         if not await self.registry.remove_subscription(self._service, record):
             return  # another instance is removing it
-        own_queues, shared_queues = self._partition_queues(record)
-        if self.subscriptions.is_declared_by_other_version(record.declaration):
+        own_queues, shared_queues = self._split_own_and_shared_queues(record)
+        if self.subscription_manager.is_declared_by_other_version(record.declaration):
             return
         bindings = build_subscription_topology(record.subscription, self._service, self._major).bindings
         try:
@@ -213,7 +219,7 @@ class OrphanCleaner:
             record.subscription.name, record.subscription.events, self._topic,
         )  # fmt: skip
 
-    def _log_orphan(self, record: SubscriptionRecord, backlog: int) -> None:
+    def _log_orphan(self, record: SubscriptionRecord, backlog_count: int) -> None:
         now = self.clock.monotonic()
         if now < self._next_log_at.get(record.record_key, now):
             return
@@ -222,5 +228,5 @@ class OrphanCleaner:
         logger.error(
             "subscription %s (%s) is orphaned: no instance of %s declares it, and events are accumulating in its queue "
             "(%d so far). Subscribe with this name again, or drop them with `meshq subscriptions remove %s %s`",
-            name, record.subscription.events, self._topic, backlog, self._service, name,
+            name, record.subscription.events, self._topic, backlog_count, self._service, name,
         )  # fmt: skip

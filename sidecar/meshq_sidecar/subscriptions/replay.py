@@ -58,14 +58,14 @@ NO_OFFSET = -1
 
 A lower value is a negated Unix time in milliseconds: a replay from `next` started then and has copied nothing yet.
 """
-NOT_STARTED = 0
+NO_START_TIME = 0
 """The value stored as the start time of a stream replay that has not begun."""
-COPY_INCOMPLETE = -1
+COPY_INCOMPLETE_MARKER = -1
 """The value reported to the registry instead of a message count while the event log has uncopied messages."""
 
 
 class ReplayCopier:
-    """Copies an event log into the queue of a `replay` subscription, while this instance holds the lease for it.
+    """Copies an event log into the queue of a `replay_spec` subscription, while this instance holds the lease for it.
 
     Call `run` until it is cancelled, then `release_lease` or `clear_position`.
 
@@ -73,8 +73,8 @@ class ReplayCopier:
         broker: The broker to read from and publish to.
         store: Holds the lease and the offset.
         clock: Source of monotonic time and mesh time.
-        replay: The replay to perform.
-        owner: This instance's id, used as the lease holder.
+        replay_spec: The replay to perform.
+        lease_owner: This instance's id, used as the lease holder.
         on_progress: Reports the progress to the registry.
     """
 
@@ -83,19 +83,19 @@ class ReplayCopier:
         broker: Broker,
         store: Store,
         clock: Clock,
-        replay: ReplaySpec,
-        owner: str,
+        replay_spec: ReplaySpec,
+        lease_owner: str,
         on_progress: CopyProgressCallback,
     ) -> None:
         self._broker = broker
         self._store = store
         self._clock = clock
-        self._replay = replay
-        self._owner = owner
+        self._replay_spec = replay_spec
+        self._lease_owner = lease_owner
         self._on_progress = on_progress
         self._reported_count: int | None = None
         self._lease_expires_at = clock.monotonic()
-        self._changed = asyncio.Event()
+        self._changed_event = asyncio.Event()
         self._reader: LogReader | None = None
         """The latest event log reader started under the current lease, if any. It may already be closed."""
         self.status = "starting"
@@ -104,7 +104,7 @@ class ReplayCopier:
         if self._reader is not None and not self._broker.state.can_consume:
             # Close the reader now: after a reconnect, its consumer would restart at its initial offset.
             self._reader.close()
-        self._changed.set()
+        self._changed_event.set()
 
     async def run(self) -> None:
         while True:
@@ -130,7 +130,7 @@ class ReplayCopier:
     async def _store_position(self, reader: LogReader) -> None:
         await reader.flush()
         if (last_offset := reader.confirmed_offset) is not None:
-            await self._store.put_offset(self._replay.name, last_offset + 1)
+            await self._store.put_offset(self._replay_spec.store_key, last_offset + 1)
 
     async def clear_position(self) -> None:
         """Clear the stored offset, so that a new subscription with this name begins at its start position.
@@ -142,14 +142,14 @@ class ReplayCopier:
 
     async def _clear_position(self) -> None:
         if await self._acquire_lease(LEASE_SECONDS):
-            await self._reset()
+            await self._reset_position()
             with suppress(RegistryUnavailableError):
-                await self._on_progress(self._replay.queue, None)
+                await self._on_progress(self._replay_spec.queue, None)
             await self._acquire_lease(0.1)
 
-    async def _reset(self) -> None:
-        await self._store.put_offset(self._replay.name, NO_OFFSET)
-        await self._store.put_offset(self._replay.started_at_key, NOT_STARTED)
+    async def _reset_position(self) -> None:
+        await self._store.put_offset(self._replay_spec.store_key, NO_OFFSET)
+        await self._store.put_offset(self._replay_spec.started_at_key, NO_START_TIME)
 
     async def _reset_if_start_changed(self) -> None:
         """Restart the stream replay if this major version's subscription now has a different start position.
@@ -157,21 +157,21 @@ class ReplayCopier:
         A difference between two versions' start positions does not restart it, because an upgrade or a rollback must
         not repeat events.
         """
-        key, checksum = self._replay.start_key, crc32(str(self._replay.start).encode())
-        stored = await self._store.get_offset(key)
-        if stored != checksum:
-            if stored is not None:
-                await self._reset()
+        key, checksum = self._replay_spec.start_position_key, crc32(str(self._replay_spec.start_position).encode())
+        stored_checksum = await self._store.get_offset(key)
+        if stored_checksum != checksum:
+            if stored_checksum is not None:
+                await self._reset_position()
             await self._store.put_offset(key, checksum)
 
     @property
     def _is_leader(self) -> bool:
         return self._clock.monotonic() < self._lease_expires_at
 
-    async def _acquire_lease(self, seconds: float) -> bool:
+    async def _acquire_lease(self, lease_seconds: float) -> bool:
         requested_at = self._clock.monotonic()
-        acquired = await self._store.acquire_lease(self._replay.name, self._owner, seconds)
-        self._lease_expires_at = requested_at + seconds if acquired else requested_at
+        acquired = await self._store.acquire_lease(self._replay_spec.store_key, self._lease_owner, lease_seconds)
+        self._lease_expires_at = requested_at + lease_seconds if acquired else requested_at
         return acquired
 
     async def _run_as_leader(self) -> None:
@@ -193,30 +193,34 @@ class ReplayCopier:
     async def _copy_log(self) -> None:
         """Copy the event log, starting at the stored offset, until the broker connection or the lease is lost."""
         self._reader = None
-        log_stats = await self._broker.stats([self._replay.log])
+        log_stats = await self._broker.stats([self._replay_spec.log_stream])
         if not log_stats:
             if self._broker.state.can_consume:
                 status = (
-                    f"waiting for a log: add {self._replay.event_topic} to MESHQ_LOG_EVENTS of any sidecar to create it"
-                    if self._replay.event_topic
-                    else f"waiting for the stream {self._replay.log}, which does not exist"
+                    f"waiting for a log: add {self._replay_spec.event_topic} to MESHQ_LOG_EVENTS of any sidecar to create it"
+                    if self._replay_spec.event_topic
+                    else f"waiting for the stream {self._replay_spec.log_stream}, which does not exist"
                 )
                 self._set_status(status, logging.WARNING)
             else:
                 self._set_status("waiting for the broker")
             return
         await self._reset_if_start_changed()
-        offset = await self._store.get_offset(self._replay.name)
-        start = self._replay.start if offset is None or offset == NO_OFFSET else _decode_position(offset)
-        if start == "next":
-            await self._store.put_offset(self._replay.name, -self._clock.mesh_ms())
+        offset = await self._store.get_offset(self._replay_spec.store_key)
+        start_position = (
+            self._replay_spec.start_position if offset is None or offset == NO_OFFSET else _decode_position(offset)
+        )
+        if start_position == "next":
+            await self._store.put_offset(self._replay_spec.store_key, -self._clock.mesh_ms())
         started_ms = await self._get_start_time_ms()
-        length = log_stats[0].ready if start == "next" or log_stats[0].ready == 0 else None
-        await self._report_progress(COPY_INCOMPLETE if length is None else length)
+        log_length = log_stats[0].ready if start_position == "next" or log_stats[0].ready == 0 else None
+        await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
         self._set_status("copying")
-        reader = self._reader = LogReader(self._broker, self._clock, self._replay, start, started_ms, self._changed)
+        reader = self._reader = LogReader(
+            self._broker, self._clock, self._replay_spec, start_position, started_ms, self._changed_event
+        )
         try:
-            await self._track_progress(reader, length)
+            await self._track_progress(reader, log_length)
         finally:
             reader.close()
 
@@ -226,58 +230,62 @@ class ReplayCopier:
         The time identifies the replay, so events that were handled in an earlier replay are not deduplicated in this
         one.
         """
-        started_ms = await self._store.get_offset(self._replay.started_at_key) or self._clock.mesh_ms()
-        await self._store.put_offset(self._replay.started_at_key, started_ms)
+        started_ms = await self._store.get_offset(self._replay_spec.started_at_key) or self._clock.mesh_ms()
+        await self._store.put_offset(self._replay_spec.started_at_key, started_ms)
         return started_ms
 
-    async def _track_progress(self, reader: LogReader, length: int | None) -> None:
+    async def _track_progress(self, reader: LogReader, log_length: int | None) -> None:
         """Store offsets, renew the lease and report progress until the reader closes or the lease is lost.
 
-        `length` is the number of messages in the log if all of them are copied, otherwise None.
+        `log_length` is the number of messages in the log if all of them are copied, otherwise None.
         """
-        now = self._clock.monotonic
-        renew_at, poll_at = now() + RENEW_INTERVAL_SECONDS, now() + POLL_INTERVAL_SECONDS
+        get_time = self._clock.monotonic
+        renew_at, poll_at = get_time() + RENEW_INTERVAL_SECONDS, get_time() + POLL_INTERVAL_SECONDS
         while self._is_leader and not reader.closed:
             confirmed_offset = reader.confirmed_offset
             if confirmed_offset is not None:
-                await self._store.put_offset(self._replay.name, confirmed_offset + 1)
+                await self._store.put_offset(self._replay_spec.store_key, confirmed_offset + 1)
                 reader.acknowledge(confirmed_offset)
-            remaining = renew_at - now()
-            if remaining <= 0:
+            remaining_seconds = renew_at - get_time()
+            if remaining_seconds <= 0:
                 renew_at += RENEW_INTERVAL_SECONDS
                 if not await self._acquire_lease(LEASE_SECONDS):
                     return
             elif reader.confirmed_offset is None:
-                if now() >= poll_at:
-                    poll_at = now() + POLL_INTERVAL_SECONDS
-                    length = await self._poll_log_length(length) if reader.is_idle else None
-                await self._wait_for_change(min(remaining, poll_at - now()))
+                if get_time() >= poll_at:
+                    poll_at = get_time() + POLL_INTERVAL_SECONDS
+                    log_length = await self._poll_log_length(log_length) if reader.is_idle else None
+                await self._wait_for_change(min(remaining_seconds, poll_at - get_time()))
 
     async def _poll_log_length(self, previous_length: int | None) -> int | None:
         """Return the log's length. If it is unchanged since the previous poll, report the log as fully copied."""
-        log_stats = await self._broker.stats([self._replay.log])
-        length = log_stats[0].ready if log_stats else None
-        if length is not None and length == previous_length:
-            await self._report_progress(length)
-        return length
+        log_stats = await self._broker.stats([self._replay_spec.log_stream])
+        log_length = log_stats[0].ready if log_stats else None
+        if log_length is not None and log_length == previous_length:
+            await self._report_progress(log_length)
+        return log_length
 
     async def _report_progress(self, copied_count: int) -> None:
         if copied_count != self._reported_count:
             with suppress(RegistryUnavailableError):  # the next poll reports it again
-                await self._on_progress(self._replay.queue, {self._replay.log: copied_count})
+                await self._on_progress(self._replay_spec.queue, {self._replay_spec.log_stream: copied_count})
                 self._reported_count = copied_count
 
     async def _wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for the broker's state to change or for the log reader to make progress."""
-        await wait_for_event(self._changed, seconds)
-        self._changed.clear()
+        await wait_for_event(self._changed_event, seconds)
+        self._changed_event.clear()
 
     def _set_status(self, status: str, level: int = logging.INFO) -> None:
         if status != self.status:
             self.status = status
-            logger.log(level, "replay of %s into %s: %s", self._replay.source_name, self._replay.queue, status)
+            logger.log(
+                level, "replay of %s into %s: %s", self._replay_spec.source_name, self._replay_spec.queue, status
+            )
 
 
-def _decode_position(stored: int) -> ReplayStart:
+def _decode_position(stored_offset: int) -> ReplayStart:
     # In whole seconds, rounded down: RabbitMQ knows no finer times.
-    return stored if stored >= 0 else format_timestamp(datetime.fromtimestamp(-stored // 1000, UTC))
+    return (
+        stored_offset if stored_offset >= 0 else format_timestamp(datetime.fromtimestamp(-stored_offset // 1000, UTC))
+    )

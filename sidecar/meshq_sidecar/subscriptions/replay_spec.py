@@ -9,37 +9,37 @@ from meshq.core.subscriptions.model import ExternalSource, ReplayStart, Subscrip
 class ReplaySpec(NamedTuple):
     """The source event log (a stream), destination queue and start position of a `replay` subscription."""
 
-    log: str
+    log_stream: str
     queue: str
     event_topic: str
     """The event's topic, or "" for an external stream (not managed by meshq)."""
-    start: ReplayStart
+    start_position: ReplayStart
     major: int
     """The major version of this service whose subscription specifies `start`."""
 
     @property
-    def name(self) -> str:
+    def store_key(self) -> str:
         """Store key of the replay's lease and offset, which all major versions share."""
         return f"replay:{self.queue}"
 
     @property
-    def start_key(self) -> str:
+    def start_position_key(self) -> str:
         """Store key of a checksum of the start position that this major version last used, for detecting changes."""
-        return f"{self.name}:start:{self.major}"
+        return f"{self.store_key}:start:{self.major}"
 
     @property
     def source_name(self) -> str:
-        return self.event_topic or self.log
+        return self.event_topic or self.log_stream
 
     @property
     def started_at_key(self) -> str:
         """Store key of the time at which the replay started."""
-        return f"began:{self.name}"
+        return f"began:{self.store_key}"
 
 
 def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:
-    events = subscription.events
-    if isinstance(events, ExternalSource):
-        return ReplaySpec(events.stream, queue, "", subscription.start, major)
-    event_topic = events.binding_pattern  # a replay's event has no wildcards, so the pattern is its topic
+    event_source = subscription.events
+    if isinstance(event_source, ExternalSource):
+        return ReplaySpec(event_source.stream, queue, "", subscription.start, major)
+    event_topic = event_source.binding_pattern  # a replay's event has no wildcards, so the pattern is its topic
     return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.protocol.declarations import Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, QueueStats
 
@@ -141,7 +141,7 @@ class RecordingReplyHandler:
 
 def queue(name: str, *, limit: int = 50) -> Topology:
     """Return a topology with one quorum queue, bound to the calls exchange with its name as the routing key."""
-    spec = Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", limit)))
+    spec = QueueSpec(name, (("x-queue-type", "quorum"), ("x-delivery-limit", limit)))
     return Topology(queues=(spec,), bindings=(Binding(CALLS_EXCHANGE, name, name),))
 
 

@@ -244,7 +244,7 @@ async def test_cancelled_subscription_receives_no_more_messages(backend: BrokerB
     assert bodies(inbox.seen) == [b"before"]
 
 
-async def test_subscription_starts_once_its_queue_is_declared(backend: BrokerBackend) -> None:
+async def test_subscription_starts_when_its_queue_is_declared(backend: BrokerBackend) -> None:
     client = await backend.connect()
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 10, inbox)
@@ -257,7 +257,7 @@ async def test_subscription_starts_once_its_queue_is_declared(backend: BrokerBac
     assert (await inbox.wait_for_count(1))[0].body == b"hello"
 
 
-async def test_topology_and_subscriptions_requested_before_open_are_applied_on_open(backend: BrokerBackend) -> None:
+async def test_open_applies_previously_requested_topology_and_subscriptions(backend: BrokerBackend) -> None:
     client = backend.create_client()
     inbox, replies = Recorder[Delivery](), RecordingReplyHandler()
     await client.declare(queue(ORDERS))
@@ -295,7 +295,7 @@ async def test_expired_message_is_dropped_at_queue_head(backend: BrokerBackend) 
     assert bodies(await inbox.wait_for_count(1)) == [b"long"]
 
 
-async def test_message_that_expires_behind_another_is_not_delivered(backend: BrokerBackend) -> None:
+async def test_message_that_expires_before_reaching_queue_head_is_not_delivered(backend: BrokerBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
@@ -580,7 +580,7 @@ async def test_delete_queue_removes_messages_unless_queue_has_consumer(backend: 
 # --- statistics -------------------------------------------------------------------------------------------------------
 
 
-async def test_stats_keep_requested_order_and_omit_missing_queues(backend: BrokerBackend) -> None:
+async def test_queue_stats_keep_requested_order_and_omit_missing_queues(backend: BrokerBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(ORDERS) + queue(BILLING))
     await publish_all(client, *numbered_messages(ORDERS, range(3)))

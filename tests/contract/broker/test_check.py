@@ -57,7 +57,7 @@ def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, 
 
 
 @pytest.mark.parametrize("denied", [pytest.param("configure", marks=pytest.mark.long), "write"])
-def test_missing_broker_permission_fails_the_check_and_leaves_nothing_behind(
+def test_preflight_check_fails_on_missing_broker_permission_and_leaves_no_queues(
     rabbitmq: Cluster, vhost: str, redis_url: str, denied: str
 ) -> None:
     configure, write, read = ("^$" if name == denied else ".*" for name in ("configure", "write", "read"))
@@ -69,7 +69,9 @@ def test_missing_broker_permission_fails_the_check_and_leaves_nothing_behind(
 
 
 @pytest.mark.long
-def test_policy_that_hides_unroutable_messages_fails_the_check(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
+def test_preflight_check_fails_if_broker_policy_sets_alternate_exchange(
+    rabbitmq: Cluster, vhost: str, redis_url: str
+) -> None:
     request = rabbitmq.management.request
     request("PUT", f"queues/{vhost}/rest", {"durable": True})
     request("POST", f"bindings/{vhost}/e/amq.fanout/q/rest", {})
@@ -82,7 +84,7 @@ def test_policy_that_hides_unroutable_messages_fails_the_check(rabbitmq: Cluster
 
 @pytest.mark.long
 @pytest.mark.parametrize(("limit", "value"), [("max-channels", 3), ("max-connections", 1)])
-def test_user_limit_below_the_needs_of_a_sidecar_fails_the_check(
+def test_preflight_check_fails_if_user_channel_or_connection_limit_is_too_low(
     rabbitmq: Cluster, vhost: str, redis_url: str, limit: str, value: int
 ) -> None:
     request, user = rabbitmq.management.request, f"limited-{limit}"
@@ -100,7 +102,7 @@ def test_user_limit_below_the_needs_of_a_sidecar_fails_the_check(
 
 
 @pytest.mark.long
-def test_broker_without_statistics_fails_the_check_unless_prometheus_has_them(redis_url: str) -> None:
+def test_preflight_check_needs_queue_statistics_from_management_api_or_prometheus(redis_url: str) -> None:
     with dedicated_rabbitmq(1, "management_agent.disable_metrics_collector = true") as broker:
         environment = build_environment(broker, "/", redis_url)
         (error,) = run_failing_check(environment)

@@ -283,7 +283,7 @@ async def test_cancelled_single_active_consumer_is_replaced_after_settling_all_m
     ("mode", "disconnects"),
     [(SubscriptionMode.EXCLUSIVE, False), (SubscriptionMode.EXCLUSIVE, True), (SubscriptionMode.SHARED, True)],
 )
-async def test_ack_burst_before_consumer_failover_is_not_lost(
+async def test_acks_sent_just_before_consumer_failover_are_not_lost(
     backend: BrokerBackend, mode: SubscriptionMode, disconnects: bool
 ) -> None:
     service = f"burst-{mode.value}-{int(disconnects)}"
@@ -318,7 +318,7 @@ async def test_keyed_messages_go_to_their_partition_in_order(backend: BrokerBack
         delivery.ack()
         inbox(delivery)
 
-    for partition in range(topology.PARTITIONS):
+    for partition in range(topology.PARTITION_COUNT):
         sender.subscribe(topology.partition_queue(base, partition), 10, take)
     sent = [(key, b"%s %d" % (key.encode(), n)) for n in range(10) for key in keys]
     await publish_confirmed(sender, *(event("order.paid.v1", body, key) for key, body in sent))
@@ -377,7 +377,7 @@ async def test_delayed_event_reaches_each_subscription_once(backend: BrokerBacke
     assert bodies(await lost.wait_for_count(1)) == [b"nobody"]
 
 
-async def test_retry_returns_only_to_its_own_subscription(backend: BrokerBackend) -> None:
+async def test_retried_event_is_redelivered_only_to_subscription_that_retried_it(backend: BrokerBackend) -> None:
     topic = "stock.low.v1"
     wanted = [subscription_topology("buyer", name, topic) for name in ("first", "second")]
     client = await connect(backend, shared_topology(), *wanted)
@@ -528,7 +528,7 @@ async def test_repeated_browsing_preserves_messages_and_order(backend: BrokerBac
     assert bodies(await consume_with_ack(client, queue).wait_for_count(30)) == numbered_bodies(0, 30)
 
 
-async def test_release_restores_browsed_messages_in_order_except_acked_ones(backend: BrokerBackend) -> None:
+async def test_releasing_browsed_messages_requeues_unacked_ones_in_order(backend: BrokerBackend) -> None:
     topic = "held.v1"
     client, viewer = await connect(backend, dead_letter_topology(topic)), await backend.connect()
     queue = topology.dead_letter_queue(topic)
@@ -548,7 +548,7 @@ async def test_release_restores_browsed_messages_in_order_except_acked_ones(back
     await again.release()
 
 
-async def test_browsed_messages_are_not_delivered_to_others_until_released(backend: BrokerBackend) -> None:
+async def test_browsed_messages_are_not_delivered_to_consumers_until_released(backend: BrokerBackend) -> None:
     topic = "held-back.v1"
     client, viewer = await connect(backend, dead_letter_topology(topic)), await backend.connect()
     queue = topology.dead_letter_queue(topic)
@@ -594,7 +594,7 @@ def _summarize(held: BrowseResult) -> tuple[list[bytes], int]:
 # --- undeclaring ------------------------------------------------------------------------------------------------------
 
 
-async def test_undeclared_queue_is_deleted_and_not_restored_on_reconnect(backend: BrokerBackend) -> None:
+async def test_undeclare_deletes_queue_and_reconnect_does_not_restore_it(backend: BrokerBackend) -> None:
     topic, pattern = "leaver.v1", "user.left.v1"
     unwanted = subscription_topology("leaver", "left", pattern)
     queue = topology.subscription_queue("leaver", "left", pattern)
@@ -620,7 +620,7 @@ async def test_undeclared_queue_is_deleted_and_not_restored_on_reconnect(backend
     )  # the service's own are still there, bound
 
 
-async def test_forgotten_declaration_stays_on_the_broker_but_is_not_declared_again(backend: BrokerBackend) -> None:
+async def test_forget_topology_keeps_queue_on_broker_but_stops_redeclaring_it(backend: BrokerBackend) -> None:
     pattern = "user.forgotten.v1"
     declared = subscription_topology("forgetter", "kept", pattern)
     queue = topology.subscription_queue("forgetter", "kept", pattern)

@@ -12,7 +12,7 @@ from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.amqp.prometheus import PrometheusQueueStats
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.core.protocol.declarations import Binding, Queue, Topology
+from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Broker, Delivery, PublishOutcome, QueueStats
 from tests.contract.broker.backends import (
@@ -193,14 +193,16 @@ async def test_expired_messages_do_not_count_as_dequeued(backend: QueueStatsBack
 async def test_stats_report_single_active_consumer(backend: QueueStatsBackend) -> None:
     client = await backend.connect()
     arguments = (("x-queue-type", "quorum"), ("x-single-active-consumer", True))
-    await client.declare(Topology(queues=(Queue(NAME, arguments),), bindings=(Binding(CALLS_EXCHANGE, NAME, NAME),)))
+    await client.declare(
+        Topology(queues=(QueueSpec(NAME, arguments),), bindings=(Binding(CALLS_EXCHANGE, NAME, NAME),))
+    )
     await backend.wait_for_stats(QueueStats(NAME, 0, 0, 0, dequeued_total=0.0))
     assert (await backend.get_stats()).single_active_consumer in (True, None)
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.long
-async def test_stats_list_queues_of_thousand_topics(own_cluster: Cluster) -> None:
+async def test_queue_stats_list_all_queues_for_1000_topics(own_cluster: Cluster) -> None:
     """Each topic has three queues, and both sources are queried. `make bench-signals` measures the duration."""
     vhost = own_cluster.new_vhost()
     url = own_cluster.url(vhost)
@@ -230,7 +232,7 @@ async def test_stats_list_queues_of_thousand_topics(own_cluster: Cluster) -> Non
 
 @pytest.mark.rabbitmq
 @pytest.mark.long
-async def test_keda_7180_node_failure_never_reports_false_zero(fault_cluster: Cluster) -> None:
+async def test_queue_depth_is_never_falsely_zero_during_node_failure_keda_7180(fault_cluster: Cluster) -> None:
     """Six queues with leaders on all nodes hold ten messages each. Every source must report ten or unknown."""
     vhost = fault_cluster.new_vhost()
     url = fault_cluster.url(vhost)

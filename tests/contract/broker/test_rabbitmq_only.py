@@ -248,7 +248,9 @@ def bodies(browsed: BrowseResult) -> list[bytes]:
     return [delivery.body for delivery in browsed.deliveries]
 
 
-async def test_browse_is_limited_in_bytes(rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_browse_limits_total_size_of_returned_messages(
+    rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(browser, "MAX_BROWSE_BYTES", 10_000)
     client = await rabbit.connect()
     await client.declare(queue(ORDERS))
@@ -273,7 +275,7 @@ async def test_repeated_partial_browsing_preserves_messages_and_order(rabbit: Ra
         await browsed.release()
 
 
-async def test_concurrent_browsers_get_consecutive_messages_and_restore_order(
+async def test_concurrent_browse_calls_get_consecutive_messages_and_preserve_queue_order(
     rabbit: RabbitVhost,
 ) -> None:
     client = await rabbit.connect()
@@ -290,7 +292,7 @@ async def test_concurrent_browsers_get_consecutive_messages_and_restore_order(
     await again.release()
 
 
-async def test_browser_with_lost_channel_does_not_requeue_messages_of_later_browser(
+async def test_releasing_browse_result_from_lost_channel_does_not_affect_later_browse(
     rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every channel numbers its deliveries from 1."""
@@ -372,12 +374,12 @@ async def test_stats_timeout_reports_unknown_counts_instead_of_missing_queue(
     client = await rabbit.connect()
     await client.declare(queue(ORDERS))
     with monkeypatch.context() as slow:
-        slow.setattr(channel, "OPERATION_TIMEOUT", 0.0)
+        slow.setattr(channel, "OPERATION_TIMEOUT_SECONDS", 0.0)
         assert await client.stats([ORDERS]) == [QueueStats(ORDERS)]
     assert [stats.ready for stats in await client.stats([ORDERS])] == [0]
 
 
-async def test_stats_use_several_channels_and_stop_at_deadline(
+async def test_queue_stats_are_fetched_on_several_channels_until_deadline(
     rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, billing = await rabbit.connect(), "meshq.billing.v1.work"

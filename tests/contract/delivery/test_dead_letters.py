@@ -183,7 +183,7 @@ async def test_replayed_call_is_delivered_again_and_replaces_its_result(harness:
     assert await list_numbers(harness) == []
 
 
-async def test_replay_keeps_the_authenticated_caller_only_within_its_service(harness: Harness) -> None:
+async def test_replay_keeps_the_authenticated_caller_only_if_sent_to_the_same_service(harness: Harness) -> None:
     billing = await start_subscriber(harness, service="billing")
     orders = await start_orders(harness, make_dead_letter(1), make_dead_letter(2))
 
@@ -260,7 +260,7 @@ async def test_only_the_selected_dead_letters_are_dropped_or_replayed(harness: H
 
 
 @all_brokers
-async def test_replay_of_more_than_the_confirm_window_delivers_each_once(harness: Harness) -> None:
+async def test_replay_of_more_messages_than_the_unconfirmed_publish_limit_delivers_each_once(harness: Harness) -> None:
     await pause(await start_orders(harness, *map(make_dead_letter, range(1000))))
 
     assert outcomes(await post_action(harness, "replay")) == ["replayed"] * 1000
@@ -321,7 +321,7 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
 
 
 @all_brokers
-async def test_delayed_result_without_a_queue_is_lost_and_can_be_replayed(harness: Harness) -> None:
+async def test_delayed_result_without_a_queue_is_kept_as_unroutable_and_can_be_replayed(harness: Harness) -> None:
     await start_orders(harness)
     result, queue = Response("r1", 200, [], b"done", "orders/1.0.0/host-b"), topology.results_queue("checkout")
     await publish(

@@ -86,7 +86,7 @@ async def test_accepted_calls_are_in_the_queue(harness: Harness) -> None:
 
 
 @all_brokers_in_gate
-async def test_call_without_a_queue_is_rejected(harness: Harness) -> None:
+async def test_durable_call_is_rejected_if_the_target_queue_does_not_exist(harness: Harness) -> None:
     await harness.start("orders")
     checkout = await harness.start_client("checkout")
     keyed = {"Meshq-Key": "customer-7"}
@@ -135,7 +135,7 @@ async def test_no_accepted_call_is_lost_when_the_senders_connection_breaks(harne
     await harness.until(lambda: {request.id for request in orders.app.requests} == accepted)
 
 
-async def test_call_waits_for_a_short_broker_outage_but_not_for_a_long_one(harness: Harness) -> None:
+async def test_durable_call_survives_a_short_broker_outage_but_is_rejected_in_a_long_one(harness: Harness) -> None:
     await harness.start("orders")
     checkout = await harness.start_client("checkout")
 
@@ -183,7 +183,7 @@ async def test_failing_call_is_retried_through_the_delay_queues_and_then_dead_le
 
 
 @all_brokers
-async def test_pauses_do_not_count_against_any_delivery_limit(harness: Harness) -> None:
+async def test_pausing_an_instance_does_not_count_against_any_delivery_limit(harness: Harness) -> None:
     """Before version 4.3, RabbitMQ counts every requeue against its own limit."""
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout")
@@ -203,7 +203,7 @@ async def test_pauses_do_not_count_against_any_delivery_limit(harness: Harness) 
 
 
 @all_brokers_in_gate
-async def test_call_that_runs_when_the_connection_breaks_is_not_started_again(harness: Harness) -> None:
+async def test_in_flight_call_is_not_processed_twice_when_the_broker_connection_breaks(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
     checkout = await harness.start_client("checkout")
     call_ids = await send_numbers(checkout, 6)
@@ -267,7 +267,7 @@ async def test_dead_letters_and_results_wait_for_capacity_if_a_policy_limits_all
 
 
 @all_brokers_in_gate
-async def test_each_key_stays_in_order_when_the_active_consumer_changes(harness: Harness) -> None:
+async def test_calls_with_the_same_key_stay_in_order_when_the_active_consumer_changes(harness: Harness) -> None:
     """Every change of consumer requeues the prefetched messages. Each is still processed once, in order."""
     active, standby = pods = await start_ordered_pair(harness)
     await send_ordered(await harness.start_client("checkout"), 4)
@@ -285,7 +285,7 @@ async def test_each_key_stays_in_order_when_the_active_consumer_changes(harness:
 
 
 @all_brokers_in_gate
-async def test_each_key_stays_in_order_when_an_instance_is_lost(harness: Harness) -> None:
+async def test_calls_with_the_same_key_stay_in_order_when_an_instance_is_lost(harness: Harness) -> None:
     active, standby = await start_ordered_pair(harness)
     standby.app.respond_with(200)
     await send_ordered(await harness.start_client("checkout"), 4)
@@ -311,7 +311,7 @@ async def test_order_is_kept_through_retries_and_a_consumer_change(harness: Harn
 
 
 @all_brokers
-async def test_poison_message_blocks_its_key_only_until_it_is_dead_lettered(harness: Harness) -> None:
+async def test_poison_message_blocks_its_ordering_key_only_until_it_is_dead_lettered(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_ORDERED="1", MESHQ_RETRY="3:0s")
     poison = KEYS[0], b"1"
     orders.app.handler = lambda sent: sent.respond(500 if (sent.headers["Meshq-Key"], sent.body) == poison else 200)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import DELIVERY_LIMIT, Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import DELIVERY_LIMIT, Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import all_brokers, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (
@@ -125,7 +125,7 @@ async def test_broadcast_reaches_every_version_whatever_the_weights(harness: Har
     assert await wait_for_numbers(harness, 2, *pods) == [1, 1]
 
 
-async def test_subscription_that_one_version_declares_gets_all_events(harness: Harness) -> None:
+async def test_subscription_declared_by_only_one_version_gets_all_events(harness: Harness) -> None:
     v1 = await start_version(harness, 1, subscription("old"))
     v2 = await start_version(harness, 2, subscription("new"))
     await set_weights(harness, 100, 0)
@@ -137,7 +137,9 @@ async def test_subscription_that_one_version_declares_gets_all_events(harness: H
 
 
 @pytest.mark.parametrize("mode", ["shared", "ordered"])
-async def test_same_name_for_another_event_is_another_subscription(harness: Harness, mode: str) -> None:
+async def test_subscriptions_with_the_same_name_but_different_events_are_independent(
+    harness: Harness, mode: str
+) -> None:
     v1 = await start_version(harness, 1, subscription(mode=mode))
     v2 = await start_version(harness, 2, subscription(mode=mode, event=f"{EVENT}@2"))
 
@@ -148,7 +150,7 @@ async def test_same_name_for_another_event_is_another_subscription(harness: Harn
     assert (get_numbers(v1), get_numbers(v2)) == ([1], [2])
 
 
-async def test_forwarded_event_gets_the_path_and_filter_of_its_version_and_keeps_its_publisher(
+async def test_event_forwarded_to_another_version_uses_its_path_and_filter_and_keeps_the_publisher(
     harness: Harness,
 ) -> None:
     payments = await harness.start_client("payments")
@@ -180,7 +182,7 @@ async def test_event_with_an_idempotency_key_is_processed_once_by_all_versions_t
     assert count_requests(v1, v2) == [1, 0]
 
 
-async def test_overlapping_subscriptions_of_one_name_have_separate_idempotency_records(harness: Harness) -> None:
+async def test_overlapping_subscriptions_with_the_same_name_have_separate_idempotency_records(harness: Harness) -> None:
     v1 = await start_version(harness, 1)
     v2 = await start_version(harness, 2, {"name": "settled", "events": "payments.*", "path": "/"})
 
@@ -189,7 +191,7 @@ async def test_overlapping_subscriptions_of_one_name_have_separate_idempotency_r
     assert await wait_for_numbers(harness, 2, v1, v2) == [1, 1]
 
 
-async def test_sticky_header_keeps_a_value_with_one_version(harness: Harness) -> None:
+async def test_events_with_the_same_sticky_header_value_go_to_the_same_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 50, 50, sticky="header:X-User")
 
@@ -216,7 +218,7 @@ async def test_rollback_reclaims_events_forwarded_to_the_new_version(harness: Ha
 
 
 @pytest.mark.parametrize("mode", ["shared", "ordered", "exclusive"])
-async def test_events_of_a_weighted_version_without_instances_wait_30_seconds_for_it(
+async def test_events_routed_to_a_version_without_instances_wait_30_seconds_for_it_to_start(
     harness: Harness, mode: str
 ) -> None:
     v1 = await start_version(harness, 1, subscription(mode=mode))
@@ -237,7 +239,9 @@ async def test_events_of_a_weighted_version_without_instances_wait_30_seconds_fo
     await wait_for_requests(harness, 3, v2)
 
 
-async def test_partition_changes_version_only_after_its_running_event_is_settled(harness: Harness) -> None:
+async def test_ordered_partition_moves_to_another_version_only_after_its_in_flight_event_is_settled(
+    harness: Harness,
+) -> None:
     v1 = await harness.start("shop", MESHQ_SUBSCRIBE=json.dumps([subscription(mode="ordered")]))
     await harness.set_route("shop", current=1)
     v2 = await start_version(harness, 2, subscription(mode="ordered"))
@@ -253,7 +257,7 @@ async def test_partition_changes_version_only_after_its_running_event_is_settled
     assert (get_numbers(v1), get_numbers(v2)) == ([0], [1, 2])
 
 
-async def test_retry_of_a_forwarded_event_reaches_the_version_that_remains(harness: Harness) -> None:
+async def test_retry_of_an_event_forwarded_between_versions_reaches_the_remaining_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2, MESHQ_RETRY="2:20s")
     v2.app.respond_with(500)
     await set_weights(harness, 50, 50)
@@ -271,7 +275,7 @@ async def test_retry_of_a_forwarded_event_reaches_the_version_that_remains(harne
     assert not await has_queue(harness, topology.version_queue(QUEUE, 2))
 
 
-async def test_versions_with_different_replay_starts_share_one_position(harness: Harness) -> None:
+async def test_versions_with_different_replay_start_offsets_share_one_stream_position(harness: Harness) -> None:
     payments = await harness.start_client("payments", MESHQ_LOG_EVENTS=EVENT)
     v1 = await start_version(harness, 1, subscription(mode="replay", **{"from": 1}))
     await publish_numbers(payments, range(3))
@@ -285,7 +289,7 @@ async def test_versions_with_different_replay_starts_share_one_position(harness:
     assert get_numbers(v1, v2) == [1, 2, 3]
 
 
-async def test_deleting_a_subscription_in_one_version_hands_it_to_the_other(harness: Harness) -> None:
+async def test_subscription_deleted_in_one_version_is_taken_over_by_the_other_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
 
     assert (await v2.api(f"DELETE {URL}")).status == 204
@@ -296,7 +300,7 @@ async def test_deleting_a_subscription_in_one_version_hands_it_to_the_other(harn
     assert (await v1.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
 
 
-async def test_subscription_change_sees_a_recent_change_by_another_version(harness: Harness) -> None:
+async def test_subscription_update_takes_a_recent_update_by_another_version_into_account(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2, subscription("other", event="a.b"))
     for number in range(4):  # a busy registry delays snapshots
         assert (await v2.api(f"PUT {URL}-{number}", json={"event": "a.b", "path": "/"})).status == 201
@@ -324,7 +328,7 @@ async def test_release_that_drops_a_subscription_leaves_its_events_to_the_other_
     assert await wait_for_numbers(harness, 4, v1) == [0, 1, 2, 3]
 
 
-async def test_mode_that_differs_from_another_version_is_rejected(harness: Harness) -> None:
+async def test_subscription_is_rejected_if_another_version_declares_it_with_a_different_mode(harness: Harness) -> None:
     v1 = await start_version(harness, 1)
     v2 = harness.create("shop", "2.0.0", MESHQ_SUBSCRIBE=json.dumps([subscription(mode="ordered")]))
     v2.app.respond_with(200)
@@ -363,12 +367,12 @@ async def test_event_that_reaches_the_delivery_limit_is_dead_lettered(harness: H
 
 @rabbitmq_only_extended
 @pytest.mark.parametrize("source", [{"queue": "invoices"}, {"exchange": "billing"}])
-async def test_messages_of_an_external_source_are_split_and_processed_once(
+async def test_external_amqp_messages_are_split_between_versions_and_processed_once(
     harness: Harness, source: dict[str, str]
 ) -> None:
     client = await harness.broker_client()
     bindings = (Binding("billing", "invoices", "#"),)
-    await client.declare(Topology((ExchangeSpec("billing"),), (Queue("invoices", ()),), bindings))
+    await client.declare(Topology((ExchangeSpec("billing"),), (QueueSpec("invoices", ()),), bindings))
     v1, v2 = [await start_version(harness, major, {"from": source, "path": "/"}) for major in (1, 2)]
     await set_weights(harness, 80, 20)
     await asyncio.sleep(2)

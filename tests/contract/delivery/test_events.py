@@ -233,7 +233,7 @@ async def test_idempotency_key_is_deduplicated_per_receiver(harness: Harness, mo
     assert await first.metric("meshq_deduplicated_total") == 2
 
 
-async def test_structured_event_is_delivered_in_binary_mode(harness: Harness) -> None:
+async def test_structured_cloudevent_is_delivered_in_binary_content_mode(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription())
     event = {"specversion": "1.0", "id": "1", "source": "/s", "type": "t", "data_base64": "AAEC", "partitionkey": "k"}
 
@@ -282,7 +282,7 @@ async def test_batch_response_reports_the_outcome_of_each_event(harness: Harness
     assert (empty.status, empty.json()["events"]) == (202, [])
 
 
-async def test_batch_without_an_accepted_event_is_an_error(harness: Harness) -> None:
+async def test_batch_publish_returns_an_error_if_none_of_its_events_is_accepted(harness: Harness) -> None:
     payments = await harness.start_client("payments")
 
     response = await publish_batch(payments, [{"id": ""}, 5, {"\ud800": {}}])
@@ -316,7 +316,7 @@ async def test_ordered_batch_keeps_its_order_if_the_broker_rejects_one_publish(h
     assert get_numbers(shop) == [0, 1, 2, 3, 4]
 
 
-async def test_publish_is_unavailable_if_the_broker_does_not_confirm(harness: Harness) -> None:
+async def test_publish_fails_as_unavailable_if_the_broker_does_not_confirm(harness: Harness) -> None:
     payments = await harness.start_client("payments")
     harness.faults.outage("broker", payments)
 

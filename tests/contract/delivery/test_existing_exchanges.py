@@ -27,7 +27,9 @@ async def reply_with_doubled_body(external: ExternalClient, **properties: Any) -
     return request
 
 
-async def test_missing_exchange_is_named_and_other_events_are_published(harness: Harness) -> None:
+async def test_publish_to_a_missing_exchange_fails_with_its_name_and_does_not_affect_other_events(
+    harness: Harness,
+) -> None:
     sink = {"event": "orders.placed", "to": {"exchange": "shop"}}
     checkout = await harness.start_client("checkout", MESHQ_PUBLISH=json.dumps([sink]))
 
@@ -37,7 +39,9 @@ async def test_missing_exchange_is_named_and_other_events_are_published(harness:
     assert (await checkout.publish("payments.settled")).status == 202
 
 
-async def test_missing_exchange_does_not_close_the_channel_of_other_messages(harness: Harness) -> None:
+async def test_publish_to_a_missing_exchange_does_not_close_the_channel_that_other_messages_use(
+    harness: Harness,
+) -> None:
     client = await harness.broker_client()
     await client.declare(shared_topology())
     await harness.until(lambda: client.state.can_publish)

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.interfaces import Publication, QueueStats
 from meshq.scaling.sample_builder import Observation, SampleBuilder
@@ -252,7 +252,9 @@ async def test_exchange_subscription_binds_only_its_routing_key(harness: Harness
 
 
 @rabbitmq_only
-async def test_stream_is_read_from_its_start_and_shared(harness: Harness, external: ExternalClient) -> None:
+async def test_external_stream_is_read_from_its_start_and_shared_among_instances(
+    harness: Harness, external: ExternalClient
+) -> None:
     external.declare_queue("audit", {"x-queue-type": "stream"})
     for number in range(10):
         external.publish(b"%d" % number, "audit", type="seen")
@@ -280,7 +282,7 @@ async def test_ordered_queue_keeps_its_order_through_retries(harness: Harness, e
 
 
 @rabbitmq_only
-async def test_pauses_lose_no_message_of_a_queue_with_a_low_delivery_limit(
+async def test_pausing_an_instance_loses_no_message_from_a_queue_with_a_low_delivery_limit(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue(arguments=QUORUM | {"x-delivery-limit": 2})
@@ -306,7 +308,7 @@ async def test_pauses_lose_no_message_of_a_queue_with_a_low_delivery_limit(
 
 
 @rabbitmq_only
-async def test_each_message_is_processed_once_beside_an_external_consumer(
+async def test_each_message_is_processed_once_when_an_external_consumer_shares_the_queue(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue()
@@ -375,7 +377,9 @@ async def test_reply_cannot_pose_as_a_mesh_message_or_reach_a_mesh_queue(
 
 
 @rabbitmq_only
-async def test_missing_or_already_subscribed_source_is_a_conflict(harness: Harness, external: ExternalClient) -> None:
+async def test_subscribing_to_a_missing_or_already_subscribed_external_source_is_a_conflict(
+    harness: Harness, external: ExternalClient
+) -> None:
     external.declare_queue("orders")
     billing = await start_billing(harness, external_subscription({"queue": "orders"}, name="orders"))
 
@@ -399,7 +403,7 @@ async def test_missing_or_already_subscribed_source_is_a_conflict(harness: Harne
 
 
 async def declare_embedded_queue(harness: Harness) -> None:
-    queue = Queue("invoices", (("x-queue-type", "quorum"),))
+    queue = QueueSpec("invoices", (("x-queue-type", "quorum"),))
     await (await harness.broker_client()).declare(Topology(queues=(queue,)))
 
 

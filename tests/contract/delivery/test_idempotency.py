@@ -47,7 +47,9 @@ async def test_concurrent_duplicates_are_processed_once_and_get_the_same_respons
 
 
 @rabbitmq_only_extended
-async def test_call_with_a_key_is_not_started_while_redis_is_down(harness: Harness, fault_redis: RedisServer) -> None:
+async def test_call_with_an_idempotency_key_is_not_processed_while_redis_is_down(
+    harness: Harness, fault_redis: RedisServer
+) -> None:
     async with redis_store(harness, fault_redis.url):
         orders = await harness.start("orders")
         orders.app.respond_with(200)

@@ -43,7 +43,7 @@ async def get_registered_names(harness: Harness) -> list[str]:
 
 
 @all_brokers
-async def test_empty_orphan_is_removed_after_30_seconds(harness: Harness) -> None:
+async def test_empty_orphaned_subscription_is_removed_after_30_seconds(harness: Harness) -> None:
     shop = await rename_subscription(harness)
 
     if harness.virtual:
@@ -57,7 +57,7 @@ async def test_empty_orphan_is_removed_after_30_seconds(harness: Harness) -> Non
     assert [request.target for request in await wait_for_requests(harness, 1, shop)] == ["/paid"]
 
 
-async def test_instance_that_is_not_ready_removes_no_orphan(harness: Harness) -> None:
+async def test_instance_that_is_not_ready_removes_no_orphaned_subscription(harness: Harness) -> None:
     shop = await rename_subscription(harness)
 
     await pause(shop)
@@ -79,7 +79,7 @@ async def test_subscription_of_another_major_version_is_left_alone(harness: Harn
     assert await get_registered_names(harness) == ["settled"]
 
 
-async def test_orphan_with_a_consumer_is_kept(harness: Harness) -> None:
+async def test_orphaned_subscription_with_a_consumer_is_kept(harness: Harness) -> None:
     await rename_subscription(harness)
     (await harness.broker_client()).subscribe(QUEUE, 1, lambda delivery: None)
 
@@ -90,7 +90,7 @@ async def test_orphan_with_a_consumer_is_kept(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("operation", ["stats", "delete_queue"])
-async def test_orphan_is_kept_until_the_broker_responds(
+async def test_orphaned_subscription_is_kept_until_the_broker_responds(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
     async def stats(queues: Sequence[str]) -> list[QueueStats]:
@@ -110,7 +110,7 @@ async def test_orphan_is_kept_until_the_broker_responds(
     assert not await has_queue(harness, QUEUE)
 
 
-async def test_orphan_with_events_is_kept_and_logged_once(harness: Harness) -> None:
+async def test_orphaned_subscription_with_queued_events_is_kept_and_logged_once(harness: Harness) -> None:
     shop = await rename_subscription(harness)
     await publish_numbers(shop, [1])
 
@@ -122,7 +122,7 @@ async def test_orphan_with_events_is_kept_and_logged_once(harness: Harness) -> N
     assert await harness.depth(QUEUE) == (1, 0)
 
 
-async def test_application_can_delete_an_empty_orphan(harness: Harness) -> None:
+async def test_application_can_delete_an_empty_orphaned_subscription(harness: Harness) -> None:
     shop = await rename_subscription(harness)
     await pause(shop)  # so that the sidecar does not remove it first
     assert (await shop.api(f"DELETE {URL}")).status == 404, "another instance may still have it"
@@ -135,7 +135,7 @@ async def test_application_can_delete_an_empty_orphan(harness: Harness) -> None:
     assert (await shop.api(f"DELETE {URL}")).status == 404
 
 
-async def test_orphan_created_through_the_api_is_kept_for_ten_minutes(harness: Harness) -> None:
+async def test_orphaned_subscription_created_through_the_api_is_kept_for_ten_minutes(harness: Harness) -> None:
     old = await start_subscriber(harness)
     await old.api(f"PUT {URL}", json=subscription())
     await harness.settle()
@@ -181,7 +181,7 @@ async def test_deleted_subscription_stays_registered_only_if_it_has_events(
     assert await get_registered_names(harness) == expected
 
 
-async def test_subscription_that_changed_its_event_loses_the_old_binding(harness: Harness) -> None:
+async def test_old_binding_is_removed_when_a_subscription_switches_to_another_event(harness: Harness) -> None:
     old = await start_subscriber(harness, subscription())
     new = await start_subscriber(harness, subscription(event="payments.refunded"))
     await old.kill()

@@ -45,7 +45,7 @@ async def wait_until_reading_log(harness: Harness, pod: Pod) -> None:
 
 
 @all_brokers_in_gate
-async def test_replay_delivers_logged_and_new_events(harness: Harness) -> None:
+async def test_stream_replay_delivers_both_stored_and_new_events(harness: Harness) -> None:
     payments = await start_publisher(harness)
     await publish_numbers(payments, range(5), {"X-Shop": "berlin", "Meshq-Key": "a"})
 
@@ -65,7 +65,7 @@ async def test_replay_delivers_logged_and_new_events(harness: Harness) -> None:
     assert {name: first.headers.get(name) for name in expected} == expected
 
 
-async def test_replay_copies_more_events_than_its_window(harness: Harness) -> None:
+async def test_stream_replay_continues_past_its_in_flight_window_to_the_last_event(harness: Harness) -> None:
     payments = await start_publisher(harness)
     batch = {"Content-Type": "application/cloudevents-batch+json"}
     await payments.publish(EVENT, json=[{"data": 0}] * 250 + [{"data": 1, "type": "last"}], headers=batch)
@@ -76,7 +76,7 @@ async def test_replay_copies_more_events_than_its_window(harness: Harness) -> No
 
 
 @all_brokers
-async def test_replay_starts_at_an_offset(harness: Harness) -> None:
+async def test_stream_replay_starts_at_the_given_offset(harness: Harness) -> None:
     await start_publisher(harness, 10)
 
     shop = await start_subscriber(harness, replay_subscription(7))
@@ -85,7 +85,7 @@ async def test_replay_starts_at_an_offset(harness: Harness) -> None:
 
 
 @all_brokers
-async def test_replay_starts_at_a_time(harness: Harness) -> None:
+async def test_stream_replay_starts_at_the_given_time(harness: Harness) -> None:
     payments = await start_publisher(harness, 3)
     second = harness.now_ms // 1000 + 2
     await harness.until(lambda: harness.now_ms >= second * 1000)
@@ -99,7 +99,9 @@ async def test_replay_starts_at_a_time(harness: Harness) -> None:
 
 
 @all_brokers
-async def test_replay_from_next_skips_old_events_but_misses_none_during_a_restart(harness: Harness) -> None:
+async def test_stream_replay_from_offset_next_skips_old_events_but_misses_none_during_a_restart(
+    harness: Harness,
+) -> None:
     payments = await start_publisher(harness, 3)
     await asyncio.sleep(2)  # the position is stored in whole seconds
     first = await start_subscriber(harness, replay_subscription("next"))
@@ -114,7 +116,7 @@ async def test_replay_from_next_skips_old_events_but_misses_none_during_a_restar
 
 
 @all_brokers
-async def test_replay_waits_for_its_log_without_affecting_readiness(harness: Harness) -> None:
+async def test_stream_replay_waits_for_a_missing_event_log_without_affecting_readiness(harness: Harness) -> None:
     shop = await start_subscriber(harness, replay_subscription())
 
     async def names_the_setting() -> bool:
@@ -126,7 +128,7 @@ async def test_replay_waits_for_its_log_without_affecting_readiness(harness: Har
     assert await wait_for_numbers(harness, 2, shop) == [0, 1]
 
 
-async def test_one_instance_reads_the_log_and_all_instances_share_the_events(harness: Harness) -> None:
+async def test_one_instance_reads_the_event_log_and_all_instances_share_the_events(harness: Harness) -> None:
     payments = await start_publisher(harness)
     pods = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
 
@@ -139,7 +141,7 @@ async def test_one_instance_reads_the_log_and_all_instances_share_the_events(har
     assert [await replay_state(pod) for pod in pods] == ["copying", "another instance is copying"]
 
 
-async def test_progress_is_reported_to_the_registry_for_autoscaling(harness: Harness) -> None:
+async def test_stream_replay_progress_is_reported_to_the_registry_for_autoscaling(harness: Harness) -> None:
     async def reported() -> list[int]:
         return [
             count for item in await harness.registry.get_reports() for count in item.report.replay_progress.values()
@@ -159,7 +161,7 @@ async def test_progress_is_reported_to_the_registry_for_autoscaling(harness: Har
 
 
 @pytest.mark.parametrize(("is_killed", "earliest", "latest"), [(False, 0, 5.1), (True, 10, 20.1)])
-async def test_another_instance_continues_at_the_stored_offset(
+async def test_another_instance_continues_the_stream_replay_at_the_stored_offset(
     harness: Harness, is_killed: bool, earliest: float, latest: float
 ) -> None:
     payments = await start_publisher(harness, 5)
@@ -175,7 +177,7 @@ async def test_another_instance_continues_at_the_stored_offset(
 
 
 @all_brokers
-async def test_lost_connections_lose_no_event(harness: Harness) -> None:
+async def test_stream_replay_loses_no_event_when_connections_break(harness: Harness) -> None:
     payments = await start_publisher(harness)
     shop = await start_subscriber(harness, replay_subscription())
 
@@ -186,7 +188,7 @@ async def test_lost_connections_lose_no_event(harness: Harness) -> None:
     await harness.until(lambda: set(get_numbers(shop)) == set(range(30)))
 
 
-async def test_reconnected_instance_does_not_copy_the_log_again(harness: Harness) -> None:
+async def test_reconnected_instance_does_not_replay_the_event_log_again(harness: Harness) -> None:
     payments = await start_publisher(harness, 3)
     shop = await start_subscriber(harness, replay_subscription())
 
@@ -200,7 +202,7 @@ async def test_reconnected_instance_does_not_copy_the_log_again(harness: Harness
     assert sorted(get_numbers(shop)) == [0, 1, 2, 3]
 
 
-async def test_leader_stops_when_its_lease_ends_during_a_store_outage(harness: Harness) -> None:
+async def test_stream_replay_leader_stops_when_its_lease_expires_during_a_store_outage(harness: Harness) -> None:
     payments = await start_publisher(harness)
     leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
 
@@ -214,7 +216,7 @@ async def test_leader_stops_when_its_lease_ends_during_a_store_outage(harness: H
     assert [await replay_state(pod) for pod in (leader, standby)] == ["another instance is copying", "copying"]
 
 
-async def test_recreated_replay_starts_again_with_new_idempotency_records(harness: Harness) -> None:
+async def test_recreated_replay_subscription_starts_again_with_new_idempotency_records(harness: Harness) -> None:
     payments = await start_publisher(harness)
     await publish_numbers(payments, [0, 0], {"Idempotency-Key": "k"})
     await publish_numbers(payments, [1])
@@ -228,7 +230,7 @@ async def test_recreated_replay_starts_again_with_new_idempotency_records(harnes
 
 
 @all_brokers
-async def test_changed_replay_starts_at_its_new_offset(harness: Harness) -> None:
+async def test_updated_replay_subscription_starts_at_its_new_offset(harness: Harness) -> None:
     await start_publisher(harness, 5)
     shop = await start_subscriber(harness, replay_subscription(3))
     assert await wait_for_numbers(harness, 2, shop) == [3, 4]

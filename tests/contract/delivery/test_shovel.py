@@ -29,7 +29,7 @@ async def start_versions(harness: Harness) -> tuple[Pod, Pod, Pod]:
 
 
 @all_brokers
-async def test_unversioned_messages_move_when_the_old_version_shuts_down(harness: Harness) -> None:
+async def test_unversioned_messages_move_to_the_current_version_when_the_old_one_shuts_down(harness: Harness) -> None:
     checkout, old, new = await start_versions(harness)
     await checkout.send("orders@1", "POST /versioned")
     call_id = await checkout.send("orders", "POST /durable")
@@ -50,7 +50,7 @@ async def test_unversioned_messages_move_when_the_old_version_shuts_down(harness
         assert (await checkout.result(call_id)).status == 201
 
 
-async def test_messages_stay_while_the_old_version_is_paused(harness: Harness) -> None:
+async def test_messages_stay_in_the_old_versions_queue_while_it_is_paused(harness: Harness) -> None:
     checkout, _, new = await start_versions(harness)
     await checkout.send("orders")
 
@@ -59,7 +59,7 @@ async def test_messages_stay_while_the_old_version_is_paused(harness: Harness) -
     assert (new.app.requests, await harness.depth(OLD_QUEUE)) == ([], (1, 0))
 
 
-async def test_messages_move_when_the_old_version_has_lost_its_instances(harness: Harness) -> None:
+async def test_messages_move_to_the_current_version_when_the_old_one_has_lost_its_instances(harness: Harness) -> None:
     checkout, old, new = await start_versions(harness)
     await resume(old)
     await harness.sync()
@@ -72,7 +72,7 @@ async def test_messages_move_when_the_old_version_has_lost_its_instances(harness
     assert 10 <= request.received_at - killed <= 19, "the instance becomes suspect when its lease expires"
 
 
-async def test_messages_stay_if_the_route_policy_has_weights(harness: Harness) -> None:
+async def test_messages_stay_in_the_old_versions_queue_if_the_route_policy_has_weights(harness: Harness) -> None:
     checkout, old, new = await start_versions(harness)
     await checkout.send("orders")
     await harness.set_route("orders", weights={"1": 1, "2": 1})
@@ -83,7 +83,7 @@ async def test_messages_stay_if_the_route_policy_has_weights(harness: Harness) -
     assert (new.app.requests, await harness.depth(OLD_QUEUE)) == ([], (1, 0))
 
 
-async def test_only_one_instance_of_the_current_version_moves_messages(harness: Harness) -> None:
+async def test_only_one_instance_of_the_current_version_moves_the_old_versions_messages(harness: Harness) -> None:
     checkout, old, first = await start_versions(harness)
     second = await harness.start("orders", "2.0.0", MESHQ_WORKLOAD="new")
     await checkout.send("orders")
@@ -96,7 +96,9 @@ async def test_only_one_instance_of_the_current_version_moves_messages(harness: 
     assert await harness.depth(OLD_QUEUE) == (1, 0), "the message stays until its copy is confirmed"
 
 
-async def test_message_that_arrives_later_moves_within_a_minute(harness: Harness) -> None:
+async def test_late_message_for_a_stopped_version_moves_to_the_current_version_within_a_minute(
+    harness: Harness,
+) -> None:
     _, old, new = await start_versions(harness)
     await old.terminate()
     await asyncio.sleep(5)
@@ -116,7 +118,9 @@ async def test_message_that_arrives_later_moves_within_a_minute(harness: Harness
 
 
 @pytest.mark.parametrize(("method", "is_moved"), [("POST", False), ("GET", True)])
-async def test_redelivered_call_moves_only_if_it_is_idempotent(harness: Harness, method: str, is_moved: bool) -> None:
+async def test_redelivered_call_moves_to_the_current_version_only_if_it_is_idempotent(
+    harness: Harness, method: str, is_moved: bool
+) -> None:
     checkout, old, new = await start_versions(harness)
     old.app.handler = None
     await resume(old)
@@ -130,7 +134,9 @@ async def test_redelivered_call_moves_only_if_it_is_idempotent(harness: Harness,
     assert len(new.app.requests) == is_moved
 
 
-async def test_confirm_may_arrive_after_the_sidecar_has_stopped(harness: Harness) -> None:
+async def test_message_stays_in_the_old_queue_if_the_sidecar_stops_before_its_move_is_confirmed(
+    harness: Harness,
+) -> None:
     checkout, old, new = await start_versions(harness)
     await checkout.send("orders")
 

@@ -77,7 +77,7 @@ async def test_spooled_calls_survive_a_restart_and_arrive_in_order(harness: Harn
 
 
 @all_brokers
-async def test_broken_connections_lose_nothing_and_keep_the_order(harness: Harness, tmp_path: Path) -> None:
+async def test_spooled_calls_all_arrive_in_order_despite_broken_connections(harness: Harness, tmp_path: Path) -> None:
     shop = await start_spooling(harness, tmp_path)
 
     for start in range(0, 30, 10):
@@ -100,7 +100,7 @@ async def test_drain_waits_until_the_spool_is_empty(harness: Harness, tmp_path: 
 
 
 @all_brokers
-async def test_call_without_a_queue_becomes_the_callers_dead_letter(
+async def test_spooled_call_without_a_target_queue_goes_to_the_callers_dead_letter_queue(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool_forwarder, "MAX_REJECTION_SCORE", 3)
@@ -144,7 +144,9 @@ async def test_spooled_events_are_delivered_or_counted_as_unrouted(harness: Harn
     assert await shop.metric("meshq_events_unrouted_total") == 1
 
 
-async def test_delay_starts_when_the_message_is_forwarded(harness: Harness, tmp_path: Path) -> None:
+async def test_delay_of_a_spooled_message_starts_when_it_is_forwarded_to_the_broker(
+    harness: Harness, tmp_path: Path
+) -> None:
     shop = await start_spooling(harness, tmp_path)
     with harness.faults.outage("broker", shop):
         await send(shop, range(1), headers={"Meshq-Delay": "10s"})

@@ -41,7 +41,7 @@ async def test_created_subscription_is_listed_and_receives_events(harness: Harne
     assert [request.target for request in await wait_for_requests(harness, 1, shop)] == ["/on/settled"]
 
 
-async def test_repeated_put_changes_nothing(harness: Harness) -> None:
+async def test_repeated_put_of_the_same_subscription_changes_nothing(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription("zebra", event="a.b"), subscription())
 
     assert (await shop.api(f"PUT {URL}", json=subscription(event=f"{EVENT}@1"))).status == 200
@@ -105,7 +105,7 @@ async def test_deleting_a_subscription_keeps_its_queued_events(harness: Harness)
     assert await wait_for_numbers(harness, 3, shop) == [0, 1, 2]
 
 
-async def test_changing_the_mode_is_a_conflict(harness: Harness) -> None:
+async def test_changing_a_subscriptions_mode_is_rejected_as_a_conflict(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription())
 
     assert (await shop.api(f"PUT {URL}", json=subscription(mode="ordered"))).status == 409
@@ -116,7 +116,7 @@ async def test_changing_the_mode_is_a_conflict(harness: Harness) -> None:
 
 
 @all_brokers
-async def test_existing_queue_of_another_mode_is_a_conflict(harness: Harness) -> None:
+async def test_subscription_is_rejected_if_its_queue_already_exists_with_another_mode(harness: Harness) -> None:
     await (await start_subscriber(harness, subscription())).kill()
     shop = await start_subscriber(harness)
 
@@ -174,7 +174,7 @@ async def test_sidecar_that_cannot_deliver_events_rejects_subscriptions(harness:
         assert (response.error, setting in response.json()["detail"]) == ("bad-request", True)
 
 
-async def test_unsupported_requests_are_rejected(harness: Harness) -> None:
+async def test_unsupported_requests_to_the_subscriptions_api_are_rejected(harness: Harness) -> None:
     shop = await start_subscriber(harness)
 
     assert (await shop.api(f"POST {URL}")).status == 405

@@ -169,7 +169,7 @@ async def test_paused_state_overrides_all_states_except_draining_and_down(regist
     assert get_only_instance(await registry.snapshot()).state is InstanceState.PAUSED
 
 
-async def test_major_keeps_its_version_when_all_instances_are_paused(registries: RegistryBackend) -> None:
+async def test_major_version_keeps_last_ready_semver_when_all_instances_are_paused(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(make_instance("low", "2.1.0", ttl_ms=LONG_TTL_MS))
     await registry.register(make_instance("high", "2.2.0", ttl_ms=LONG_TTL_MS))
@@ -245,7 +245,7 @@ async def test_registration_restores_operator_pause_after_data_loss(
     assert (actual.state, actual.commands) == (InstanceState.PAUSED, observed.commands)
 
 
-async def test_registration_does_not_restore_lifted_operator_pause(registries: RegistryBackend) -> None:
+async def test_reregistration_does_not_restore_pause_that_operator_has_ended(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "wait", None, None)

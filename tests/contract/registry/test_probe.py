@@ -35,7 +35,7 @@ def list_keys_and_functions(url: str) -> list[object]:
         return [*admin.keys(), *admin.function_list()]
 
 
-async def test_empty_server_passes_and_stays_empty(fault_redis: RedisServer) -> None:
+async def test_redis_check_passes_on_empty_server_and_leaves_no_data(fault_redis: RedisServer) -> None:
     assert await get_problems(fault_redis.url) == []
     (untested,) = await get_problems(operator_url(fault_redis.url))  # this user cannot delete a library
     assert untested.status is CheckStatus.WARNING
@@ -44,14 +44,14 @@ async def test_empty_server_passes_and_stays_empty(fault_redis: RedisServer) -> 
     assert list_keys_and_functions(fault_redis.url) == []
 
 
-async def test_control_plane_user_passes_once_the_functions_are_loaded(redis_url: str) -> None:
+async def test_redis_check_passes_for_control_plane_user_once_functions_are_loaded(redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as admin:
         admin.function_load(build_library(), replace=True)
     assert await get_problems(operator_url(redis_url)) == []
 
 
 @pytest.mark.long
-async def test_each_denied_command_is_named_in_finding(fault_redis: RedisServer) -> None:
+async def test_redis_check_names_each_command_that_acl_denies(fault_redis: RedisServer) -> None:
     # The check reads INFO for the configuration. Connecting runs SELECT and ROLE where they are needed.
     for command in sorted(set(REDIS_COMMANDS) - {"info", "select", "role"}):
         (error,) = await get_problems(create_user(fault_redis.url, f"-{command}"))
@@ -61,7 +61,7 @@ async def test_each_denied_command_is_named_in_finding(fault_redis: RedisServer)
 
 
 @pytest.mark.parametrize("denied", ["meshq:", "mq:{test:", "mq:{test}"])
-async def test_denied_key_prefix_is_an_error(redis_url: str, denied: str) -> None:
+async def test_redis_check_fails_when_acl_denies_a_key_prefix(redis_url: str, denied: str) -> None:
     allowed = (f"~{prefix}*" for prefix in ("meshq:", "mq:{test:", "mq:{test}") if prefix != denied)
     (error,) = await get_problems(create_user(redis_url, "resetkeys", *allowed))
     assert error.status is CheckStatus.FAILED
@@ -76,7 +76,7 @@ async def test_denied_key_prefix_is_an_error(redis_url: str, denied: str) -> Non
         pytest.param({"min-replicas-to-write": "1"}, "NOREPLICAS", marks=pytest.mark.long),
     ],
 )
-async def test_unusable_server_is_an_error_with_a_remedy(options: dict[str, str], remedy: str) -> None:
+async def test_redis_check_fails_and_suggests_fix_for_unusable_server(options: dict[str, str], remedy: str) -> None:
     with dedicated_redis(options) as server:
         (error,) = await get_problems(server.url)
     assert error.status is CheckStatus.FAILED
@@ -84,13 +84,15 @@ async def test_unusable_server_is_an_error_with_a_remedy(options: dict[str, str]
 
 
 @pytest.mark.long
-async def test_server_that_rejects_large_values_causes_a_warning() -> None:
+async def test_redis_check_warns_when_server_rejects_large_values() -> None:
     with dedicated_redis({"proto-max-bulk-len": "1mb"}) as server:
         (warning,) = await get_problems(server.url)
     assert (warning.status, warning.message) == (CheckStatus.WARNING, "cannot transfer a value of 4 MiB")
 
 
 @pytest.mark.long
-async def test_cluster_and_sentinel_pass(redis_cluster: RedisCluster, redis_sentinel: SentinelDeployment) -> None:
+async def test_redis_check_passes_on_cluster_and_sentinel(
+    redis_cluster: RedisCluster, redis_sentinel: SentinelDeployment
+) -> None:
     assert await get_problems(redis_cluster.url) == []
     assert await get_problems(redis_sentinel.url) == []

@@ -129,7 +129,7 @@ async def test_error_message_does_not_contain_password(fault_redis: RedisServer)
         await registry.close()
 
 
-async def test_flushed_functions_are_reloaded(backend: RedisServersRegistryBackend) -> None:
+async def test_lua_functions_are_reloaded_after_function_flush(backend: RedisServersRegistryBackend) -> None:
     registry = await backend.connect()
     generation = await registry.register(make_instance())
     async with backend.redis() as client:
@@ -253,7 +253,9 @@ async def test_unreadable_policy_allows_only_operators_and_is_logged_once(
             )
 
 
-async def test_long_evicted_instance_is_deleted_but_keeps_operator_pause(backend: RedisServersRegistryBackend) -> None:
+async def test_evicted_instance_is_eventually_deleted_but_its_operator_pause_is_kept(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     generation = await registry.register(make_instance())
     assert await registry.pause("orders", "a", "broken disk", None, None)
@@ -304,7 +306,7 @@ async def test_generation_and_revision_increase_when_clock_goes_back(backend: Re
     assert (await registry.snapshot()).revision == future + 1
 
 
-async def test_concurrent_sweepers_share_the_eviction_rate_limit(backend: RedisServersRegistryBackend) -> None:
+async def test_concurrent_lease_sweeps_share_the_eviction_rate_limit(backend: RedisServersRegistryBackend) -> None:
     owner = await backend.connect()
     readers = [await backend.connect() for _ in range(10)]
     for n in range(8):
@@ -330,7 +332,9 @@ async def test_concurrent_sweepers_share_the_eviction_rate_limit(backend: RedisS
 # --- change log -------------------------------------------------------------------------------------------------------
 
 
-async def test_wait_for_change_works_when_log_is_ahead_of_revision(backend: RedisServersRegistryBackend) -> None:
+async def test_wait_for_change_works_when_change_log_is_newer_than_stored_revision(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     await registry.register(make_instance())
     async with backend.redis() as client:
@@ -514,7 +518,7 @@ async def test_retirement_and_log_trimming_do_not_start_new_epoch(backend: Redis
         assert (after.services, after.epoch) == ({}, before.epoch)
 
 
-async def test_lost_state_change_forces_reregistration(backend: RedisServersRegistryBackend) -> None:
+async def test_instance_must_reregister_when_redis_loses_its_state_change(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(state=InstanceState.STARTING, ttl_ms=60_000))
     async with backend.redis() as client:
@@ -547,7 +551,9 @@ async def test_operator_pause_lost_in_failover_is_restored_by_reregistration(
     assert (observed.state, observed.commands) == (InstanceState.PAUSED, commands)
 
 
-async def test_lost_registration_forces_reregistration_without_fencing(backend: RedisServersRegistryBackend) -> None:
+async def test_instance_must_reregister_but_is_not_fenced_when_redis_loses_its_registration(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     await registry.register(make_instance(ttl_ms=60_000))
     async with backend.redis() as client:
@@ -572,7 +578,7 @@ async def test_heartbeat_restores_service_missing_from_service_list(backend: Red
     assert get_instance_ids(await reader.snapshot()) == ["a"]
 
 
-async def test_interrupted_change_is_logged_on_retry(backend: RedisServersRegistryBackend) -> None:
+async def test_interrupted_update_is_appended_to_change_log_on_retry(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(ttl_ms=60_000))
     before = await reader.snapshot()
@@ -589,7 +595,7 @@ async def test_interrupted_change_is_logged_on_retry(backend: RedisServersRegist
     assert get_only_instance(await reader.snapshot()).state is InstanceState.PAUSED
 
 
-async def test_heartbeat_logs_change_that_operator_failed_to_log(backend: RedisServersRegistryBackend) -> None:
+async def test_heartbeat_appends_operator_change_missing_from_change_log(backend: RedisServersRegistryBackend) -> None:
     owner, operator, reader = await backend.connect(), await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(ttl_ms=60_000))
     before = await reader.snapshot()
@@ -607,13 +613,15 @@ async def test_heartbeat_logs_change_that_operator_failed_to_log(backend: RedisS
     assert await reader.wait_for_change(notified, 0) == notified, "once"
 
 
-async def test_next_sweep_logs_changes_of_interrupted_sweep(backend: RedisServersRegistryBackend) -> None:
+async def test_next_lease_sweep_appends_interrupted_sweeps_changes_to_change_log(
+    backend: RedisServersRegistryBackend,
+) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     await owner.register(make_instance(ttl_ms=5 * TTL_MS))
     before = await reader.snapshot()
     await backend.advance(5.1)
     async with backend.redis() as client:
-        keys = RegistryKeys("test").with_policy("orders")
+        keys = RegistryKeys("test").service_and_policy_keys("orders")
         reply = await client.fcall(function_name("service/sweep"), len(keys), *keys, 2 * TTL_MS, DOWN_RETENTION_MS, 0)
         assert reply[0] == [b"a"]
     assert await reader.wait_for_change(before.revision, 1) > before.revision
@@ -622,7 +630,7 @@ async def test_next_sweep_logs_changes_of_interrupted_sweep(backend: RedisServer
     assert await reader.wait_for_change(notified.revision, 0) == notified.revision, "once"
 
 
-async def test_corrupt_service_does_not_block_sweep_of_other_services(
+async def test_corrupt_service_data_does_not_block_lease_sweep_for_other_services(
     backend: RedisServersRegistryBackend, caplog: pytest.LogCaptureFixture
 ) -> None:
     owner, reader = await backend.connect(), await backend.connect()
@@ -679,7 +687,7 @@ async def now_ms(backend: RedisServersRegistryBackend) -> int:
     return int(seconds * 1000 + micros // 1000)
 
 
-async def test_eviction_waits_for_guard_period_after_outage(backend: RedisServersRegistryBackend) -> None:
+async def test_eviction_waits_for_grace_period_after_redis_outage(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     generations = {instance_id: await owner.register(make_instance(instance_id)) for instance_id in "abcd"}
     await backend.advance(3)  # no client reads or sweeps, as in a network outage

@@ -152,8 +152,13 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             await callers_store.put_result("shop", "r", "orders", b"result", 200)
             assert await callers_store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
-            assert await store.acquire_lease(replay.name, "a", LONG_TTL_SECONDS)
-            for name in (replay.name, replay.started_at_key, replay.start_key, "attempts:meshq.orders.v2.key.3:id"):
+            assert await store.acquire_lease(replay.store_key, "a", LONG_TTL_SECONDS)
+            for name in (
+                replay.store_key,
+                replay.started_at_key,
+                replay.start_position_key,
+                "attempts:meshq.orders.v2.key.3:id",
+            ):
                 await store.put_offset(name, 7)
                 assert await store.get_offset(name) == 7
             assert await store.add_usage("orders", {"ann": LONG_TTL_SECONDS}) == {"ann": LONG_TTL_SECONDS}
@@ -200,7 +205,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
                 ("SUBSCRIBE", "x"),
             ),
         ]
-        keys = RegistryKeys(MESH).service("orders")
+        keys = RegistryKeys(MESH).service_keys("orders")
         forbidden_commands += [
             ("FCALL", function_name(f"service/{name}"), len(keys), *keys, "a", "", "", "")
             for name in (
@@ -242,7 +247,7 @@ async def test_only_user_with_mesh_wide_access_evicts_instances(users: ServiceUs
         assert get_only_instance(await registry.snapshot()).state is InstanceState.DOWN
 
 
-async def test_missing_functions_error_when_user_cannot_load_them(users: ServiceUsers) -> None:
+async def test_missing_lua_functions_are_reported_when_user_cannot_load_them(users: ServiceUsers) -> None:
     async with users.sidecar("orders") as (registry, store):
         with pytest.raises(
             RegistryUnavailableError,
@@ -263,7 +268,7 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
         with redis.Redis.from_url(users.url_for("evil")) as evil:
-            inst, lease, _, _, ends, about, unsaid, reports, _ = RegistryKeys(MESH).service("evil")
+            inst, lease, _, _, ends, about, unsaid, reports, _ = RegistryKeys(MESH).service_keys("evil")
             evil.sadd("mq:{test}:services", b"\xff\xfe", "Not a service", "a/b", "", "evil")
             evil.hset("mq:{test}:state", mapping={"rev": "soon", "epoch": b"\xff", "sweep": "inf", "given": huge})
             evil.xadd("mq:{test}:log", {b"\xff": b"\xff"})
@@ -300,9 +305,17 @@ async def test_watcher_still_sees_other_services_after_unreadable_change(users: 
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
         observed = (await registry.snapshot()).revision
         with redis.Redis.from_url(users.url_for("evil")) as evil:
-            evil.set(RegistryKeys(MESH).service("evil")[1], "no set of leases")
+            evil.set(RegistryKeys(MESH).service_keys("evil")[1], "no set of leases")
             evil.fcall(
-                function_name("mesh/append_change"), 3, *RegistryKeys(MESH).mesh, "epoch", 1, "register", "evil", -1, ""
+                function_name("mesh/append_change"),
+                3,
+                *RegistryKeys(MESH).mesh_keys,
+                "epoch",
+                1,
+                "register",
+                "evil",
+                -1,
+                "",
             )
         assert await registry.wait_for_change(observed, WATCH_TIMEOUT_SECONDS) != observed
         assert "orders" in (await registry.snapshot()).services
@@ -315,19 +328,19 @@ async def test_flood_of_fake_service_names_hides_no_service_and_is_cleaned_up(us
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
         assert "orders" in (await registry.snapshot()).services
         with redis.Redis.from_url(users.url_for("evil")) as evil, redis.Redis.from_url(users.url) as admin:
-            evil.sadd(keys.services, *(f"made-up-{n}" for n in range(50_000)))
+            evil.sadd(keys.service_list_key, *(f"made-up-{n}" for n in range(50_000)))
             assert (await retry_on_timeout(registry.snapshot)).services.keys() == {"orders"}
-            admin.spop(keys.services, 49_900)
-            admin.sadd(keys.services, "orders")
-            while admin.scard(keys.services) > 1:
-                evil.hdel(keys.mesh[0], "sweep")  # trigger a sweep now
+            admin.spop(keys.service_list_key, 49_900)
+            admin.sadd(keys.service_list_key, "orders")
+            while admin.scard(keys.service_list_key) > 1:
+                evil.hdel(keys.mesh_keys[0], "sweep")  # trigger a sweep now
                 assert (await retry_on_timeout(control.snapshot)).services.keys() == {"orders"}
 
 
 @pytest.mark.long  # a hostile peer that writes 100 MB
 async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(users: ServiceUsers) -> None:
     keys, large = RegistryKeys(MESH), b"x" * 20 * MIB
-    inst, lease, _, _, _, about, unsaid, reports, _ = keys.service("evil")
+    inst, lease, _, _, _, about, unsaid, reports, _ = keys.service_keys("evil")
     many = dict.fromkeys(map(str, range(60_000)), 1)
     record = msgpack.packb({"version": "2.0.0", "order": "x", "majors": [2], "address": "", "ttl": 0})
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
@@ -344,13 +357,13 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
             await retry_on_timeout(partial(control.read_broadcasts, BroadcastChannel.ACTIVATIONS, "", 0.01))
 
         with redis.Redis.from_url(users.url_for("evil")) as evil:
-            evil.sadd(keys.services, "evil")
+            evil.sadd(keys.service_list_key, "evil")
             evil.hset(about, "x", large)
-            evil.hset(keys.mesh[0], mapping={"epoch": large, "rev": large})
+            evil.hset(keys.mesh_keys[0], mapping={"epoch": large, "rev": large})
             evil.hset(reports, mapping=many)  # type: ignore[arg-type]
-            evil.hset(keys.callers("orders")[0], mapping=many)  # type: ignore[arg-type]
+            evil.hset(keys.caller_keys("orders")[0], mapping=many)  # type: ignore[arg-type]
             evil.zadd(unsaid, many)
-            for key in (keys.log, keys.broadcasts[BroadcastChannel.ACTIVATIONS]):
+            for key in (keys.change_log_key, keys.broadcast_keys[BroadcastChannel.ACTIVATIONS]):
                 evil.xadd(key, {"topics": large})
             tracemalloc.start()
             try:

@@ -245,13 +245,13 @@ async def test_client_clock_skew_does_not_affect_leases(
 # --- major versions ---------------------------------------------------------------------------------------------------
 
 
-async def test_majors_are_listed_from_first_registration(registries: RegistryBackend) -> None:
+async def test_major_versions_appear_in_snapshot_as_soon_as_an_instance_registers(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(make_instance(version="2.3.1", majors=(1, 2), state=InstanceState.STARTING))
     assert get_majors(await registry.snapshot()) == {1: "2.3.1", 2: "2.3.1"}
 
 
-async def test_major_reports_lowest_ready_version_or_last_known_one(registries: RegistryBackend) -> None:
+async def test_major_version_maps_to_lowest_ready_semver_or_else_last_known_semver(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     old = await registry.register(make_instance("old", "2.3.1"))
     new = await registry.register(make_instance("new", "2.10.0"))

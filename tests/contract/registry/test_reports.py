@@ -26,7 +26,7 @@ REPORT = LoadReport(
     {"billing.v1": OutboundStats(10, 1, 2, 0.75)},
     {"stock.v1": 4},
     16,
-    unready=NotReadyStatus("GET /healthz answered 503", 7.5),
+    not_ready_status=NotReadyStatus("GET /healthz answered 503", 7.5),
 )
 KEY = "mq:{test:orders}:reports"
 
@@ -107,7 +107,9 @@ async def test_report_from_unknown_instance_is_ignored(registries: RegistryBacke
     assert list(await registry.get_reports()) == []
 
 
-async def test_report_is_kept_while_suspect_and_dropped_on_eviction(registries: RegistryBackend) -> None:
+async def test_load_report_is_kept_while_instance_is_suspect_and_dropped_on_eviction(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     await registry.register(make_instance("b", ttl_ms=LONG_TTL_MS))
     generation = await registry.register(make_instance("a", ttl_ms=SLOW_TTL_MS))
@@ -130,7 +132,7 @@ async def test_report_is_kept_while_suspect_and_dropped_on_eviction(registries: 
     assert await get_reports_by_instance(registry) == {"a": REPORT}
 
 
-async def test_reports_are_lost_with_registry_data(registries: RegistryBackend) -> None:
+async def test_load_reports_disappear_when_registry_loses_its_data(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad(), REPORT) is not None
@@ -138,7 +140,7 @@ async def test_reports_are_lost_with_registry_data(registries: RegistryBackend) 
     assert list(await registry.get_reports()) == []
 
 
-async def test_replay_progress_outlives_all_instances(registries: RegistryBackend) -> None:
+async def test_stream_replay_progress_is_kept_after_all_instances_are_gone(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     queue, copied = (
         topology.subscription_queue("orders", "paid", "payments.settled.v1"),
@@ -161,7 +163,7 @@ async def test_replay_progress_outlives_all_instances(registries: RegistryBacken
 # --- activation -------------------------------------------------------------------------------------------------------
 
 
-async def test_every_watcher_receives_activation_broadcast(registries: RegistryBackend) -> None:
+async def test_every_reader_receives_scale_from_zero_broadcast(registries: RegistryBackend) -> None:
     sidecar = await registries.connect()
     watchers = [await registries.connect() for _ in range(3)]
     await sidecar.broadcast(BroadcastChannel.ACTIVATIONS, ["long.v1"])
@@ -217,7 +219,7 @@ async def test_only_latest_scaling_decision_is_retained_for_followers(registries
     assert (await asyncio.wait_for(waiting, WATCH_TIMEOUT_SECONDS))[1] == ("[3]",)
 
 
-async def test_tap_permits_are_readable_from_start_of_stream(registries: RegistryBackend) -> None:
+async def test_tap_authorization_broadcasts_are_readable_from_start_of_stream(registries: RegistryBackend) -> None:
     control, sidecar = await registries.connect(), await registries.connect()
     assert (await sidecar.read_broadcasts(BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0))[1] == ()
     await control.broadcast(BroadcastChannel.TAP_PERMITS, ["a", "b"])
@@ -225,7 +227,7 @@ async def test_tap_permits_are_readable_from_start_of_stream(registries: Registr
     assert (await sidecar.read_broadcasts(BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0))[1] == ("a", "b", "c")
 
 
-async def test_retained_broadcasts_are_limited(registries: RegistryBackend) -> None:
+async def test_number_of_retained_broadcasts_is_limited(registries: RegistryBackend) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
     position, _ = await watcher.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
     for n in range(1500):
@@ -238,7 +240,7 @@ async def test_retained_broadcasts_are_limited(registries: RegistryBackend) -> N
     assert len(actual) <= 1200
 
 
-async def test_activation_broadcast_does_not_change_snapshot(registries: RegistryBackend) -> None:
+async def test_scale_from_zero_broadcast_does_not_change_snapshot(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     before = await registry.snapshot()
     await registry.broadcast(BroadcastChannel.ACTIVATIONS, ["orders.v2"])
@@ -265,7 +267,9 @@ async def test_unreadable_reports_are_skipped_and_logged_once(
 
 
 @pytest.mark.redis
-async def test_orphaned_report_is_hidden_and_deleted_on_retire(backend: RedisServersRegistryBackend) -> None:
+async def test_load_report_without_instance_is_hidden_and_deleted_when_version_is_retired(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     generation = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad(), REPORT) is not None

@@ -137,7 +137,9 @@ async def test_callers_are_recorded_per_major_version(registries: RegistryBacken
     assert await reader.get_callers("shop") == {}
 
 
-async def test_caller_timestamp_is_that_of_latest_report(registries: RegistryBackend) -> None:
+async def test_recording_a_call_updates_timestamp_only_for_the_called_major_version(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     await registry.record_calls("checkout", ["orders.v1", "orders.v2"])
     first = await registry.get_callers("orders")
@@ -206,7 +208,7 @@ async def test_repeated_subscription_report_does_not_change_revision(registries:
     assert await registry.wait_for_change(before.revision, 0) == before.revision
 
 
-async def test_declarations_outlast_the_instances_of_their_version(registries: RegistryBackend) -> None:
+async def test_subscriptions_stay_in_snapshot_after_last_instance_deregisters(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     record = SubscriptionRecord(1, parse_subscription({"event": "payments.settled", "path": "/x"}, "a"), False)
     await registry.sync_subscriptions("orders", [record])  # a sidecar may report before it registers
@@ -229,7 +231,7 @@ async def test_declarations_outlast_the_instances_of_their_version(registries: R
         InstanceState.DRAINING,
     ],
 )
-async def test_retire_fails_while_an_instance_serves_the_major(
+async def test_retirement_fails_while_an_instance_serves_the_major_version(
     registries: RegistryBackend, state: InstanceState
 ) -> None:
     registry = await registries.connect()
@@ -243,7 +245,9 @@ async def test_retire_fails_while_an_instance_serves_the_major(
     assert get_majors(await registry.snapshot()) == {2: "2.3.1"}
 
 
-async def test_retire_is_blocked_by_suspect_instance_but_not_by_evicted_one(registries: RegistryBackend) -> None:
+async def test_retirement_is_blocked_by_instance_with_expired_lease_until_it_is_evicted(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     generation = await registry.register(make_instance("a", "1.0.0"))
     await registry.register(make_instance("b", "2.0.0", ttl_ms=LONG_TTL_MS))

@@ -106,7 +106,7 @@ async def test_response_body_is_decoded_as_requested_type(sdk: SdkClients, kind:
         assert whole.headers["meshq-served-by"].startswith("orders/2.0.0/")
 
 
-async def test_reply_exposes_status_and_headers(sdk: SdkClients) -> None:
+async def test_reply_object_exposes_response_status_and_headers(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         reply = await mesh.call("orders", "GET /created", returns=Reply)
         assert (reply.status, reply.body, reply.content_type) == (201, {"id": 7}, "application/json")
@@ -153,7 +153,7 @@ async def test_path_and_query_parameters_reach_handler(sdk: SdkClients) -> None:
 # --- errors -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_handler_problem_reaches_caller_as_app_error(sdk: SdkClients) -> None:
+async def test_problem_raised_by_handler_reaches_caller_as_app_error(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         problem = await expect_call_error(mesh.call("orders", "POST /refuse/409"))
         assert (problem.code, problem.status, problem.detail) == ("sold-out", 409, "no tea is left")
@@ -446,7 +446,7 @@ async def test_service_discovery_lists_services_and_versions(sdk: SdkClients) ->
         assert (result.ready, result.stale) == (1, False)
 
 
-async def test_instance_updates_itself_and_watchers_see_state_changes(sdk: SdkClients) -> None:
+async def test_instance_can_update_its_own_state_and_watchers_see_the_changes(sdk: SdkClients) -> None:
     async with sdk.mesh("orders") as own, sdk.mesh() as mesh:
         await own.describe(metadata={"zone": "a"}, capacity=8)
         status = await own.self()

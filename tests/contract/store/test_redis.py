@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.redis.batching import MAX_ITEMS, MAX_PENDING_BYTES
+from meshq.adapters.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
@@ -169,7 +169,7 @@ def test_non_redis_url_scheme_is_rejected() -> None:
 # --- rejected commands ------------------------------------------------------------------------------------------------
 
 
-async def test_flushed_functions_are_reloaded(stores: RedisStoreBackend) -> None:
+async def test_lua_functions_are_reloaded_after_function_flush(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     async with stores.redis() as client:
         for operation in all_operations(store):
@@ -181,7 +181,7 @@ async def test_flushed_functions_are_reloaded(stores: RedisStoreBackend) -> None
     assert outcomes[5] == RequestRecord(b"result", "orders")
 
 
-async def test_full_redis_rejects_new_data_but_allows_reads_and_releases(fault_redis: RedisServer) -> None:
+async def test_full_redis_rejects_new_data_but_allows_reads_and_releasing_claims(fault_redis: RedisServer) -> None:
     backend = RedisStoreBackend(fault_redis.url)
     store = await backend.connect()
     try:
@@ -262,7 +262,7 @@ async def test_concurrent_calls_are_batched_into_one_round_trip(stores: RedisSto
 
 async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    ids = [f"r{n}" for n in range(3 * MAX_ITEMS)]
+    ids = [f"r{n}" for n in range(3 * MAX_ITEMS_PER_CALL)]
     outcomes = await asyncio.gather(*(store.mark_started("orders", [message_id]) for message_id in ids))
     assert outcomes == [[True]] * len(ids)
     async with stores.redis() as client:
@@ -284,7 +284,7 @@ async def test_calls_are_rejected_when_pending_bytes_exceed_limit(stores: RedisS
     assert await store.get_request("shop", "r0") == RequestRecord(result, "orders")
 
 
-async def test_key_is_completed_without_a_large_response_that_redis_rejects(stores: RedisStoreBackend) -> None:
+async def test_idempotency_key_stores_only_status_when_redis_rejects_large_response(stores: RedisStoreBackend) -> None:
     store, key = await stores.connect(), IdempotencyKey("orders", "k", "d")
     async with stores.redis() as client:
         limit = await client.config_get("proto-max-bulk-len")
@@ -313,7 +313,7 @@ async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBac
 # --- keys -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_service_keys_share_a_hash_slot_and_expire_except_offsets_and_quotas(
+async def test_service_keys_share_a_hash_slot_and_all_but_offset_and_quota_keys_expire(
     stores: RedisStoreBackend,
 ) -> None:
     store = await stores.connect()
@@ -345,7 +345,7 @@ QUOTA_BUCKET_MS = 600_000
 """Duration of one quota bucket (lua/store/reserve_quota.lua)."""
 
 
-async def test_quota_is_released_after_its_window_ends(stores: RedisStoreBackend) -> None:
+async def test_storage_quota_is_released_after_stored_data_expires(stores: RedisStoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=1200)
     store = await stores.connect()
     await store.put_result("shop", "r1", "orders", bytes(900), 200)

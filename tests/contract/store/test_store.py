@@ -50,7 +50,7 @@ async def complete(
 # --- idempotency keys -------------------------------------------------------------------------------------------------
 
 
-async def test_first_claim_wins_and_duplicates_get_stored_response(stores: StoreBackend) -> None:
+async def test_first_claim_on_idempotency_key_wins_and_duplicates_get_stored_response(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await claim(a, "a") == NEW
     assert await claim(b, "b") == RUNNING
@@ -60,14 +60,14 @@ async def test_first_claim_wins_and_duplicates_get_stored_response(stores: Store
     ] * 2
 
 
-async def test_claims_are_scoped_by_service_and_key(stores: StoreBackend) -> None:
+async def test_idempotency_claims_are_scoped_by_service_and_key(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a", "k1") == NEW
     assert await claim(store, "b", "k2") == NEW
     assert await store.claim_key(IdempotencyKey("billing", "k1", "d"), "b", LONG_TTL_SECONDS) == NEW
 
 
-async def test_owner_can_renew_its_claim(stores: StoreBackend) -> None:
+async def test_owner_can_renew_its_claim_on_idempotency_key(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a", lease=SHORT_TTL_SECONDS) == NEW
     assert await claim(store, "a", lease=LONG_TTL_SECONDS) == NEW
@@ -75,7 +75,7 @@ async def test_owner_can_renew_its_claim(stores: StoreBackend) -> None:
     assert await claim(store, "b") == RUNNING
 
 
-async def test_expired_claim_can_be_taken_by_next_owner(stores: StoreBackend) -> None:
+async def test_expired_idempotency_claim_can_be_taken_by_next_owner(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a", lease=SHORT_TTL_SECONDS) == NEW
     await stores.advance(2 * SHORT_TTL_SECONDS)
@@ -103,20 +103,22 @@ async def test_claim_takeover_succeeds_only_if_claim_was_not_renewed(stores: Sto
     assert await claim(store, "a") == RUNNING
 
 
-async def test_response_is_stored_even_if_claim_was_lost(stores: StoreBackend) -> None:
+async def test_response_is_stored_even_if_idempotency_claim_was_lost(stores: StoreBackend) -> None:
     store = await stores.connect()
     await complete(store, "a")
     assert await claim(store, "b") == done_claim(b"yes")
 
 
-async def test_propagated_key_is_tracked_per_body_digest(stores: StoreBackend) -> None:
+async def test_propagated_idempotency_key_is_tracked_separately_for_each_request_body(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a") == NEW
     assert await claim(store, "b", digest="e", each=True) == NEW
     assert await claim(store, "c", digest="f", each=True) == NEW
-    await store.complete_key(IdempotencyKey("orders", "k", "e", per_digest=True), "b", b"e", 200, LONG_TTL_SECONDS)
+    await store.complete_key(
+        IdempotencyKey("orders", "k", "e", is_scoped_by_digest=True), "b", b"e", 200, LONG_TTL_SECONDS
+    )
     await complete(store, "a", b"d")
-    await store.release_key(IdempotencyKey("orders", "k", "f", per_digest=True), "c")
+    await store.release_key(IdempotencyKey("orders", "k", "f", is_scoped_by_digest=True), "c")
     # The result is the same whether or not the lookup is per-digest.
     for each in (False, True):
         assert await claim(store, "c", each=each) == done_claim(b"d")
@@ -133,7 +135,7 @@ async def test_first_stored_response_is_not_overwritten(stores: StoreBackend) ->
     assert await claim(store, "a") == done_claim(b"first")
 
 
-async def test_released_key_can_be_claimed_by_next_owner(stores: StoreBackend) -> None:
+async def test_released_idempotency_key_can_be_claimed_by_next_owner(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a")
     await store.release_key(KEY, "b")
@@ -154,7 +156,7 @@ async def test_retry_state_is_passed_to_next_attempt_of_same_request(stores: Sto
         await store.release_key(KEY, owner)
 
 
-async def test_key_reuse_with_different_body_is_rejected_while_running_and_after(stores: StoreBackend) -> None:
+async def test_running_or_completed_idempotency_key_cannot_be_reused_with_different_body(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a")
     assert await claim(store, "b", digest="e") == REUSED
@@ -164,7 +166,7 @@ async def test_key_reuse_with_different_body_is_rejected_while_running_and_after
     assert await claim(store, "b") == done_claim(b"yes")
 
 
-async def test_key_can_be_reused_after_its_ttl(stores: StoreBackend) -> None:
+async def test_idempotency_key_can_be_reused_after_its_ttl(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a", lease=SHORT_TTL_SECONDS)
     await complete(store, "a", window=2 * SHORT_TTL_SECONDS)
@@ -295,7 +297,7 @@ async def test_result_is_visible_to_every_instance_of_caller(stores: StoreBacken
     assert await b.get_request("other", "r1") is None
 
 
-async def test_result_stored_before_acceptance_is_kept(stores: StoreBackend) -> None:
+async def test_durable_call_result_is_kept_if_stored_before_call_is_recorded_as_accepted(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.put_result("shop", "r1", "orders", b"result", 200)
     await store.record_accepted("shop", "orders", ["r1"], SHORT_TTL_SECONDS)
@@ -323,7 +325,7 @@ async def test_failed_result_is_replaced_by_later_result(stores: StoreBackend) -
     assert await store.get_request("shop", "r1") == RequestRecord(b"done", "orders")
 
 
-async def test_failed_attempt_is_kept_until_next_attempt_result_or_expiry(stores: StoreBackend) -> None:
+async def test_failed_attempt_record_is_replaced_by_next_one_and_removed_by_result_or_ttl(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.get_failed_attempt("orders", "r1") is None
     await a.record_failed_attempt("orders", "r1", FailedAttempt(1, 503, 7), LONG_TTL_SECONDS)
@@ -375,7 +377,9 @@ async def test_result_of_maximum_size_is_stored_and_larger_one_keeps_only_status
     assert await store.get_request("shop", "r2") == RequestRecord(None, "orders", status=201)
 
 
-async def test_concurrent_polls_all_get_a_result_above_the_default_body_limit(stores: StoreBackend) -> None:
+async def test_result_larger_than_default_body_limit_is_returned_to_all_concurrent_readers(
+    stores: StoreBackend,
+) -> None:
     store, result = await stores.connect(), bytes(5 * 2**20)
     await store.put_result("shop", "r1", "orders", result, 200)
     records = await asyncio.gather(*(store.get_request("shop", "r1") for _ in range(4)))
@@ -410,7 +414,7 @@ async def test_concurrent_start_and_cancel_are_mutually_exclusive(stores: StoreB
     assert starts == [not cancelled for cancelled in await cancels]
 
 
-async def test_start_marker_expires_soon_after_result(stores: StoreBackend) -> None:
+async def test_call_started_marker_expires_soon_after_result_is_stored(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(settled_ttl=SHORT_TTL_SECONDS)
     store = await stores.connect()
     await store.mark_started("orders", ["r1", "r2"])
@@ -474,7 +478,7 @@ async def test_get_offset_returns_latest_value_until_it_expires(stores: StoreBac
 # --- usage buckets ----------------------------------------------------------------------------------------------------
 
 
-async def test_usage_is_shared_between_clients_and_decays_over_time(stores: StoreBackend) -> None:
+async def test_rate_limit_usage_is_shared_between_clients_and_decays_over_time(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.add_usage("gateway", {}) == {}
     assert await a.add_usage("gateway", {"ann": LONG_TTL_SECONDS, "bob": 0.0004}) == {
@@ -505,7 +509,7 @@ class StoreModel:
         return RUNNING if stored == NEW and holder != owner else stored
 
     def is_key_reused(self, key: IdempotencyKey) -> bool:
-        if (key.scope, key.digest) in self.keys or key.per_digest:
+        if (key.scope, key.digest) in self.keys or key.is_scoped_by_digest:
             return False
         return self.digest_by_scope.setdefault(key.scope, key.digest) != key.digest
 

@@ -23,7 +23,7 @@ ENCODERS = {
     "HELLO": lambda hello: frames.encode_hello(Hello(**hello)),
     "REQUEST": lambda id, request: frames.encode_request(id, _parse_request(request)),
     "RESPONSE": lambda id, response: frames.encode_response(id, _parse_response(response)),
-    "FAILED": lambda id, failed: frames.encode_failed(
+    "FAILED": lambda id, failed: frames.encode_failed_frame(
         id, RequestFailure(FailureKind(failed["failure"]), failed["detail"], failed["status"])
     ),
     "CANCEL": lambda id: frames.encode_cancel(id),
@@ -54,7 +54,7 @@ def as_json(frame: list[Any]) -> dict[str, Any]:
                 "response": {name: _to_json_value(value) for name, value in response.items()},
             }
         case "FAILED":
-            failed = frames.decode_failed(frame)
+            failed = frames.decode_failed_frame(frame)
             failure_data = {"failure": failed.kind.value, "detail": failed.detail, "status": failed.status}
             data = {"id": frames.decode_id(frame), "failed": failure_data}
         case "CANCEL":
@@ -134,13 +134,13 @@ VALID: list[tuple[str, bytes]] = [
     ("response: without one", frames.encode_response(2, HttpResponse(204, []))),
     ("response: an unknown status", frames.encode_response(2, HttpResponse(799, []))),
     *(
-        (f"failed: {failure.value}", frames.encode_failed(3, RequestFailure(failure, "why – 30 s")))
+        (f"failed: {failure.value}", frames.encode_failed_frame(3, RequestFailure(failure, "why – 30 s")))
         for failure in FailureKind
     ),
-    ("failed: without a word", frames.encode_failed(3, RequestFailure(FailureKind.CONNECTION_REFUSED, ""))),
+    ("failed: without a word", frames.encode_failed_frame(3, RequestFailure(FailureKind.CONNECTION_REFUSED, ""))),
     (
         "failed: with the status that was known",
-        frames.encode_failed(3, RequestFailure(FailureKind.TOO_LARGE, "over 4 MiB", 201)),
+        frames.encode_failed_frame(3, RequestFailure(FailureKind.TOO_LARGE, "over 4 MiB", 201)),
     ),
     ("cancel", frames.encode_cancel(4)),
     ("goodbye", frames.encode_goodbye()),

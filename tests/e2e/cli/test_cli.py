@@ -144,7 +144,7 @@ def test_call_is_traced_through_the_dev_mesh(mesh: DevProcess) -> None:
     assert trace["request"].endswith(" /a")
 
 
-def test_dev_mesh_accepts_the_registration_tokens_of_its_private_secret(mesh: DevProcess) -> None:
+def test_dev_mesh_accepts_registration_tokens_derived_from_its_own_secret(mesh: DevProcess) -> None:
     token = CliDriver(mesh.folder).run_ok("control", "token", "mailer").strip()
     assert stat.S_IMODE((mesh.folder / ".meshq" / "control.secret").stat().st_mode) == 0o600
     path = "/v1/services/mailer/instances/unknown"

@@ -41,7 +41,7 @@ def run_control_api(*arguments: str, **env: str) -> Iterator[str]:
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-def test_replicas_share_the_registry_and_a_public_one_requires_tokens(
+def test_control_api_replicas_share_the_registry_and_an_exposed_replica_requires_tokens(
     tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:
     secret = {"MESHQ_MESH": "trial", "MESHQ_CONTROL_SECRET": "0123456789abcdef"}
@@ -73,7 +73,7 @@ def test_replicas_share_the_registry_and_a_public_one_requires_tokens(
         assert http_request(public, "DELETE", INSTANCE, Meshq_Token=token).status == 204
 
 
-def test_port_in_use_exits_with_64(tmp_path: Path) -> None:
+def test_control_command_exits_with_code_64_if_its_port_is_in_use(tmp_path: Path) -> None:
     closed = f"{LOOPBACK}:{free_port()}"
     cli = CliDriver(tmp_path, MESHQ_BROKER_URL=f"amqp://{closed}", MESHQ_REGISTRY_URL=f"redis://{closed}")
     with socket.create_server((LOOPBACK, 0)) as taken:

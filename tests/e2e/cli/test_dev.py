@@ -38,7 +38,7 @@ def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path:
         assert dev.wait_exit() == 1
     assert "bad never became ready: it exited with code 3" in dev.output
     assert "bad output: no database" in dev.output
-    assert re.search("deaf never became ready: (port .* accepts no connection|nothing listens on port)", dev.output)
+    assert re.search("deaf never became ready: (port .* accepts no connection|nothing listens on port|cannot connect to port)", dev.output)
     assert "good never" not in dev.output
 
 
@@ -94,7 +94,7 @@ def test_nonzero_exit_code_of_a_client_only_app_fails_the_run(tmp_path: Path) ->
     assert "unhappy exited with code 5" in dev.output
 
 
-def test_for_option_ends_the_run_after_the_duration(tmp_path: Path) -> None:
+def test_dev_run_ends_after_the_duration_given_with_the_for_option(tmp_path: Path) -> None:
     write_mesh(tmp_path, echo_app("idle", free_port_block(), command="sleep 600", port=0))
     with running_dev(tmp_path, "--control-port", "0", "--for", "500ms") as dev:
         dev.wait_exit()

@@ -9,7 +9,7 @@ from tests.support.servers.compose import VHOST, compose_cluster, compose_redis,
 pytestmark = pytest.mark.docker
 
 
-def test_three_nodes_hold_three_replicas_of_every_shared_queue() -> None:
+def test_compose_broker_cluster_keeps_three_replicas_of_every_shared_queue() -> None:
     with compose_cluster() as cluster:
         nodes = {node["name"] for node in cluster.management.request("GET", "nodes")}
         assert nodes == {node.name for node in cluster.nodes}

@@ -78,7 +78,9 @@ def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, script
 
 
 @pytest.mark.parametrize("scripts", [True, False])
-def test_status_page_turns_into_response_and_back_button_returns_to_form(tmp_path: Path, scripts: bool) -> None:
+def test_status_page_is_replaced_by_final_response_and_back_button_returns_to_form(
+    tmp_path: Path, scripts: bool
+) -> None:
     def visit(page: "Page", send_response: Responder) -> None:
         page.reload()
         page.wait_for_selector(PENDING_HEADING)

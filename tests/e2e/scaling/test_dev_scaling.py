@@ -167,7 +167,7 @@ mailer.run()
 
 @pytest.mark.long
 @pytest.mark.parametrize("scaling", [{"scale": {"min": 0, "max": 1}}, {}], ids=["at-zero", "running"])
-def test_sdk_subscriber_gets_an_event_published_right_after_the_ready_line(
+def test_sdk_subscriber_gets_an_event_published_right_after_meshq_dev_reports_ready(
     tmp_path: Path, scaling: dict[str, Any]
 ) -> None:
     folder, first = tmp_path / "mesh", free_port_block()
@@ -184,7 +184,7 @@ def test_sdk_subscriber_gets_an_event_published_right_after_the_ready_line(
 
 
 @pytest.mark.long
-def test_app_with_min_zero_keeps_its_first_replica_if_it_is_called_during_startup(tmp_path: Path) -> None:
+def test_app_with_zero_min_replicas_keeps_its_first_replica_if_called_during_startup(tmp_path: Path) -> None:
     folder = tmp_path / "mesh"
     sidecar = write_scaled_mesh(folder, 0.0, {"max": 1})
     with running_dev(folder, "--control-port", "0") as dev:
@@ -198,7 +198,7 @@ def test_app_with_min_zero_keeps_its_first_replica_if_it_is_called_during_startu
 
 
 @pytest.mark.long
-def test_run_fails_if_an_app_with_min_zero_never_becomes_ready(tmp_path: Path) -> None:
+def test_dev_run_fails_if_an_app_with_zero_min_replicas_never_becomes_ready(tmp_path: Path) -> None:
     folder = tmp_path / "mesh"
     write_mesh(folder, echo_app("worker", free_port_block(), command="exit 3", scale={"min": 0, "max": 1}))
     with running_dev(folder, "--control-port", "0", "--ready-within", "1s") as dev:

@@ -308,7 +308,7 @@ def test_server_exits_cleanly_on_sigterm_with_connected_clients(
         assert not stream.failed, "KEDA comes back sooner after an end without an error"
 
 
-def test_startup_error_names_port_in_use(replicas: SignalsReplicas, tmp_path: Path) -> None:
+def test_startup_error_message_names_the_port_that_is_in_use(replicas: SignalsReplicas, tmp_path: Path) -> None:
     taken = {"--grpc-port": replicas.via_management_api.grpc_port, "--http-port": replicas.via_management_api.port}
     for option, port in taken.items():
         ports = {"--grpc-port": 0, "--http-port": 0} | {option: port}
@@ -318,7 +318,7 @@ def test_startup_error_names_port_in_use(replicas: SignalsReplicas, tmp_path: Pa
 
 
 @pytest.mark.long  # starts a process for one error message
-def test_startup_error_names_missing_dependency(replicas: SignalsReplicas, tmp_path: Path) -> None:
+def test_startup_error_message_names_the_missing_dependency(replicas: SignalsReplicas, tmp_path: Path) -> None:
     for missing, settings in (("grpc", {}), ("httpx2", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1"})):
         result = run_signals(
             replicas, tmp_path, "--grpc-port=0", "--http-port=0", prelude=hide_module_script(missing), **settings

@@ -49,7 +49,7 @@ def test_service_under_uvicorn_accepts_calls_and_events_only_from_its_sidecar(tm
     assert "Traceback" not in dev.output
 
 
-def test_plain_fastapi_app_finishes_its_request_and_its_lifespan_on_sigterm(tmp_path: Path) -> None:
+def test_plain_fastapi_app_finishes_in_flight_request_and_runs_shutdown_on_sigterm(tmp_path: Path) -> None:
     with pods.running_process_mesh("embedded:", "embedded:", tmp_path) as mesh, ThreadPoolExecutor(1) as threads:
         sidecar = mesh.sidecar("orders")
         command = [sys.executable, "-W", "error", "-m", "tests.e2e.sdk.plain_app"]

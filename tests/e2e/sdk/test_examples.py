@@ -71,7 +71,7 @@ def test_flask_example_calls_mesh_and_receives_calls_and_events(tmp_path: Path) 
     assert "Traceback" not in example.dev.output
 
 
-def test_tasks_are_queued_retried_delayed_and_their_results_fetched(tmp_path: Path) -> None:
+def test_task_queue_example_supports_retries_delays_and_fetching_results(tmp_path: Path) -> None:
     with running_example("worker", tmp_path / "examples") as example:
         for result in (
             r"resize  \{'width': 400, 'height': 300\}",
@@ -101,7 +101,7 @@ def get_ordered_count(shop: RunningExample, item: str) -> int:
 
 
 @pytest.mark.long  # the tests below call the same shop
-def test_shop_example_calls_all_end_as_expected(tmp_path: Path) -> None:
+def test_shop_example_calls_return_expected_results(tmp_path: Path) -> None:
     with running_example("shop-sdk", tmp_path / "examples") as example:
         wait_for(
             lambda: len(re.findall("^shopper +│ .*  [1-5][0-9][0-9]  ", example.dev.output, re.MULTILINE)) > 7,
@@ -131,7 +131,7 @@ def test_sdk_app_completes_sale_by_calling_non_sdk_apps(shop: RunningExample) ->
 
 
 @pytest.mark.parametrize(("major", "version"), [("1", "1.4.2"), ("2", "2.0.0")], ids=["SDK", "plain"])
-def test_sdk_and_non_sdk_orders_versions_expose_same_api(shop: RunningExample, major: str, version: str) -> None:
+def test_orders_example_exposes_same_api_with_and_without_sdk(shop: RunningExample, major: str, version: str) -> None:
     url, api = shop.sidecar_urls["storefront"], f"/v1/call/orders@{major}/orders"
     placed = post(url, api, {**LINE, "item": f"kettle {major}"})
     order = placed.body

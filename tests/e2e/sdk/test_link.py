@@ -120,7 +120,7 @@ def test_killed_app_loses_no_in_flight_durable_messages(pod: Pod) -> None:
 
 @pytest.mark.long  # unit/sidecar/inbound/test_links.py covers a link that does not respond to pings
 @pytest.mark.parametrize("pod", [EMBEDDED], indirect=True)
-def test_frozen_app_is_marked_unhealthy_without_using_up_attempts(pod: Pod) -> None:
+def test_frozen_app_is_marked_unhealthy_without_consuming_delivery_attempts(pod: Pod) -> None:
     app = pod.app()
     pod.wait_ready()
     app.process.pause()

@@ -120,7 +120,7 @@ def test_dig_resolves_instance_records(services: Services) -> None:
     assert f"{pod['id']}._http._tcp.orders.mesh." in dig_short(services.port, "_http._tcp.orders.mesh", "PTR")
 
 
-def test_dig_gets_minimal_rfc8482_response_for_any_query(services: Services) -> None:
+def test_dig_gets_minimal_rfc8482_response_for_query_type_any(services: Services) -> None:
     assert dig_short(services.port, "orders.mesh", "ANY", "+notcp") == ['"RFC8482" ""']
 
 
@@ -207,7 +207,7 @@ def test_unmodified_app_in_pod_reaches_services_by_dns_name(tmp_path: Path) -> N
     }
 
 
-def test_privileged_port_without_permission_exits_with_64() -> None:
+def test_sidecar_exits_with_64_if_it_may_not_bind_a_privileged_port() -> None:
     settings = {
         "MESHQ_SERVICE": "app", "MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_BROKER_URL": "embedded:",
         "MESHQ_REGISTRY_URL": "embedded:", "MESHQ_HOST_PORTS": "80",

@@ -54,12 +54,12 @@ def request_directly(port: int, path: str, method: str = "GET", host: str = HOST
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name[:60])
-def test_compare_finds_no_difference_between_identical_requests(httpbin: int, case: Case) -> None:
+def test_response_comparison_finds_no_difference_between_identical_requests(httpbin: int, case: Case) -> None:
     first, second = (exchange(case, AddressingMode.DIRECT, httpbin, HOST) for _ in range(2))
     assert compare(first, second, AddressingMode.DIRECT) == []
 
 
-def test_case_names_are_unique() -> None:
+def test_httpbin_case_names_are_unique() -> None:
     assert len({case.name for case in CASES}) == len(CASES) >= 90
 
 
@@ -80,13 +80,13 @@ def simulate_mesh_response(response: Response, extra: bytes = b"") -> Response:
     return framed._replace(headers=[*framed.headers, *added], body=echo)
 
 
-def test_compare_ignores_headers_added_by_mesh(httpbin: int) -> None:
+def test_response_comparison_ignores_headers_added_by_mesh(httpbin: int) -> None:
     for path in ("/html", "/headers", "/get?a=1", "/status/404"):
         response = request_directly(httpbin, path)
         assert compare(response, simulate_mesh_response(response), AddressingMode.PATH) == []
 
 
-def test_compare_reports_mesh_headers_in_direct_mode(httpbin: int) -> None:
+def test_response_comparison_reports_mesh_headers_in_a_response_that_bypassed_the_mesh(httpbin: int) -> None:
     response = request_directly(httpbin, "/headers")
     differences = compare(response, simulate_mesh_response(response), AddressingMode.DIRECT)
     assert [difference.split(":")[0] for difference in differences[:3]] == [
@@ -97,7 +97,7 @@ def test_compare_reports_mesh_headers_in_direct_mode(httpbin: int) -> None:
     assert differences[3].startswith("body of")
 
 
-def test_compare_reports_missing_or_duplicate_mesh_header(httpbin: int) -> None:
+def test_response_comparison_reports_missing_or_duplicate_mesh_header(httpbin: int) -> None:
     response = request_directly(httpbin, "/html")
     whole = simulate_mesh_response(response)
     without = with_header(whole, b"meshq-attempt", lambda _: None)
@@ -106,7 +106,7 @@ def test_compare_reports_missing_or_duplicate_mesh_header(httpbin: int) -> None:
     assert compare(response, doubled, AddressingMode.HOST) == ["the mesh's meshq-served-by is not there just once"]
 
 
-def test_compare_reports_unexpected_echoed_request_header(httpbin: int) -> None:
+def test_response_comparison_reports_unexpected_echoed_request_header(httpbin: int) -> None:
     response = request_directly(httpbin, "/headers")
     differences = compare(
         response, simulate_mesh_response(response, b',\n    "X-Slipped-In": "1"'), AddressingMode.PATH
@@ -130,7 +130,7 @@ def through_mesh(response: Response) -> Response:
     return response._replace(headers=[*response.headers, *((name, b"1") for name in ADDED_TO_RESPONSES)])
 
 
-def test_compare_ignores_mesh_request_headers_and_reframing(httpbin: int) -> None:
+def test_response_comparison_ignores_mesh_request_headers_and_changed_body_framing(httpbin: int) -> None:
     arrived = through_mesh(request_echo(httpbin, *ADDED))
     expecting = frozenset[Flag]({"expect-continue"})
     for sent in (request_echo(httpbin), request_echo(httpbin, chunked=True), request_echo(httpbin, raw=expecting)):
@@ -145,20 +145,20 @@ def test_compare_ignores_mesh_request_headers_and_reframing(httpbin: int) -> Non
     )
 
 
-def test_compare_reports_content_length_replaced_by_chunked_encoding(httpbin: int) -> None:
+def test_response_comparison_reports_content_length_replaced_by_chunked_encoding(httpbin: int) -> None:
     assert (
         len(compare(request_echo(httpbin), through_mesh(request_echo(httpbin, chunked=True)), AddressingMode.PORT)) == 1
     )
 
 
 @pytest.mark.parametrize("name", ["Meshq-Key", "Tracestate", "Idempotency-Key"])
-def test_compare_reports_changed_or_lost_caller_header(httpbin: int, name: str) -> None:
+def test_response_comparison_reports_changed_or_lost_caller_header(httpbin: int, name: str) -> None:
     sent = request_echo(httpbin, (name, "the caller's"))
     for arrived in (request_echo(httpbin, (name, "another")), request_echo(httpbin)):
         assert len(compare(sent, through_mesh(arrived), AddressingMode.PATH)) == 1
 
 
-def test_compare_allows_new_span_id_but_not_new_trace_id(httpbin: int) -> None:
+def test_response_comparison_allows_new_span_id_but_not_new_trace_id(httpbin: int) -> None:
     sent = request_echo(httpbin, ("Traceparent", TRACE))
     next_span = request_echo(httpbin, ("Traceparent", TRACE.replace("00f067aa0ba902b7", "b7ad6b7169203331")))
     other_trace = request_echo(httpbin, ("Traceparent", TRACE.replace("4bf92f3577b34da6", "0af7651916cd43dd")))
@@ -167,25 +167,25 @@ def test_compare_allows_new_span_id_but_not_new_trace_id(httpbin: int) -> None:
     assert len(compare(sent, next_span, AddressingMode.DIRECT)) == 1
 
 
-def test_compare_reports_changed_status(httpbin: int) -> None:
+def test_response_comparison_reports_changed_status(httpbin: int) -> None:
     response = request_directly(httpbin, "/status/201")
     assert compare(response, response._replace(status=200), AddressingMode.DIRECT) == ["status 201 became 200"]
 
 
-def test_compare_reports_dropped_header(httpbin: int) -> None:
+def test_response_comparison_reports_dropped_header(httpbin: int) -> None:
     response = request_directly(httpbin, "/etag/abc")
     assert compare(response, with_header(response, b"etag", lambda _: None), AddressingMode.DIRECT) == [
         "header etag: [b'abc'] became None"
     ]
 
 
-def test_compare_reports_lost_content_length(httpbin: int) -> None:
+def test_response_comparison_reports_lost_content_length(httpbin: int) -> None:
     response = request_directly(httpbin, "/html", "HEAD")
     assert len(compare(response, with_header(response, b"content-length", lambda _: b"0"), AddressingMode.DIRECT)) == 1
 
 
 @pytest.mark.parametrize("path", ["/bytes/5000?seed=4", "/get?a=1", "/stream/3", "/image/png"])
-def test_compare_reports_single_changed_byte_at_any_offset(httpbin: int, path: str) -> None:
+def test_response_comparison_reports_single_changed_byte_at_any_offset(httpbin: int, path: str) -> None:
     response = request_directly(httpbin, path)
     size = len(response.body)
     for at in (0, 1, size // 3, size // 2, size - 2, size - 1):
@@ -195,13 +195,13 @@ def test_compare_reports_single_changed_byte_at_any_offset(httpbin: int, path: s
         assert differences[0].startswith(f"body of {size} bytes became {size}, at {at}:")
 
 
-def test_compare_reports_truncated_body(httpbin: int) -> None:
+def test_response_comparison_reports_truncated_body(httpbin: int) -> None:
     response = request_directly(httpbin, "/stream-bytes/5000?seed=4")
     differences = compare(response, response._replace(body=response.body[:-1]), AddressingMode.DIRECT)
     assert [difference[:37] for difference in differences] == ["body of 5000 bytes became 4999, at 49"]
 
 
-def test_compare_reports_merged_or_reordered_repeated_headers(httpbin: int) -> None:
+def test_response_comparison_reports_merged_or_reordered_repeated_headers(httpbin: int) -> None:
     response = request_directly(httpbin, "/response-headers?X-Many=1&X-Many=2")
     others = [(name, value) for name, value in response.headers if name != b"X-Many"]
     merged = response._replace(headers=[*others, (b"X-Many", b"1, 2")])
@@ -212,7 +212,7 @@ def test_compare_reports_merged_or_reordered_repeated_headers(httpbin: int) -> N
     assert compare(response, elsewhere, AddressingMode.DIRECT) == []
 
 
-def test_compare_reports_random_value_with_different_format(httpbin: int) -> None:
+def test_response_comparison_reports_a_random_response_value_whose_format_changed(httpbin: int) -> None:
     uuid, challenge = request_directly(httpbin, "/uuid"), request_directly(httpbin, "/digest-auth/auth/ada/secret")
     upper = uuid._replace(body=uuid.body.replace(b"uuid", b"UUID"))
     unquoted = with_header(challenge, b"www-authenticate", lambda value: value.replace(b'opaque="', b"opaque=", 1))
@@ -220,7 +220,7 @@ def test_compare_reports_random_value_with_different_format(httpbin: int) -> Non
     assert len(compare(challenge, unquoted, AddressingMode.DIRECT)) == 1
 
 
-def test_compare_reports_different_host(httpbin: int) -> None:
+def test_response_comparison_reports_different_host(httpbin: int) -> None:
     first, second = (
         request_directly(httpbin, "/absolute-redirect/2"),
         request_directly(httpbin, "/absolute-redirect/2", host="other.mesh"),

@@ -70,7 +70,7 @@ def wait_for_result(sidecar: SidecarProcess, accepted: PodResponse) -> PodRespon
     return http_request(sidecar.port, path)
 
 
-def test_call_reaches_the_app_with_exactly_the_mesh_headers(services: Services) -> None:
+def test_call_reaches_the_app_with_only_the_documented_mesh_headers_added(services: Services) -> None:
     sent = {"Meshq-Caller": "liar", "Meshq-Attempt": "7", "X-Own": "kept"}
     response = services.shop.call("orders@1", "/headers?a=%20b", "POST", sent, b"body")
 
@@ -163,7 +163,7 @@ def test_cli_works_directly_on_broker_and_registry(services: Services, rabbitmq:
     assert cli.json("dead", "drop", "orders.v1")["done"] == 1
 
 
-def test_admin_port_serves_probes_and_metrics_without_paths(services: Services) -> None:
+def test_admin_port_serves_health_probes_and_metrics_omit_request_paths(services: Services) -> None:
     shop, orders = services.shop, services.orders.sidecar
     assert shop.call("orders", "/secret/path", "POST").status == 200
 

@@ -53,7 +53,7 @@ def test_invalid_broker_url_is_reported_without_its_password(url: str) -> None:
     assert "s3cret" not in error
 
 
-def test_port_in_use_ends_the_process() -> None:
+def test_sidecar_exits_at_startup_if_its_port_is_in_use() -> None:
     with socket.create_server((LOOPBACK, 0)) as taken:
         port = str(taken.getsockname()[1])
         free = {f"MESHQ_{name}": str(free_port()) for name in ("PORT", "ADMIN_PORT")}

@@ -63,7 +63,7 @@ def processes(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Proce
 
 
 @pytest.mark.long  # contract/delivery/test_routing.py changes weights under load too
-def test_weight_set_to_0_under_load_shifts_traffic_without_errors(
+def test_setting_a_version_weight_to_0_under_load_shifts_traffic_without_errors(
     processes: ProcessMesh, rabbitmq: Cluster, tmp_path: Path
 ) -> None:
     cli = CliDriver(

@@ -168,13 +168,13 @@ def check_responder(packet: bytes, stream: bool, upstream_response: Message | No
 @example(text="nameserver 10.0.0.1\nsearch .. a..b .\n")
 def test_resolv_conf_parser_handles_arbitrary_text(text: str) -> None:
     conf = parse_resolv_conf(text)
-    cluster = detect_cluster_zone(conf.search)
-    for name in (*conf.search, "orders", ""):
+    cluster = detect_cluster_zone(conf.search_domains)
+    for name in (*conf.search_domains, "orders", ""):
         parse_cluster_name(name, cluster)
 
 
 @given(name=st.text(alphabet="orders.shopvclutea-", max_size=60))
-def test_captured_name_is_always_a_service_in_the_pod_namespace(name: str) -> None:
+def test_only_kubernetes_service_names_in_pod_namespace_map_to_mesh_services(name: str) -> None:
     service = parse_cluster_name(name, ClusterZone("shop"))
     if service is not None:
         assert name in {service, f"{service}.shop", f"{service}.shop.svc", f"{service}.shop.svc.cluster.local"}

@@ -43,7 +43,7 @@ def matches_rule(
 ) -> bool:
     below = path == rule.path or path.startswith(rule.path + b"/")
     return (
-        (path == rule.path if rule.exact else below)
+        (path == rule.path if rule.is_exact else below)
         and rule.method in (b"", method)
         and set(rule.headers) <= set(headers.items())
         and set(rule.query_params) <= set(query.items())
@@ -56,7 +56,7 @@ def test_route_table_returns_matching_rule_with_highest_precedence(rules, host, 
     header_map, query = dict(reversed(headers)), dict(reversed(queries))
     good = [
         (
-            (name != host, -len(name), not c.exact, -len(c.path), not c.method, -len(c.headers), -len(c.query_params)),
+            (name != host, -len(name), not c.is_exact, -len(c.path), not c.method, -len(c.headers), -len(c.query_params)),
             number,
         )
         for number, (name, c) in enumerate(rules)

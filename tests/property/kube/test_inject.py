@@ -8,7 +8,7 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshq.kube.inject import TEMPLATE_PATHS, inject, uninject
+from meshq.kube.inject import POD_TEMPLATE_PATHS, inject, uninject
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.pod import inject as into_pod
 from meshq.kube.sidecar_config import Workload
@@ -73,9 +73,9 @@ class ManifestGenerator:
         return self.one_of(({"metadata": metadata, **spec}, {**spec, "metadata": metadata}, spec))
 
     def workload(self) -> dict[str, Any]:
-        kind = self.one_of(sorted(TEMPLATE_PATHS))
+        kind = self.one_of(sorted(POD_TEMPLATE_PATHS))
         made = self.pod()
-        for name in reversed(TEMPLATE_PATHS[kind]):
+        for name in reversed(POD_TEMPLATE_PATHS[kind]):
             made = {name: made}
         made["metadata"] = {"name": "orders", **made.get("metadata", {})}
         group = {"Pod": "v1", "ReplicationController": "v1", "Job": "batch/v1", "CronJob": "batch/v1"}.get(
@@ -148,7 +148,7 @@ def test_inject_is_correct_idempotent_and_reversible_for_any_manifest_style(seed
         if not native and workload["kind"] in ("Job", "CronJob"):
             expected.append(workload)
             continue
-        *path, last = ("", *TEMPLATE_PATHS[workload["kind"]])
+        *path, last = ("", *POD_TEMPLATE_PATHS[workload["kind"]])
         owner = holder = {"": workload}
         for name in path:
             holder = holder[name]

@@ -43,13 +43,13 @@ def test_frames_round_trip_through_encode_and_decode(
     number: int, request: HttpRequest, response: HttpResponse, failed: RequestFailure, pong: Pong
 ) -> None:
     frames = [
-        link_frames.encode_request(number, request), link_frames.encode_response(number, response), link_frames.encode_failed(number, failed), link_frames.encode_pong(number, pong)
+        link_frames.encode_request(number, request), link_frames.encode_response(number, response), link_frames.encode_failed_frame(number, failed), link_frames.encode_pong(number, pong)
     ]  # fmt: skip
     decoded = list(FrameReader().feed(b"".join(frames)))
     assert [link_frames.decode_id(item) for item in decoded] == [number] * 4
     assert link_frames.decode_request(decoded[0]) == request
     assert link_frames.decode_response(decoded[1]) == response
-    assert link_frames.decode_failed(decoded[2]) == failed
+    assert link_frames.decode_failed_frame(decoded[2]) == failed
     assert link_frames.decode_pong(decoded[3]) == pong
 
 

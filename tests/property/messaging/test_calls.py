@@ -67,7 +67,7 @@ class PendingCallsMachine(RuleBasedStateMachine):
     @invariant()
     def matches_model(self) -> None:
         assert len(self.table) == len(self.model) <= LIMIT
-        assert self.table.bytes == sum(size for _, size in self.model.values()) <= LIMIT_BYTES
+        assert self.table.total_bytes == sum(size for _, size in self.model.values()) <= LIMIT_BYTES
         assert sorted(self.table.entries()) == sorted((call, f"entry {call}") for call in self.model)
 
     @invariant()
@@ -78,8 +78,8 @@ class PendingCallsMachine(RuleBasedStateMachine):
 
     @invariant()
     def heap_is_bounded(self) -> None:
-        assert len(self.table._heap) <= 2 * len(self.model) + 257
+        assert len(self.table._deadline_heap) <= 2 * len(self.model) + 257
 
 
-TestCalls = PendingCallsMachine.TestCase
-TestCalls.settings = settings(stateful_step_count=20)
+TestPendingCalls = PendingCallsMachine.TestCase
+TestPendingCalls.settings = settings(stateful_step_count=20)

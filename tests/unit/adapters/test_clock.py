@@ -18,7 +18,7 @@ def system(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
     return manual
 
 
-def test_mesh_time_starts_as_the_wall_clock_and_ignores_its_later_steps(system: ManualClock) -> None:
+def test_mesh_time_starts_at_wall_clock_time_and_ignores_later_wall_clock_changes(system: ManualClock) -> None:
     clock, began = SystemClock(), system.mesh_ms()
     assert (clock.mesh_ms(), clock.is_synchronized) == (began, False)
     system.synchronize(NOW_MS)
@@ -34,7 +34,7 @@ def test_mesh_time_follows_synchronized_value(system: ManualClock) -> None:
 
 
 @pytest.mark.usefixtures("system")
-def test_offset_uses_lowest_latency_recent_sample() -> None:
+def test_clock_offset_comes_from_recent_registry_response_with_lowest_latency() -> None:
     clock = SystemClock()
     for late in (2000, 0, *[3000] * (OFFSET_SAMPLE_COUNT - 1)):
         clock.synchronize(NOW_MS - late)
@@ -45,7 +45,7 @@ def test_offset_uses_lowest_latency_recent_sample() -> None:
 
 @pytest.mark.usefixtures("system")
 @pytest.mark.parametrize("step", [-MAX_SAMPLE_LAG_MS - 1, 3_600_000, -3_600_000])
-def test_registry_clock_step_is_followed_immediately(step: int) -> None:
+def test_mesh_time_immediately_follows_jump_in_registry_clock(step: int) -> None:
     clock = SystemClock()
     clock.synchronize(NOW_MS)
     clock.synchronize(NOW_MS + step)

@@ -4,7 +4,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshq.adapters import metrics as module
-from meshq.adapters.metrics import EVENTS, EVENTS_WITH_REASON, LATENCY_BUCKETS_SECONDS, PrometheusMetrics
+from meshq.adapters.metrics import EVENT_COUNTERS, EVENTS_WITH_REASON, LATENCY_BUCKETS_SECONDS, PrometheusMetrics
 
 
 def scrape(metrics: PrometheusMetrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
@@ -42,18 +42,20 @@ def test_histogram_bucket_includes_its_upper_bound() -> None:
         assert samples[key] == number
 
 
-def test_every_event_has_own_counter_with_reason_as_label() -> None:
+def test_each_event_type_has_own_counter_with_reason_as_label() -> None:
     metrics = PrometheusMetrics()
-    for event in EVENTS:
+    for event in EVENT_COUNTERS:
         metrics.count(f"{event}:why" if event in EVENTS_WITH_REASON else event)
     samples = scrape(metrics)
     assert {"requeued", "dead_lettered", "mirror_failed"} == EVENTS_WITH_REASON
-    assert [samples[f"meshq_{EVENTS[event][0]}_total", (("reason", "why"),)] for event in EVENTS_WITH_REASON] == [
+    assert [
+        samples[f"meshq_{EVENT_COUNTERS[event][0]}_total", (("reason", "why"),)] for event in EVENTS_WITH_REASON
+    ] == [
         1,
         1,
         1,
     ]
-    plain = [name for event, (name, _) in EVENTS.items() if event not in EVENTS_WITH_REASON]
+    plain = [name for event, (name, _) in EVENT_COUNTERS.items() if event not in EVENTS_WITH_REASON]
     assert [samples[f"meshq_{name}_total", ()] for name in plain] == [1] * len(plain)
 
 
@@ -82,7 +84,7 @@ def test_gauges_are_evaluated_on_each_scrape() -> None:
     assert samples["meshq_build_info", (("service", "orders"), ("version", "1.2.3"))] == 1
 
 
-def test_external_counters_are_read_on_scrape() -> None:
+def test_registered_counter_callback_is_called_on_scrape() -> None:
     metrics, kept = PrometheusMetrics(), {"good": 0, "bad": 2}
     metrics.register_counters("questions", "What was asked", "result", lambda: kept)
     kept["good"] += 1

@@ -448,7 +448,7 @@ def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
     run_with_spool(tmp_path, scenario)
 
 
-def test_truncated_wal_recovers_to_complete_commit(tmp_path: Path) -> None:
+def test_spool_with_truncated_wal_recovers_to_last_complete_commit(tmp_path: Path) -> None:
     """Simulates a power failure, after which only unacknowledged messages may be missing."""
 
     async def scenario(spool: DiskSpool) -> None:

@@ -21,7 +21,7 @@ from meshq import __version__
 from meshq.cli import connect, output, tables
 from meshq.cli.help_examples import EXAMPLES
 from meshq.cli.main import app
-from meshq.cli.output import Format
+from meshq.cli.output import OutputFormat
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.units import pluralize
 from meshq.dev.meshfile import MINIMAL_EXAMPLE
@@ -152,7 +152,7 @@ def test_unreachable_control_api_exits_with_69(free_port: int) -> None:
     assert f"http://127.0.0.1:{free_port} cannot be reached" in result.stderr
 
 
-def test_bench_prefers_control_option_over_meshq_url(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+def test_bench_prefers_control_option_over_meshq_url_variable(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
     """The calls must not go to the sidecar that MESHQ_URL names in the user's shell."""
     monkeypatch.setenv("MESHQ_URL", "http://127.0.0.1:1")
     given = ["--control", f"http://127.0.0.1:{free_port}", "-c", "1", "--rate", "1", "--for", "1s"]
@@ -232,7 +232,7 @@ def test_missing_mesh_file_exits_with_64() -> None:
     )
 
 
-def test_dev_check_prints_plan_without_starting_apps(empty_folder: Path) -> None:
+def test_dev_check_option_prints_plan_without_starting_apps(empty_folder: Path) -> None:
     (empty_folder / "mesh.yaml").write_text(VALID_MESH_FILE)
     result = run(app, ["dev", "--check"])
     assert result.exit_code == 0
@@ -322,7 +322,7 @@ def render_lines(table: tables.Table) -> list[str]:
     return [line.rstrip() for line in str(output.render_table(table)).splitlines()]
 
 
-def test_services_table_layout() -> None:
+def test_services_table_has_expected_layout() -> None:
     assert render_lines(tables.services_table(SERVICES)) == [
         "SERVICE  VERSION  TOPIC      INSTANCES  READY  STATES",
         "orders   1.4.2    orders.v1          2      1  1 ready, 1 down",
@@ -330,7 +330,7 @@ def test_services_table_layout() -> None:
     ]
 
 
-def test_instances_table_layout() -> None:
+def test_instances_table_has_expected_layout() -> None:
     assert render_lines(tables.instances_table(INSTANCES, NOW)) == [
         "SERVICE  VERSION  INSTANCE  STATE  LAST SEEN  IN FLIGHT  ADDRESS",
         "orders   1.4.2    host-a    ready  1m10s ago       3/16  host:3600",
@@ -387,16 +387,16 @@ def test_queues_table_highlights_only_backlog_without_consumers() -> None:
 def test_empty_table_prints_message_to_stderr(
     as_table: Callable[[Any], tables.Table], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    output.write_output([], as_table, Format.TABLE)
+    output.write_output([], as_table, OutputFormat.TABLE)
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err.startswith(expected)
 
 
 def test_json_and_yaml_output_equal_response_body(capsys: pytest.CaptureFixture[str]) -> None:
-    output.write_output(QUEUES, tables.queues_table, Format.JSON)
+    output.write_output(QUEUES, tables.queues_table, OutputFormat.JSON)
     assert json.loads(capsys.readouterr().out) == QUEUES
-    output.write_output(QUEUES, tables.queues_table, Format.YAML)
+    output.write_output(QUEUES, tables.queues_table, OutputFormat.YAML)
     assert YAML(typ="safe").load(capsys.readouterr().out) == QUEUES
 
 
@@ -405,7 +405,7 @@ def test_watch_prints_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str])
         yield from [SERVICES] * 3
         raise KeyboardInterrupt
 
-    output.show(bodies(), tables.services_table, Format.JSON, True)
+    output.show(bodies(), tables.services_table, OutputFormat.JSON, True)
     lines = capsys.readouterr().out.splitlines()
     assert [json.loads(line) for line in lines] == [SERVICES] * 3
 

@@ -194,7 +194,9 @@ class SlowMeshClient:
 
 
 @pytest.mark.parametrize("latency", [0.0, 0.4, 4.0, 9.0])
-def test_drain_wait_timeout_includes_request_time(latency: float, capsys: pytest.CaptureFixture[str]) -> None:
+def test_drain_wait_timeout_includes_time_spent_on_status_requests(
+    latency: float, capsys: pytest.CaptureFixture[str]
+) -> None:
     clock = ManualClock()
     started_at, mesh_client = clock.monotonic(), SlowMeshClient(clock, latency)
     with pytest.raises(typer.Exit):

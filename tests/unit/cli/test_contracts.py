@@ -65,7 +65,7 @@ def contracts(source: str, *arguments: str) -> Result:
     [(SERVICE, {"/create", "/.meshq/on/payments-settled-v1"}), (FASTAPI, {"/create"})],
     ids=["service", "fastapi"],
 )
-def test_contracts_prints_only_document_and_does_not_start_app(source: str, paths: set[str]) -> None:
+def test_contracts_command_prints_only_openapi_document_and_does_not_start_app(source: str, paths: set[str]) -> None:
     result = contracts(source, "orders_app:app")
 
     assert result.exit_code == 0, result.output
@@ -74,7 +74,7 @@ def test_contracts_prints_only_document_and_does_not_start_app(source: str, path
     assert set(document["paths"]) == paths
 
 
-def test_yaml_output_is_the_same_document() -> None:
+def test_contracts_yaml_output_matches_json_output() -> None:
     as_json, as_yaml = (contracts(SERVICE, "orders_app:app", "-o", output).stdout for output in ("json", "yaml"))
 
     assert as_yaml.startswith("openapi: 3.1")
@@ -93,7 +93,7 @@ def test_yaml_output_is_the_same_document() -> None:
         pytest.param(FAILING, "orders_app:app", "cannot generate the OpenAPI document", id="openapi raises"),
     ],
 )
-def test_unusable_application_is_a_usage_error(source: str, name: str, expected: str) -> None:
+def test_contracts_command_reports_unloadable_application_as_usage_error(source: str, name: str, expected: str) -> None:
     result = contracts(source, name)
 
     assert (result.exit_code, result.stdout) == (2, "")

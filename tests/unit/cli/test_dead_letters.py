@@ -37,7 +37,7 @@ SPARSE_DEAD_LETTER = {
 }  # fmt: skip
 
 
-def test_dead_letters_table_layout() -> None:
+def test_dead_letters_table_has_expected_layout() -> None:
     lines = [
         line.rstrip()
         for line in str(render_table(cli_dead.dead_letters_table([DEAD_LETTER, SPARSE_DEAD_LETTER], NOW))).splitlines()
@@ -120,7 +120,7 @@ async def test_dead_show_prints_properties_headers_and_body(harness: Harness) ->
 # --- replay and drop ----------------------------------------------------------------------------------------------------------
 
 
-async def test_dead_replay_republishes_and_skips_over_limit_unless_forced(harness: Harness) -> None:
+async def test_dead_replay_skips_messages_at_replay_limit_unless_forced(harness: Harness) -> None:
     await declare(harness, QUEUES)
     await add_dead_letter(harness, 2, replays=MAX_REPLAYS)
     await add_dead_letter(harness, 1)
@@ -184,7 +184,9 @@ async def test_unfiltered_drop_or_replay_requires_confirmation_on_terminal(
     assert (result.code, (await harness.depth(topology.dead_letter_queue(ORDERS))).ready) == (0, 0)
 
 
-async def test_dead_drop_continues_when_progress_count_fails(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dead_drop_continues_when_progress_bar_query_fails(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Terminal:
         def isatty(self) -> bool:
             return True
@@ -251,7 +253,7 @@ def test_unreachable_mesh_exits_with_69(arguments: list[str], free_port: int) ->
 # --- call --async -------------------------------------------------------------------------------------------------------------
 
 
-async def test_call_async_prints_receipt_and_enqueues_call(harness: Harness) -> None:
+async def test_call_async_enqueues_call_and_prints_its_id(harness: Harness) -> None:
     await declare(harness, QUEUES)
     result = await harness.cli("call", "orders@2", "/list", "--async", "-d", "x")
     assert result.code == 0

@@ -111,7 +111,7 @@ async def test_drain_with_wait_returns_when_the_running_call_has_finished(harnes
 # --- retire -----------------------------------------------------------------------------------------------------------
 
 
-async def test_retire_names_each_obstacle_and_removes_the_version_once_they_are_gone(harness: Harness) -> None:
+async def test_retire_lists_blockers_and_removes_version_once_they_are_resolved(harness: Harness) -> None:
     old = await start_orders(harness, "1.4.0", 404, MESHQ_SUBSCRIBE="settled:payments.settled@1=/on/settled")
     await start_orders(harness, "2.0.0")
     shop = await harness.start_client("shop")
@@ -223,7 +223,7 @@ async def test_trace_shows_a_delayed_call_as_waiting_and_fails_for_an_unknown_id
 
 
 @pytest.mark.parametrize("payload", [True, False])
-async def test_tap_includes_redacted_payloads_only_on_request(harness: Harness, payload: bool) -> None:
+async def test_tap_shows_redacted_payloads_only_with_payload_option(harness: Harness, payload: bool) -> None:
     await start_orders(harness)
     shop = await harness.start_client("shop")
     tap = "GET /v1/tap?tap=a&of=orders@2" + "&payload=true" * payload

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
-from meshq.cli.commands.scale import status_table, terms_table
+from meshq.cli.commands.scale import explanation_table, status_table
 from meshq.cli.output import render_table
 from meshq.scaling import models
 from tests.support.fakes.signals import NO_STATISTICS_REASON, make_signal, make_signal_without_counts, make_stale_signal
@@ -31,7 +31,7 @@ def test_status_table_has_one_row_per_topic() -> None:
     ]
 
 
-def test_status_table_highlights_differing_and_stale_values() -> None:
+def test_status_table_highlights_replica_count_mismatch_and_stale_signal() -> None:
     differs, same, old = status_table(
         [
             models.build_status(each).model_dump()
@@ -42,12 +42,12 @@ def test_status_table_highlights_differing_and_stale_values() -> None:
     assert [row[-1].style for row in (same, old)] == ["", "red"]
 
 
-def test_explain_table_has_one_row_per_term() -> None:
+def test_explain_table_has_one_row_per_scaling_formula_term() -> None:
     decided = make_signal(
         terms={"ratePerReplica": 15999.7, "serviceSeconds": 0.00062, "replicasForBacklog": 2.0, "arrivalRate": None}
     )
     limited = replace(decided, decision=replace(decided.decision, limited_by="stabilization"))
-    assert lines(terms_table([models.build_explanation(limited).model_dump()])) == [
+    assert lines(explanation_table([models.build_explanation(limited).model_dump()])) == [
         "TERM                                   VALUE  DESCRIPTION",
         "topic                              orders.v2  version 2.1.0",
         "desired                                    3  12.5 messages a second come",
@@ -68,7 +68,7 @@ def test_explain_table_has_one_row_per_term() -> None:
 
 def test_explain_table_covers_all_versions_of_service() -> None:
     body = [models.build_explanation(each).model_dump() for each in (make_signal(major=1), make_stale_signal())]
-    output = lines(terms_table(body))
+    output = lines(explanation_table(body))
     assert [line.split()[1] for line in output if line.startswith("topic ")] == ["orders.v1", "orders.v2"]
     assert [line.split()[1] for line in output if line.startswith("stale ")] == ["yes"]
 
@@ -78,5 +78,5 @@ def test_control_characters_in_reason_are_removed() -> None:
     assert (
         "\x1b"
         not in render_table(status_table([models.build_status(malicious).model_dump()])).plain
-        + render_table(terms_table([models.build_explanation(malicious).model_dump()])).plain
+        + render_table(explanation_table([models.build_explanation(malicious).model_dump()])).plain
     )

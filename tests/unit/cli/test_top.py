@@ -14,7 +14,7 @@ from meshq.cli.client import ControlApiClient
 from meshq.cli.output import render_table
 from meshq.cli.top import views
 from meshq.cli.top.feed import Overview, Record
-from meshq.cli.top.screen import Confirmation, Rows, TopApp
+from meshq.cli.top.screen import Confirmation, RowsWidget, TopApp
 from meshq.control import SERVICE
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.names import parse_version
@@ -33,7 +33,7 @@ TopPilot = Pilot[None]
 
 def screen_text(pilot: TopPilot) -> str:
     """Return the table as currently displayed."""
-    return str(pilot.app.query_one(Rows).render())
+    return str(pilot.app.query_one(RowsWidget).render())
 
 
 async def until(pilot: TopPilot, predicate: Callable[[], bool]) -> None:
@@ -110,7 +110,7 @@ def test_top_opens_service_and_pauses_instance_after_confirmation() -> None:
     run_top(test)
 
 
-def test_queues_are_sorted_filtered_and_opened() -> None:
+def test_top_queues_view_supports_sorting_filtering_and_opening_a_row() -> None:
     async def test(servers: Servers, pilot: TopPilot) -> None:
         await pilot.press("2", "s")
         await until(pilot, lambda: screen_text(pilot).splitlines()[1].startswith("orders.v2"))
@@ -140,7 +140,7 @@ def test_errors_and_warnings_are_distinguishable_without_colour(monkeypatch: pyt
         servers.publish("mailer.v1.work")
         await pilot.press("4")
         await until(pilot, lambda: "× 1 message is waiting for mailer v1, which has no consumer." in screen_text(pilot))
-        rows = pilot.app.query_one(Rows)
+        rows = pilot.app.query_one(RowsWidget)
         styles = [part.style for line in rows.render_lines(rows.size.region) for part in line if part.style]
         assert any(style.reverse for style in styles)
         assert all(colour is None or colour.is_default for style in styles for colour in (style.color, style.bgcolor))
@@ -181,5 +181,7 @@ def test_fields_missing_from_other_control_api_version_show_as_unknown() -> None
         rows = views.select_rows(view, overview, views.ViewOptions())
         return str(render_table(views.as_table(view, rows, 0))).splitlines()[1:]
 
-    assert [line.split() for line in lines(views.SERVICES)] == [["orders", "2.1.0", *["-"] * 6]]
-    assert [len(lines(view)) for view in (views.TOPICS, views.QUEUES, views.INSTANCES, views.PROBLEMS)] == [2, 1, 1, 1]
+    assert [line.split() for line in lines(views.SERVICES_VIEW)] == [["orders", "2.1.0", *["-"] * 6]]
+    assert [
+        len(lines(view)) for view in (views.TOPICS_VIEW, views.QUEUES_VIEW, views.INSTANCES_VIEW, views.PROBLEMS_VIEW)
+    ] == [2, 1, 1, 1]

@@ -82,11 +82,13 @@ def test_queue_rows_are_sorted_and_hide_internal_queues_by_default() -> None:
     assert [row["kind"] for row in build_rows([QueueStats("meshq.lost", 1)], include_all=False)] == ["lost"]
 
 
-def test_pending_retries_are_listed_by_topic_apart_from_other_delayed_messages() -> None:
+def test_pending_retries_are_listed_by_topic_separately_from_other_delayed_messages() -> None:
     stats = [QueueStats("meshq.delay.1", 2), QueueStats("meshq.delay.5", 3)]
     work = {"orders.v1": InboundStats(last_failure="503")}
     reports = [
-        InstanceReport("orders", instance_id, 0, LoadReport(work, retrying={"orders.v1": count, "billing.v1": 9}))
+        InstanceReport(
+            "orders", instance_id, 0, LoadReport(work, retrying_counts={"orders.v1": count, "billing.v1": 9})
+        )
         for instance_id, count in (("a", 1), ("b", 3))
     ]
     reports.append(InstanceReport("orders", "c", 0, LoadReport({"orders.v1": InboundStats(last_failure="timeout")})))
@@ -301,7 +303,7 @@ def test_publish_endpoint_accepts_events_and_rejects_invalid_requests() -> None:
         ("/", "GET", "localhost", {}, 200),
     ],
 )
-def test_host_origin_method_and_path_determine_the_status(
+def test_invalid_host_origin_method_or_path_gets_the_matching_http_error_status(
     target: str, method: str, host: str, headers: dict[str, str], status: int
 ) -> None:
     async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:

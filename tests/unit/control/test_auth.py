@@ -78,7 +78,7 @@ async def test_put_of_json_or_yaml_needs_no_csrf_header(harness: Harness, kind: 
     assert (preflight.status, preflight.headers.get("access-control-allow-origin")) == (403, None)
 
 
-async def test_api_beyond_loopback_without_operator_token_is_read_only(harness: Harness) -> None:
+async def test_remotely_reachable_api_without_operator_token_is_read_only(harness: Harness) -> None:
     harness.control_options["access"] = EXPOSED
     for method, path in OPERATOR_REQUESTS:
         response = await harness.control(f"{method} {path}", headers={"Meshq-Token": "anything"})
@@ -285,13 +285,13 @@ async def test_unauthorized_or_misdirected_request_is_rejected(
     assert (await harness.control(operation, headers=headers, csrf=False)).status == status
 
 
-def test_anonymous_request_is_an_operator_only_without_an_operator_token() -> None:
+def test_anonymous_request_counts_as_operator_only_if_no_operator_token_is_configured() -> None:
     anonymous, operator = (HttpRequest(b"GET", b"/", each, None) for each in ([], [(b"Meshq-Token", b"operators")]))
     assert ApiAccessRules("mesh").is_operator(anonymous)
     assert (EXPOSED_WITH_TOKEN.is_operator(anonymous), EXPOSED_WITH_TOKEN.is_operator(operator)) == (False, True)
 
 
-def test_first_secret_issues_tokens_and_partial_tokens_are_rejected() -> None:
+def test_tokens_are_derived_from_the_first_secret_and_truncated_tokens_are_rejected() -> None:
     tokens = RegistrationTokens("shop", [SECRET, "an older secret ..."])
     token = tokens.issue("orders")
     assert (

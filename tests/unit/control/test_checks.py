@@ -174,12 +174,14 @@ def test_certificate_check_reports_valid_expiring_and_invalid_certificates() -> 
 @pytest.mark.parametrize(
     ("life", "left", "late"), [(90, 25, False), (90, 20, True), (730, 31, False), (730, 29, True), (6, 2, False)]
 )
-def test_certificate_renewal_is_overdue_depending_on_lifetime_and_days_left(life: int, left: int, late: bool) -> None:
+def test_certificate_expiry_warning_depends_on_its_lifetime_and_remaining_days(
+    life: int, left: int, late: bool
+) -> None:
     end = NOW + timedelta(days=left)
     assert is_renewal_overdue(end - timedelta(days=life), end, NOW) is late
 
 
-async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness) -> None:
+async def test_mesh_check_passes_only_once_failure_rates_are_known(harness: Harness) -> None:
     generation = await register(harness, "billing", "host-a")
 
     async def get_findings() -> list[Finding]:
@@ -194,7 +196,7 @@ async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness
     assert await get_findings() == [Finding(CheckStatus.OK, "no problems found in 1 service in 1 instance")]
 
 
-async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> None:
+async def test_mesh_check_reports_queued_messages_that_have_no_consumer(harness: Harness) -> None:
     await register(harness, "orders", "host-a", state=InstanceState.PAUSED)
     await declare(harness, shared_topology() + service_topology("orders.v1"))
     await publish(harness, "orders.v1.work")

@@ -27,7 +27,7 @@ async def test_operator_pauses_and_resumes_an_instance(harness: Harness) -> None
     assert (await harness.control(f"POST {RESUME}", json={})).json()["state"] == "ready"
 
 
-async def test_operator_resume_does_not_end_the_instances_own_pause(harness: Harness) -> None:
+async def test_operator_cannot_resume_an_instance_that_paused_itself(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a")
     await harness.registry.pause("orders", "host-a", "warming up", None, generation)
     await harness.control(f"POST {PAUSE}", json={"for": 60})
@@ -37,7 +37,7 @@ async def test_operator_resume_does_not_end_the_instances_own_pause(harness: Har
     assert result.out == "orders/host-a is still paused by its app, until it resumes\n"
 
 
-async def test_null_body_is_rejected_and_blank_body_is_empty(harness: Harness) -> None:
+async def test_json_null_body_is_rejected_and_blank_body_counts_as_empty_object(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     assert (await harness.control(f"POST {PAUSE}", body=b"null")).status == 400
     assert (await harness.control(f"POST {PAUSE}", body=b"\n")).status == 200
@@ -146,7 +146,7 @@ async def test_drain_waits_until_nothing_is_in_flight(harness: Harness) -> None:
     assert waiting.result().out == "orders/host-a is drained\n"
 
 
-async def test_drain_wait_ends_when_the_instance_deregisters(harness: Harness) -> None:
+async def test_drain_command_stops_waiting_when_the_instance_deregisters(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a")
     waiting = harness.spawn(harness.cli("drain", "host-a", "--wait"))
     while not (await get_instance(harness, "orders", "host-a")).commands.drain:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshq.control.migration import build_sidecar_settings, check_queue, check_share, compute_shares
+from meshq.control.migration import build_sidecar_settings, check_queue, check_sidecar_traffic_share, compute_shares
 from meshq.core.diagnostics.findings import CheckStatus
 from meshq.core.protocol import topology
 from meshq.core.subscriptions.parser import parse_subscription
@@ -58,7 +58,7 @@ def test_queue_check_reports_whether_a_sidecar_can_consume_it(
         ({"x-dead-letter-exchange": ""}, {}, ""),
     ],
 )
-def test_queue_check_suggests_the_dead_letters_setting(
+def test_queue_check_suggests_a_dead_letters_setting_for_an_existing_dead_letter_exchange(
     arguments: dict[str, str], policy: dict[str, str], destination: str
 ) -> None:
     *_, last = check_queue(queue(arguments=arguments, effective_policy_definition=policy))
@@ -74,10 +74,15 @@ def test_queue_check_suggests_the_dead_letters_setting(
         (0, 50, "the sidecars get all messages", "start one first"),
     ],
 )
-def test_share_check_computes_instance_counts_for_a_percentage(old: int, percent: int, message: str, hint: str) -> None:
-    found = check_share(queue(consumer("sidecar", "meshq"), *[consumer("old")] * old), percent)
+def test_migration_plan_computes_sidecar_and_old_consumer_counts_for_a_traffic_percentage(
+    old: int, percent: int, message: str, hint: str
+) -> None:
+    found = check_sidecar_traffic_share(queue(consumer("sidecar", "meshq"), *[consumer("old")] * old), percent)
     assert (message in found.message, found.hint) == (True, hint)
-    assert check_share(queue(consumer("old"), **SINGLE_ACTIVE_CONSUMER), percent).status is CheckStatus.FAILED
+    assert (
+        check_sidecar_traffic_share(queue(consumer("old"), **SINGLE_ACTIVE_CONSUMER), percent).status
+        is CheckStatus.FAILED
+    )
 
 
 def test_suggested_settings_are_a_valid_subscription() -> None:
@@ -87,7 +92,7 @@ def test_suggested_settings_are_a_valid_subscription() -> None:
     assert build_sidecar_settings(queue(type="stream"))["subscribe"][0]["from"] == {"stream": "invoices"}
 
 
-def test_shares_report_consume_and_failure_rates_of_old_consumers_and_sidecars() -> None:
+def test_traffic_split_report_has_consume_and_failure_rates_of_old_consumers_and_sidecars() -> None:
     def rates(name: str, **by_stat: float) -> dict[str, Any]:
         return {"name": name, "message_stats": {f"{stat}_details": {"rate": rate} for stat, rate in by_stat.items()}}
 
@@ -115,7 +120,7 @@ def test_shares_report_consume_and_failure_rates_of_old_consumers_and_sidecars()
     )
 
 
-def test_shares_tolerate_consumers_without_channel_details() -> None:
+def test_traffic_split_report_tolerates_consumers_without_channel_details() -> None:
     """Operators watch the shares just when an old consumer is disconnecting and a sidecar is connecting."""
     unknown: dict[str, Any] = {"channel_details": []}
     stats = {"ack_details": {"rate": 2.0}}

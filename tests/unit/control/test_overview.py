@@ -37,7 +37,7 @@ def _shop_snapshot(*instances: Instance) -> Snapshot:
     return Snapshot(1, {"shop": ServiceRecord("shop", {1: Version(1, 0, 0)}, instances)})
 
 
-def test_rate_is_known_from_the_second_report_and_covers_the_last_30_seconds() -> None:
+def test_rate_needs_two_load_reports_and_covers_the_last_30_seconds() -> None:
     rates = RateTracker()
     snapshot = _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY))
     rates.on_reports([_report(0, 100, 0, 50, 5.0)])
@@ -179,7 +179,7 @@ def test_each_problem_has_a_summary_and_a_remedy(
     assert all(remedy in each.remedy for each in found)
 
 
-def test_unconsumed_events_of_one_of_several_versions_suggest_a_route_policy() -> None:
+def test_remedy_for_unconsumed_events_suggests_a_route_policy_if_another_version_runs() -> None:
     mesh_overview = _overview(
         [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)]
     )
@@ -199,7 +199,7 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
 
 
-def test_slow_version_problem_names_its_topic() -> None:
+def test_problem_reported_for_a_slow_version_includes_its_topic() -> None:
     mesh_overview = _overview([])
     versions = mesh_overview["services"]["shop"]["versions"]
     versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2", "seconds": 1.0})
@@ -207,7 +207,7 @@ def test_slow_version_problem_names_its_topic() -> None:
     assert (found.summary, found.topic) == ("shop 2.0.0 is much slower than 1.0.0.", "shop.v2")
 
 
-def test_failing_version_problem_lists_the_last_failures() -> None:
+def test_problem_reported_for_a_failing_version_lists_its_latest_failures() -> None:
     (found,) = problems.find_problems(_overview([], failedRate=1.4, failures=["503", "timeout"]))
     assert found.detail.startswith("The latest failure was 503, timeout. Durable calls are retried")
 
@@ -227,7 +227,9 @@ async def test_not_ready_reason_and_start_time_appear_in_api_and_cli(harness: Ha
     unready = NotReadyStatus("GET /healthz\nanswered 503", 40.0)
     for instance_id, state in (("sick", InstanceState.UNHEALTHY), ("well", InstanceState.READY)):
         generation = await register(harness, "orders", instance_id, state=state)
-        await harness.registry.heartbeat("orders", instance_id, generation, InstanceLoad(), LoadReport(unready=unready))
+        await harness.registry.heartbeat(
+            "orders", instance_id, generation, InstanceLoad(), LoadReport(not_ready_status=unready)
+        )
     await register(harness, "orders", "silent", state=InstanceState.STARTING)
     (begun,) = [each.at_ms - 40_000 for each in (await harness.registry.get_reports()) if each.instance == "sick"]
     expected_reason = {"reason": "GET /healthz answered 503", "since": format_unix_ms(begun)}
@@ -279,7 +281,7 @@ async def test_event_stream_sends_the_full_overview_and_then_changes(harness: Ha
     assert once.json()["overview"]["services"].keys() == {"shop"}
 
 
-async def test_first_overview_has_rates(harness: Harness) -> None:
+async def test_first_overview_response_already_includes_message_rates(harness: Harness) -> None:
     generation = await register(harness, "shop", "shop-1")
 
     await harness.control_port()
@@ -323,7 +325,9 @@ async def test_slow_client_gets_the_whole_overview_instead_of_missed_changes(har
     assert [event.split()[1] for event in received] == [b"overview", b"change", b"overview", b"change"]
 
 
-async def test_event_stream_slots_are_reserved_for_operators(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_some_event_stream_connections_are_reserved_for_operators(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(live, "MAX_VIEWERS", live.RESERVED_OPERATOR_VIEWERS + 1)
     harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators")
 

@@ -67,7 +67,7 @@ async def test_registered_container_is_discoverable_but_receives_no_calls(harnes
     assert (response.status, response.json()["code"]) == (404, "unknown-service")
 
 
-async def test_changing_state_metadata_or_capacity_keeps_the_generation(harness: Harness) -> None:
+async def test_changing_state_metadata_or_capacity_keeps_the_registration_generation(harness: Harness) -> None:
     await put(harness)
     generation = (await get_instance(harness, "orders", "pod-7")).generation
     changed = await put(harness, state="unhealthy", metadata={"zone": "b"}, capacity=4)
@@ -81,7 +81,7 @@ async def test_changing_state_metadata_or_capacity_keeps_the_generation(harness:
 
 
 @pytest.mark.parametrize("changed", [{"version": "2.2.0"}, {"endpoints": {"http": "10.0.0.8:8080"}}, {"ttl": "1m"}])
-async def test_changing_version_endpoints_or_ttl_starts_a_new_generation(
+async def test_changing_version_endpoints_or_ttl_starts_a_new_registration_generation(
     harness: Harness, changed: dict[str, Any]
 ) -> None:
     await put(harness)
@@ -181,7 +181,9 @@ async def test_registration_is_denied_if_no_secret_is_configured(harness: Harnes
         {"Meshq-Token": RegistrationTokens("shop", [OLD_SECRET]).issue("orders")},
     ],
 )
-async def test_service_token_is_accepted_in_meshq_token_or_as_bearer(harness: Harness, headers: dict[str, str]) -> None:
+async def test_service_token_is_accepted_in_the_meshq_token_header_or_as_bearer_token(
+    harness: Harness, headers: dict[str, str]
+) -> None:
     assert (await harness.control(f"PUT {PATH}", json=RECORD, headers=headers, csrf=False)).status == 201
 
 

@@ -43,12 +43,12 @@ async def test_last_snapshot_is_returned_as_stale_during_an_outage(harness: Harn
     assert not (await cache.fetch_if_changed()).stale
 
 
-async def test_missing_registry_names_the_setting(harness: Harness) -> None:
+async def test_error_for_an_unconfigured_registry_names_the_environment_variable(harness: Harness) -> None:
     with pytest.raises(UnavailableError, match="MESHQ_REGISTRY_URL"):
         await RegistryCache(None).fetch()
 
 
-async def test_current_snapshot_is_read_only_after_a_change(harness: Harness) -> None:
+async def test_snapshot_is_read_again_only_after_the_registry_changes(harness: Harness) -> None:
     cache, calls = connect(harness)
     for _ in range(3):
         assert (await cache.fetch_if_changed()).revision == 0
@@ -112,7 +112,7 @@ async def test_concurrent_reads_share_one_result_or_error(
     assert calls == ["snapshot"] * 2
 
 
-async def test_concurrent_requests_share_the_load_reports(harness: Harness) -> None:
+async def test_concurrent_requests_share_one_read_of_the_load_reports(harness: Harness) -> None:
     registry = harness.connect_registry()
     mesh = build_mesh(None, registry, None, harness.clock)
     harness.faults.latency("registry", 1)
@@ -139,7 +139,7 @@ async def test_blocking_queries_beyond_the_limit_are_rejected(
         assert [snapshot.revision for snapshot in await asyncio.gather(*queries)] == [index] * 3
 
 
-async def test_snapshot_is_not_complete_after_data_loss_or_during_an_outage(harness: Harness) -> None:
+async def test_fetch_complete_fails_after_registry_data_loss_or_during_an_outage(harness: Harness) -> None:
     await control.register(harness, "billing", "host-a")
     cache, _ = connect(harness)
     cache.start_polling()
@@ -174,7 +174,9 @@ def register_again_before(harness: Harness, monkeypatch: pytest.MonkeyPatch, met
     monkeypatch.setattr(harness.registry, method, overtaken)
 
 
-async def test_fenced_heartbeat_registers_again(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_container_is_registered_again_if_its_heartbeat_is_fenced(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cache, calls = connect(harness)
     await harness.registry.register(container())
     register_again_before(harness, monkeypatch, "heartbeat")

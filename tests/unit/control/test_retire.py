@@ -125,7 +125,7 @@ async def test_retire_is_blocked_by_subscriptions(harness: Harness) -> None:
     assert kept["subscriptions", "settled"] is False
 
 
-async def test_subscription_that_another_version_declares_keeps_its_queue_and_events(harness: Harness) -> None:
+async def test_retire_keeps_the_queue_of_a_subscription_that_another_version_declares(harness: Harness) -> None:
     await set_up_stopped_version(harness)
     await subscribe(harness, "orders", SETTLED, 1, 2)
     await publish(harness, topology.event_routing_key(SETTLED.source), topology.EVENTS_EXCHANGE)
@@ -141,7 +141,7 @@ async def test_subscription_that_another_version_declares_keeps_its_queue_and_ev
 
 
 @pytest.mark.parametrize("queue", VERSION_QUEUES, ids=["retired", "remaining"])
-async def test_forwarded_events_prevent_retirement(harness: Harness, queue: str) -> None:
+async def test_retire_is_blocked_by_events_in_a_per_version_subscription_queue(harness: Harness, queue: str) -> None:
     """A service with a single major version consumes no version queue."""
     await set_up_stopped_version(harness)
     await subscribe(harness, "orders", SETTLED, 1, 2)
@@ -186,7 +186,7 @@ async def test_retire_deletes_the_unused_version_and_its_queues(harness: Harness
     assert (gone.code, gone.err) == (1, "meshq: orders has no v1; it has v2\n")
 
 
-async def test_force_ignores_obstacles_that_lose_no_data(harness: Harness) -> None:
+async def test_forced_retire_overrides_obstacles_only_if_no_data_would_be_lost(harness: Harness) -> None:
     await set_up_stopped_version(harness)
     await harness.registry.record_calls("checkout", [OLD])
     await subscribe(harness, "orders", SETTLED, 1)
@@ -208,7 +208,9 @@ async def test_retiring_the_last_version_removes_the_service(harness: Harness) -
     assert await existing_queues(harness, "meshq.orders.results") == []
 
 
-async def test_last_version_is_retired_with_subscription_queues_that_the_registry_lost(harness: Harness) -> None:
+async def test_retiring_the_last_version_deletes_subscription_queues_missing_from_the_registry(
+    harness: Harness,
+) -> None:
     await harness.registry.deregister("orders", "host-a", await register(harness, "orders", "host-a"))
     await declare(
         harness,
@@ -221,7 +223,7 @@ async def test_last_version_is_retired_with_subscription_queues_that_the_registr
     assert await existing_queues(harness, SETTLED_QUEUE) == []
 
 
-async def test_version_unknown_to_the_registry_is_retired_by_its_queues(harness: Harness) -> None:
+async def test_version_that_has_queues_but_no_registry_entry_can_be_retired(harness: Harness) -> None:
     await declare(harness, service_topology(OLD))
     assert (await harness.cli("retire", "orders@1")).code == 0
     assert await existing_queues(harness, *QUEUES) == []
@@ -299,7 +301,7 @@ def test_retire_fails_if_queue_deletion_is_not_confirmed(
     ]
 
 
-def test_retire_waits_for_a_lagging_queue_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retire_waits_until_the_management_api_stops_listing_deleted_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retire, "DELETION_POLL_INTERVAL_SECONDS", 0)
     outcome, lists = retire_with_undeleting_broker(QUEUES, [QUEUES[:1], QUEUES[:1], QUEUES[:1], []])
     assert (outcome.retired, outcome.reasons, lists) == (True, [], [[]])
@@ -317,7 +319,7 @@ def test_retire_waits_for_a_lagging_queue_listing(monkeypatch: pytest.MonkeyPatc
         (QueueStats("meshq.orders.v1.call", 0, None, 1), QueueStats("meshq.orders.v1.call", 0, None, 1), ["instances"]),
     ],
 )
-def test_live_queue_stats_take_precedence_over_the_listing(
+def test_live_amqp_queue_stats_take_precedence_over_management_api_stats(
     listed: QueueStats, exact: QueueStats | None, kinds: list[str]
 ) -> None:
     assert [reason.kind for reason in find_queue_obstacles([listed], [exact] if exact else [])] == kinds

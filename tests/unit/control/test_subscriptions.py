@@ -63,7 +63,7 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
     assert (await harness.control("GET /v1/subscriptions?service=orders")).json() == [paid_row]
 
 
-async def test_subscription_of_an_unhealthy_instance_is_waiting_and_cannot_be_removed(harness: Harness) -> None:
+async def test_subscription_of_an_unhealthy_instance_has_state_waiting_and_cannot_be_removed(harness: Harness) -> None:
     await register(harness, "orders", "a", state=InstanceState.UNHEALTHY)
     await subscribe(harness, "orders", SETTLED, 1)
     await declare(harness, subscription_topology("billing", "old", EVENT))
@@ -94,7 +94,7 @@ async def set_up_split_subscription(harness: Harness, subscription: Subscription
         ("broadcast", [1, 1], "v1, v2"),
     ],
 )
-async def test_subscription_of_two_versions_has_one_row_with_their_shares(
+async def test_subscription_shared_by_two_versions_is_listed_once_with_their_traffic_shares(
     harness: Harness, mode: str, shares: list[float], shown: str
 ) -> None:
     await set_up_split_subscription(harness, replace(SETTLED, mode=SubscriptionMode(mode)))
@@ -106,7 +106,9 @@ async def test_subscription_of_two_versions_has_one_row_with_their_shares(
 
 
 @pytest.mark.parametrize("listing", [True, False])
-async def test_queues_of_a_split_subscription_are_listed_under_their_consumers(harness: Harness, listing: bool) -> None:
+async def test_queues_of_a_subscription_split_between_versions_are_listed_by_consuming_version(
+    harness: Harness, listing: bool
+) -> None:
     if not listing:
         harness.faults.outage("statistics")
     await set_up_split_subscription(harness, SETTLED)
@@ -125,7 +127,7 @@ async def test_queues_of_a_split_subscription_are_listed_under_their_consumers(h
     assert [row["ready"] for row in (await harness.control("GET /v1/subscriptions")).json()] == [3]
 
 
-async def test_events_of_a_service_that_the_registry_does_not_know_are_reported(harness: Harness) -> None:
+async def test_queued_events_of_an_unregistered_service_are_reported(harness: Harness) -> None:
     await (await harness.broker_client()).declare(shared_topology() + subscription_topology("orders", "settled", EVENT))
     await publish(harness, topology.event_routing_key(EVENT), topology.EVENTS_EXCHANGE)
 

@@ -13,7 +13,13 @@ from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import UnavailableError
 from meshq.control.trace import TraceCollector
 from meshq.control.trace_timeline import build_trace
-from meshq.core.diagnostics.journal import MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_JOURNAL_BYTES, Journal, matches_id
+from meshq.core.diagnostics.journal import (
+    MAX_ENTRIES_PER_BUFFER,
+    MAX_ENTRY_BYTES,
+    MAX_JOURNAL_BYTES,
+    Journal,
+    matches_id,
+)
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, json_response
 from meshq.core.names import parse_version
 from meshq.core.protocol.message import Request
@@ -127,7 +133,7 @@ def test_trace_reports_current_state(
     assert result["summary"].startswith(now)
 
 
-def test_only_generated_ids_match_by_prefix() -> None:
+def test_only_meshq_generated_message_ids_match_by_prefix() -> None:
     assert matches_id(ID, ID[:12])
     assert matches_id(f"{ID}-callback", ID)
     for other in ("order-2026-0001", f"foreign-{ID[:32]}"):
@@ -135,7 +141,7 @@ def test_only_generated_ids_match_by_prefix() -> None:
         assert not matches_id(other, other[:12])
 
 
-def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
+def test_queue_wait_step_is_listed_after_the_previous_attempt_even_if_that_was_very_short() -> None:
     failed = attempt_step(seconds=0.0004, code=500, decision="retry", retryAt=4000)
     steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, decision="done")], (), (), 10_000)[
         "steps"
@@ -148,13 +154,13 @@ def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
     ]
 
 
-def test_retry_without_time_counts_as_waiting() -> None:
+def test_trace_state_is_waiting_if_a_retry_has_no_scheduled_time() -> None:
     assert (
         build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), (), 10_000)["state"] == "waiting"
     )
 
 
-def test_time_as_dead_letter_is_not_counted_as_queue_wait() -> None:
+def test_time_in_the_dead_letter_queue_is_not_counted_as_queue_wait() -> None:
     replayed = {"id": ID, "step": "replayed", "by": "meshq-control", "at": 9_000_000, "topic": "", "detail": ""}
     again = attempt_step(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, decision="done")
     for entries, waited in (
@@ -218,20 +224,20 @@ def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
     ]
 
 
-def test_journal_is_bounded_and_keeps_failures_longer() -> None:
+def test_journal_is_bounded_and_keeps_failures_longer_than_successes() -> None:
     journal, good, bad = Journal(), HttpResponse(200, []), HttpResponse(500, [])
     journal.record_send(ID, 0.0, 1.0, "orders.v2", "no-instance", "GET", b"/", None)
     journal.record_attempt(SENT, "orders.v2", 0.0, 0.0, 1.0, bad, bad)
-    path, others = b"/" + b"x" * 60_000, [f"{number:064}" for number in range(2 * MAX_ENTRIES)]
+    path, others = b"/" + b"x" * 60_000, [f"{number:064}" for number in range(2 * MAX_ENTRIES_PER_BUFFER)]
     for message_id in others:
         journal.record_send(message_id, 0.0, 1.0, "orders.v2", "200", "GET", path, None)
         journal.record_attempt(SENT._replace(id=message_id), "orders.v2", 0.0, 0.0, 1.0, good, good)
     assert [step["code"] for step in journal.find_steps(ID, 0.0, 0)] == ["no-instance", 500]
     entries = [entry for kind in vars(journal).values() if isinstance(kind, deque) for entry in kind]
-    assert len(entries) == 2 * MAX_ENTRIES + 2
+    assert len(entries) == 2 * MAX_ENTRIES_PER_BUFFER + 2
     values = [[entry, *(value for value in entry if not isinstance(value, type))] for entry in entries]
     assert max(sum(map(getsizeof, each)) for each in values) <= MAX_ENTRY_BYTES
-    assert 5 * MAX_ENTRIES * MAX_ENTRY_BYTES <= MAX_JOURNAL_BYTES
+    assert 5 * MAX_ENTRIES_PER_BUFFER * MAX_ENTRY_BYTES <= MAX_JOURNAL_BYTES
 
 
 def test_access_log_has_one_line_per_journal_entry(caplog: pytest.LogCaptureFixture) -> None:

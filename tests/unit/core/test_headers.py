@@ -57,7 +57,7 @@ def test_cgi_aliases_of_meshq_headers_are_stripped(name: bytes) -> None:
     assert split_headers([(b"X_Y", b"1"), (name, b"admin")]) == ([(b"X_Y", b"1")], {}, {})
 
 
-def test_inspected_headers_are_collected_and_forwarded() -> None:
+def test_headers_that_sidecar_reads_are_both_collected_and_forwarded() -> None:
     headers = [
         (b"HOST", b"a"),
         (b"Origin", b"b"),
@@ -65,7 +65,7 @@ def test_inspected_headers_are_collected_and_forwarded() -> None:
         (b"traceparent", b"d"),
         (b"Idempotency-Key", b"e"),
     ]
-    assert split_headers(headers).inspected == {
+    assert split_headers(headers).inspected_headers == {
         b"host": b"a",
         b"origin": b"b",
         b"traceparent": b"c",
@@ -79,10 +79,10 @@ def test_header_order_case_and_duplicates_are_preserved() -> None:
     assert split_headers(headers).headers == headers
 
 
-def test_response_keeps_content_length_only_on_request() -> None:
+def test_response_filter_keeps_content_length_only_if_option_is_set() -> None:
     headers: Headers = [(b"A", b"1"), (b"Content-Length", b"7"), (b"Transfer-Encoding", b"chunked")]
-    assert filter_response_headers(headers, keep_length=False) == [(b"A", b"1")]
-    assert filter_response_headers(headers, keep_length=True) == [(b"A", b"1"), (b"Content-Length", b"7")]
+    assert filter_response_headers(headers, keep_content_length=False) == [(b"A", b"1")]
+    assert filter_response_headers(headers, keep_content_length=True) == [(b"A", b"1"), (b"Content-Length", b"7")]
 
 
 TRACE, SPAN = b"4bf92f3577b34da6a3ce929d0e0e4736", b"00f067aa0ba902b7"

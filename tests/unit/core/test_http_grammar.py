@@ -75,7 +75,7 @@ def test_header_name_caches_use_bounded_memory() -> None:
         tracemalloc.stop()
 
 
-def test_method_and_target_validation() -> None:
+def test_only_well_formed_methods_and_request_targets_are_valid() -> None:
     assert is_valid_method(b"M-SEARCH")
     assert not any(map(is_valid_method, (b"", b"GET /", b"G\xc3", b"A" * (MAX_METHOD_LENGTH + 1))))
     assert is_valid_path(b'/a?b="c"')

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.ip import is_forbidden
+from meshq.core.ip import is_forbidden_address
 
 LOCAL_ADDRESSES = ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1", "::127.0.0.1", "0.0.0.0", "::", "169.254.169.254", "169.254.170.2"]  # fmt: skip
 LINK_LOCAL_AND_MULTICAST_ADDRESSES = ["fe80::1", "fe80::1%eth0", "224.0.0.1", "ff02::1", "255.255.255.255"]
@@ -14,11 +14,11 @@ EMBEDDED_IPV4_ADDRESSES = ["::ffff:169.254.169.254", "64:ff9b::a9fe:a9fe", "64:f
     "address", LOCAL_ADDRESSES + LINK_LOCAL_AND_MULTICAST_ADDRESSES + CLOUD_METADATA_ADDRESSES + EMBEDDED_IPV4_ADDRESSES
 )
 def test_loopback_link_local_and_metadata_addresses_are_forbidden(address: str) -> None:
-    assert is_forbidden(address)
+    assert is_forbidden_address(address)
 
 
 @pytest.mark.parametrize(
     "address", ["10.1.2.3", "192.168.1.1", "8.8.8.8", "fd00::1", "2001:db8::1", "64:ff9b::808:808"]
 )
 def test_private_and_public_addresses_are_allowed(address: str) -> None:
-    assert not is_forbidden(address)
+    assert not is_forbidden_address(address)

@@ -2,12 +2,12 @@
 
 import pytest
 
-from meshq.core.url_rewriting import Mount, add_mount_prefix, strip_mount_prefix
+from meshq.core.url_rewriting import PathMount, add_mount_prefix, strip_mount_prefix
 from tests.support.harness import Harness
 
 PREFIX = b"/v1/call/items"
 HOST = b"localhost:3600"
-MOUNT = Mount(PREFIX, HOST, HOST, b"/a/x?b=/c")
+MOUNT = PathMount(PREFIX, HOST, HOST, b"/a/x?b=/c")
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ async def test_only_a_path_based_call_sets_the_prefix_and_rewrites_locations(
     assert response.headers["Location"] == location
 
 
-async def test_app_host_replaces_the_callers_host_in_both_directions(harness: Harness) -> None:
+async def test_meshq_app_host_is_sent_as_host_header_and_mapped_back_in_location_header(harness: Harness) -> None:
     items, shop = await harness.start("items", MESHQ_APP_HOST="shop.example"), await harness.start_client("shop")
     items.app.respond_with(302, headers={"Location": "http://shop.example/b"})
 

@@ -60,7 +60,7 @@ def test_simple_command_is_prefixed_with_exec(command: str, line: str) -> None:
 
 
 @pytest.mark.parametrize("command", ["sh run.sh", "cd sub && x", "A=1 sh x", "./own.sh", "$X y", "while :; do :; done"])
-def test_commands_resolvable_by_shell_pass_check(tmp_path: Path, command: str) -> None:
+def test_command_check_accepts_commands_that_shell_can_resolve(tmp_path: Path, command: str) -> None:
     (tmp_path / "own.sh").write_text("#!/bin/sh\n")
     (tmp_path / "own.sh").chmod(0o755)
     assert checks.check_directories_and_commands(build_plan(tmp_path, command=command)) == []
@@ -77,7 +77,7 @@ def test_missing_executable_and_directory_are_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_linux
-def test_listening_ports_of_session_are_found() -> None:
+def test_get_listening_ports_finds_ports_opened_by_process_session() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         assert listener.getsockname()[1] in (checks.get_listening_ports(os.getsid(0)) or [])
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as silent:
@@ -103,7 +103,7 @@ def test_preferred_port_is_chosen_when_free(free_port: int) -> None:
     assert checks.find_free_port(free_port, frozenset({free_port})) != free_port
 
 
-def test_state_directory_is_locked_by_one_run_and_found_from_subdirectories(tmp_path: Path) -> None:
+def test_state_directory_is_locked_exclusively_and_found_from_subdirectories(tmp_path: Path) -> None:
     below = tmp_path / "src" / "deep"
     below.mkdir(parents=True)
     folder = state.StateDirectory(tmp_path)
@@ -119,7 +119,7 @@ def test_state_directory_is_locked_by_one_run_and_found_from_subdirectories(tmp_
     reopened.release()
 
 
-def test_secret_persists_across_runs_with_owner_only_permissions(tmp_path: Path) -> None:
+def test_control_secret_persists_across_runs_and_is_readable_only_by_owner(tmp_path: Path) -> None:
     folder = state.StateDirectory(tmp_path)
     secret = folder.get_or_create_secret()
     assert len(secret) == 64
@@ -133,7 +133,7 @@ def test_secret_persists_across_runs_with_owner_only_permissions(tmp_path: Path)
     reopened.release()
 
 
-def test_state_of_killed_run_is_not_reported_as_running(tmp_path: Path) -> None:
+def test_killed_dev_mesh_is_not_reported_as_running(tmp_path: Path) -> None:
     (tmp_path / ".meshq").mkdir()
     file = tmp_path / ".meshq" / "dev.json"
     pid = os.fork()
@@ -194,7 +194,7 @@ def render_output(*, colour: bool) -> str:
     return stream.read()
 
 
-def test_lines_are_prefixed_and_aligned() -> None:
+def test_output_lines_are_prefixed_with_aligned_app_labels() -> None:
     assert render_output(colour=False) == (
         "a        │ hello\norders@1 ┆ ready\na        ┆ warning: careful\na        ┆ Traceback\nmeshq    ┆ ended\n"
     )
@@ -243,7 +243,7 @@ def test_exited_process_is_restarted_according_to_restart_policy(
         process = SupervisedProcess(command, tmp_path, {}, print, on_status, ProcessReaper(), SystemClock(), restart)
         process.start()
         text, is_error = await asyncio.wait_for(messages.get(), 60)
-        assert ("starting again" in text, process.finished) == (restarts, not restarts)
+        assert ("starting again" in text, process.has_finished) == (restarts, not restarts)
         assert is_error == (restarts or code != 0)
         await asyncio.wait_for(process.terminate(), 60)
         await process.close()

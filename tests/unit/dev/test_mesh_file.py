@@ -73,7 +73,7 @@ def test_omitted_keys_have_defaults() -> None:
     )
 
 
-def test_every_key_is_parsed() -> None:
+def test_every_mesh_file_key_is_parsed() -> None:
     mesh = meshfile.parse_mesh_file(
         """
         mesh: shop
@@ -216,7 +216,7 @@ def test_yaml_syntax_error_includes_line() -> None:
     assert error.startswith("line 3: not YAML: ")
 
 
-def test_impossible_date_is_reported_with_its_line_and_the_other_errors() -> None:
+def test_invalid_yaml_date_is_reported_with_line_number_alongside_other_errors() -> None:
     date, port = parse_errors(
         mesh_with_app("subscribe: [{event: a, path: /a, mode: replay, from: 2026-02-30}],\n     port: true")
     )
@@ -231,7 +231,7 @@ def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
     assert (parsed_app.port, parsed_app.proxy, parsed_app.scale) == (8080, True, ScalingPolicy(max=5, quantile=0.9))
 
 
-def test_json_escapes_and_explicit_string_tags_are_text() -> None:
+def test_json_escapes_and_explicit_yaml_string_tags_are_parsed_as_strings() -> None:
     (parsed_app,) = meshfile.parse_mesh_file(mesh_with_app(r'env: {A: "\ud83d\ude00", B: !!str 1.10}')).apps
     assert parsed_app.env == {"A": "\N{GRINNING FACE}", "B": "1.10"}
 
@@ -285,7 +285,7 @@ def test_sidecar_ports_are_assigned_in_file_and_replica_order() -> None:
 
 
 @pytest.mark.parametrize("variable", ["MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE"])
-def test_pod_only_variables_are_rejected(variable: str) -> None:
+def test_environment_variables_that_work_only_in_pods_are_rejected(variable: str) -> None:
     with pytest.raises(InvalidSettingsError, match=f"{variable}: works only in pods.*list a port under.*unset it"):
         build_plan(TWO_AND_A_CALLER, {variable: "80"})
     assert build_plan(TWO_AND_A_CALLER, {"MESHQ_DNS_CAPTURE": "0"})
@@ -310,8 +310,8 @@ def test_only_first_replica_serves_intercepted_ports() -> None:
     ]
 
 
-def test_service_urls_point_to_ports_of_apps_own_sidecar() -> None:
-    assert [dict(u.urls) for u in build_plan(TWO_AND_A_CALLER).replicas] == [
+def test_service_urls_point_to_calling_apps_own_sidecar() -> None:
+    assert [dict(u.service_urls) for u in build_plan(TWO_AND_A_CALLER).replicas] == [
         {"B_URL": "http://127.0.0.1:8081"},  # reuses the intercepted port, also for the second replica
         {"B_URL": "http://127.0.0.1:8081"},
         {"A_URL": "http://127.0.0.1:3626"},
@@ -449,7 +449,7 @@ def test_external_queue_subscription_is_rejected_with_embedded_broker() -> None:
     assert error.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: connect to")
 
 
-def test_versions_of_a_service_must_agree_on_the_mode_of_a_subscription() -> None:
+def test_service_versions_must_use_same_subscription_mode() -> None:
     def mesh_file(second: str) -> str:
         subscriptions = ("{name: paid, event: paid, path: /x}", second)
         return "apps:\n" + "".join(
@@ -497,10 +497,10 @@ def test_sidecar_block_applies_to_its_app_and_overrides_the_environment() -> Non
         (each.settings.app_timeout, each.settings.app_concurrency, each.settings.retry.attempts)
         for each in result.replicas
     ]
-    assert (values, result.drain_seconds, result.warnings) == ([(600, 3, 2), (5, 3, 5)], 120, ())
+    assert (values, result.max_drain_seconds, result.warnings) == ([(600, 3, 2), (5, 3, 5)], 120, ())
 
 
-def test_sidecar_block_sets_the_equivalent_keys_of_the_app() -> None:
+def test_sidecar_block_settings_also_set_equivalent_app_keys() -> None:
     block = "service: orders, port: 4000, appPort: 8001, appHealth: /h, intercept: {81: orders}, subscribe: ['s:x=/x']"
     keys = "sidecarPort: 4000, port: 8001, health: /h, intercept: {81: orders}, subscribe: ['s:x=/x']"
 
@@ -521,13 +521,13 @@ def test_replicas_do_not_share_ports_or_spool_directory() -> None:
     ]
 
 
-def test_app_gets_the_tokens_of_its_sidecar_and_the_sdk_variables_of_the_environment() -> None:
+def test_app_environment_includes_sidecar_tokens_and_inherited_sdk_variables() -> None:
     (spec,) = build_plan(mesh_with_app("sidecar: {apiToken: a, appToken: b}"), {"MESHQ_HEALTH_TIMEOUT": "5s"}).replicas
 
     assert [spec.environment[f"MESHQ_{name}"] for name in ("TOKEN", "APP_TOKEN", "HEALTH_TIMEOUT")] == ["a", "b", "5s"]
 
 
-def test_sidecar_block_accepts_the_shared_settings_of_the_file() -> None:
+def test_sidecar_block_may_repeat_top_level_settings_with_same_values() -> None:
     (spec,) = build_plan(
         mesh_with_app("sidecar: {mesh: default, brokerUrl: 'embedded:', registryUrl: embedded}")
     ).replicas
@@ -580,7 +580,7 @@ def test_setting_without_effect_causes_a_warning(more: str, environment: dict[st
     assert [name for name in named if name not in warning] == []
 
 
-def test_variables_of_the_app_itself_cause_no_warning() -> None:
+def test_environment_variables_meant_for_app_cause_no_warning() -> None:
     env = "env: {MESHQ_URL: a, MESHQ_TOKEN: b, MESHQ_APP_TOKEN: c, MESHQ_HEALTH_TIMEOUT: 1s, MESHQ_APP_MODE: d, MESHQ_BOT_URL: e}"
 
     assert build_plan(mesh_with_app(env), {"MESHQ_CONTROL_URL": "http://h"}).warnings == ()
@@ -662,12 +662,12 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_app_timeout() -> None:
         ("scale: {}, subscribe: [{event: x, path: /x, mode: replay}]", "scale: a subscription with mode replay needs a running replica"),
     ],
 )  # fmt: skip
-def test_scale_is_rejected_for_client_only_app_and_for_replay_with_min_zero(more: str, error: str) -> None:
+def test_autoscaling_is_rejected_for_client_only_app_or_stream_replay_with_min_zero(more: str, error: str) -> None:
     (found,) = plan_errors(mesh_with_app(more))
     assert found.startswith(f"apps[0] (orders).{error}")
 
 
-def test_scale_overrides_replicas_and_first_replica_gets_fixed_port() -> None:
+def test_scale_block_overrides_replica_count_and_only_first_replica_gets_fixed_port() -> None:
     result = build_plan(mesh_with_app("port: 8001, replicas: 1, scale: {min: 0, max: 3, wait: 10s}"))
     assert [(spec.port, spec.environment["PORT"], spec.is_initial) for spec in result.replicas] == [
         (8001, "8001", False), (3615, "3615", False), (3625, "3625", False),
@@ -675,7 +675,7 @@ def test_scale_overrides_replicas_and_first_replica_gets_fixed_port() -> None:
     assert result.warnings == ("replicas of orders: has no effect, because scale determines the replica count",)
 
 
-def test_scale_is_rejected_when_two_apps_serve_one_topic() -> None:
+def test_autoscaling_is_rejected_when_two_apps_serve_same_topic() -> None:
     (found,) = plan_errors(f"apps:\n{APP}, scale: {{}}}}\n  - {{service: orders, version: 1.2.0, command: run}}\n")
     assert found.startswith("apps[0] (orders).scale: apps[1] (orders).version also serves orders.v1")
     assert build_plan(

@@ -74,7 +74,7 @@ def test_response_with_zero_ttl_is_not_cached() -> None:
 
 
 def test_least_recently_used_entry_is_evicted_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.dns.forwarder.MAX_ENTRIES", 2)
+    monkeypatch.setattr("meshq.dns.forwarder.MAX_CACHE_ENTRIES", 2)
     cache = ResponseCache()
     put(cache, "a", 100.0)
     put(cache, "b", 100.0)
@@ -85,7 +85,7 @@ def test_least_recently_used_entry_is_evicted_first(monkeypatch: pytest.MonkeyPa
 
 def test_cache_size_in_bytes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     size = len(make_response(f"www.example. 60 TXT {'x' * 250}").wire or b"") + ENTRY_OVERHEAD_BYTES
-    monkeypatch.setattr("meshq.dns.forwarder.MAX_BYTES", 2 * size)
+    monkeypatch.setattr("meshq.dns.forwarder.MAX_CACHE_BYTES", 2 * size)
     cache = ResponseCache()
     for name in "abc":
         put(cache, name, 100.0, text="x" * 250)

@@ -293,7 +293,7 @@ def test_servfail_is_returned_after_total_timeout(monkeypatch: pytest.MonkeyPatc
         with silent_resolver() as mute:
             async with running_dns_server(SNAPSHOT, mute) as harness:
                 assert rcode(await harness.query("www.example")) == "SERVFAIL"
-                assert len(harness.forwarder._callbacks) == 0
+                assert len(harness.forwarder._callbacks_by_question) == 0
 
     asyncio.run(run())
 
@@ -316,7 +316,7 @@ def test_concurrent_identical_queries_share_one_upstream_query() -> None:
         async with fake_resolver(respond) as (upstream, server), running_dns_server(SNAPSHOT, server) as harness:
             tasks = await start_queries(harness, ["www.example", "WWW.Example", "www.eXample"] * 5)
             await eventually(lambda: harness.forwarder._callback_count == 15 and upstream.queries)
-            assert len(harness.forwarder._callbacks) == 1
+            assert len(harness.forwarder._callbacks_by_question) == 1
             upstream.respond = respond_with_a_records  # from the second attempt on
             responses = await asyncio.wait_for(asyncio.gather(*tasks), WAIT_TIMEOUT_SECONDS)
             assert {tuple(record_texts(response)) for response in responses} == {("192.0.2.7",)}
@@ -332,7 +332,7 @@ def test_queries_over_in_flight_limit_fail_immediately(monkeypatch: pytest.Monke
         with silent_resolver() as mute:
             async with running_dns_server(SNAPSHOT, mute) as harness:
                 tasks = await start_queries(harness, [f"h{n}.example" for n in range(3)])
-                await eventually(lambda: len(harness.forwarder._callbacks) == 3)
+                await eventually(lambda: len(harness.forwarder._callbacks_by_question) == 3)
                 assert rcode(await harness.query("h3.example")) == "SERVFAIL"
                 assert record_texts(await harness.query("orders.mesh")) == ["127.0.0.1"]
                 for task in tasks:
@@ -343,7 +343,7 @@ def test_queries_over_in_flight_limit_fail_immediately(monkeypatch: pytest.Monke
 
 
 def test_pending_queries_per_tcp_client_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.dns.server.MAX_PENDING_QUERIES", 4)
+    monkeypatch.setattr("meshq.dns.server.MAX_PENDING_QUERIES_PER_CONNECTION", 4)
 
     async def run() -> None:
         with silent_resolver() as mute:
@@ -352,7 +352,7 @@ def test_pending_queries_per_tcp_client_are_limited(monkeypatch: pytest.MonkeyPa
                 for number in range(10):
                     packet = dns.message.make_query(f"h{number}.example", "A").to_wire()
                     writer.write(len(packet).to_bytes(2, "big") + packet)
-                await eventually(lambda: len(harness.forwarder._callbacks) == 4)
+                await eventually(lambda: len(harness.forwarder._callbacks_by_question) == 4)
                 writer.close()
 
     asyncio.run(run())
@@ -385,6 +385,6 @@ def test_forwarding_loop_ends_in_servfail(monkeypatch: pytest.MonkeyPatch) -> No
         async with running_dns_server(SNAPSHOT, (LOOPBACK, 1)) as harness:
             harness.forwarder.servers = ((LOOPBACK, harness.port),)
             assert rcode(await harness.query("www.example")) == "SERVFAIL"
-            assert len(harness.forwarder._callbacks) == 0
+            assert len(harness.forwarder._callbacks_by_question) == 0
 
     asyncio.run(run())

@@ -8,7 +8,7 @@ from dns.message import Message
 from dns.rdatatype import RdataType as Kind
 
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState
-from meshq.dns.names import MAX_RECORDS, NEGATIVE_TTL_SECONDS, MeshResolver
+from meshq.dns.names import MAX_RECORDS_PER_ANSWER, NEGATIVE_TTL_SECONDS, MeshResolver
 from meshq.dns.resolv import ClusterZone, Zone
 from tests.support.dns_servers import make_instance, make_snapshot, rcode, record_texts
 
@@ -175,7 +175,7 @@ class TestCapture:
     FORMS = ("{}", "{}.shop", "{}.shop.svc", "{}.shop.svc.cluster.local")
 
     @pytest.mark.parametrize("form", FORMS)
-    def test_cluster_names_of_mesh_services_resolve_to_loopback(self, form: str) -> None:
+    def test_kubernetes_names_of_mesh_services_resolve_to_loopback(self, form: str) -> None:
         name = form.format("orders")
         assert record_texts(resolve(name, Kind.A, self.ZONE)) == ["127.0.0.1"]
         assert record_texts(resolve(name, Kind.AAAA, self.ZONE)) == ["::1"]
@@ -184,7 +184,9 @@ class TestCapture:
 
     @pytest.mark.parametrize("service", ["unknown", "host", "kubernetes"])
     @pytest.mark.parametrize("form", FORMS)
-    def test_unknown_and_excluded_services_are_not_captured(self, service: str, form: str) -> None:
+    def test_kubernetes_names_of_unknown_and_excluded_services_are_not_resolved_locally(
+        self, service: str, form: str
+    ) -> None:
         name = form.format(service)
         assert MeshResolver(self.ZONE, SNAPSHOT).resolve(dns.name.from_text(name), Kind.A) is None
         assert self.ZONE.match_captured_service(name, SNAPSHOT) is None
@@ -204,4 +206,4 @@ def test_records_per_response_are_limited() -> None:
     ):
         response = MeshResolver(ZONE, large_snapshot).resolve(dns.name.from_text(name), kind)
         assert response is not None
-        assert len(record_texts(response)) == MAX_RECORDS
+        assert len(record_texts(response)) == MAX_RECORDS_PER_ANSWER

@@ -23,7 +23,7 @@ options ndots:5
 def test_pod_resolv_conf_yields_servers_and_cluster_zone() -> None:
     conf = parse_resolv_conf(POD_RESOLV_CONF)
     assert conf.servers == ("127.0.0.1", "10.96.0.10")
-    assert detect_cluster_zone(conf.search) == ClusterZone("shop", "cluster.local")
+    assert detect_cluster_zone(conf.search_domains) == ClusterZone("shop", "cluster.local")
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_cluster_zone_is_detected_from_search_list(search: tuple[str, ...], clus
         ("", None),
     ],
 )
-def test_cluster_name_maps_to_service_only_in_own_namespace(name: str, service: str | None) -> None:
+def test_kubernetes_dns_name_maps_to_service_only_in_pod_namespace(name: str, service: str | None) -> None:
     assert parse_cluster_name(name, ClusterZone("shop")) == service
 
 
@@ -97,5 +97,5 @@ def test_cluster_name_maps_to_service_only_in_own_namespace(name: str, service: 
         ("orders.any.svc.k8s.example", None),
     ],
 )
-def test_only_unambiguous_cluster_names_match_without_namespace(name: str, service: str | None) -> None:
+def test_only_unambiguous_kubernetes_names_match_when_pod_namespace_is_unknown(name: str, service: str | None) -> None:
     assert parse_cluster_name(name, ClusterZone(None)) == service

@@ -190,7 +190,7 @@ def test_malformed_query_gets_formerr(packet: bytes) -> None:
 @pytest.mark.parametrize(
     "packet", [b"", b"\0" * 11, dns.message.make_response(dns.message.from_wire(VALID_QUERY)).to_wire()]
 )
-def test_short_packets_and_responses_are_dropped(packet: bytes) -> None:
+def test_incoming_packet_is_dropped_if_too_short_or_not_a_query(packet: bytes) -> None:
     async def scenario(harness: RunningDnsServer) -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
@@ -232,7 +232,7 @@ def test_unsupported_edns_version_gets_badvers() -> None:
 
 
 @pytest.mark.parametrize(("payload", "max_bytes"), [(None, 512), (0, 512), (100, 512), (1232, 1232), (65535, 4096)])
-def test_oversized_udp_response_is_truncated_and_complete_over_tcp(payload: int | None, max_bytes: int) -> None:
+def test_large_response_is_truncated_over_udp_but_complete_over_tcp(payload: int | None, max_bytes: int) -> None:
     async def scenario(harness: RunningDnsServer) -> None:
         edns = {} if payload is None else {"use_edns": 0, "payload": payload}
         response = await harness.query("crowd.mesh", "TXT", **edns)
@@ -248,7 +248,7 @@ def test_oversized_udp_response_is_truncated_and_complete_over_tcp(payload: int 
     run_scenario(scenario, LARGE_SNAPSHOT)
 
 
-def test_additional_section_is_dropped_before_truncating() -> None:
+def test_oversized_response_drops_additional_section_before_it_is_truncated() -> None:
     endpoints = {f"port_{n}": f"10.0.1.{n}:80" for n in range(40)}
     snapshot = make_snapshot(make_instance("orders", "orders-a", http="10.0.0.7:80", **endpoints))
 

@@ -11,7 +11,7 @@ from ruamel.yaml import YAML
 
 from meshq.adapters.redis.records import decode_route_policy
 from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.registry.route_policy_codec import decode_policy, parse_retry, policy_as_json
+from meshq.core.registry.route_policy_codec import decode_policy, parse_retry_policy, policy_as_json
 from meshq.core.scaling.model import ScalingPolicy
 from meshq.formats.route_policy import RoutePolicy, find_policy_warnings
 from meshq.formats.scaling_policy import parse_text_settings
@@ -108,7 +108,7 @@ def test_major_versions_may_be_strings_or_numbers(majors: tuple[Any, Any]) -> No
     )
 
 
-def test_when_absent_defaults_to_fallback_if_a_fallback_list_is_set() -> None:
+def test_when_absent_key_defaults_to_fallback_if_a_fallback_list_is_set() -> None:
     assert build_policy(fallback=["1"]).when_absent is WhenAbsent.FALLBACK
     assert build_policy(fallback=["1"], whenAbsent="fail").when_absent is WhenAbsent.FAIL
     assert build_policy(fallback=["1"], whenAbsent="wait").when_absent is WhenAbsent.WAIT
@@ -117,7 +117,7 @@ def test_when_absent_defaults_to_fallback_if_a_fallback_list_is_set() -> None:
 
 @pytest.mark.parametrize("fallback", [[], ["1"]])
 @pytest.mark.parametrize("when_absent", [None, "wait", "fail", "fallback"])
-def test_when_absent_is_serialized_only_if_it_differs_from_the_default(
+def test_when_absent_key_is_serialized_only_if_it_differs_from_the_default(
     fallback: list[str], when_absent: str | None
 ) -> None:
     if when_absent == "fallback" and not fallback:
@@ -306,7 +306,7 @@ def test_versions_inherit_the_scaling_targets_of_the_service() -> None:
     assert decode_policy("orders", policy_as_json(policy)) == (policy, "")
 
 
-def test_scaling_numbers_may_be_text_in_options() -> None:
+def test_scaling_settings_from_cli_options_accept_numbers_as_strings() -> None:
     assert parse_text_settings({"max": "12", "quantile": "0.9"}) == ScalingPolicy(max=12, quantile=0.9)
     with pytest.raises(ValueError, match="quantile: must be a number"):
         parse_text_settings({"quantile": "nan"})
@@ -345,7 +345,7 @@ def test_empty_allow_list_allows_no_caller() -> None:
     ],
 )
 def test_retry_accepts_short_form_and_map(value: object, retry: RetryPolicy) -> None:
-    assert build_policy(retry=value).retry == parse_retry(value) == retry
+    assert build_policy(retry=value).retry == parse_retry_policy(value) == retry
 
 
 def test_unknown_major_versions_produce_warnings() -> None:

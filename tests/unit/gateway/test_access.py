@@ -54,7 +54,7 @@ def test_networks_allow_list_rejects_other_addresses() -> None:
     assert b"access.networks of shop does not allow 11.0.0.1" in rejection.body
 
 
-def test_other_spellings_of_a_restricted_path_do_not_reach_a_broader_rule(tmp_path: Path) -> None:
+def test_non_canonical_forms_of_restricted_path_cannot_bypass_access_rules(tmp_path: Path) -> None:
     text = """
 listeners: [{port: PORT}]
 routes:
@@ -104,7 +104,7 @@ def test_api_key_is_accepted_as_basic_bearer_or_header_and_app_gets_client_name(
         assert get_header(rejection.headers, b"www-authenticate")
 
 
-def test_invalid_clients_file_is_reported_without_leaking_keys(tmp_path: Path) -> None:
+def test_invalid_api_key_file_is_reported_without_leaking_keys(tmp_path: Path) -> None:
     for text, expected in (
         ("acme: secret key\n", "line 1: expected `name: key`"),
         ("a: b\na: c\n", "line 2: duplicate client name a"),
@@ -137,7 +137,7 @@ def test_rate_limit_is_tracked_per_client(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(rate_limit, "MAX_TRACKED_CLIENTS", 10)
     for host in range(100):
         limited.admit([], f"10.1.0.{host}")
-    assert len(limited._client_limiter._refilled_at) == 10  # type: ignore[union-attr]
+    assert len(limited._client_limiter._refill_times_by_client) == 10  # type: ignore[union-attr]
 
 
 def test_address_rate_limit_applies_before_authentication(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
         assert [passes(here) for _ in range(3)] == [True] * 3
         await until(lambda: store._get(f"spent:gateway:{here.store_key('ann')}", float))
         assert passes(there)
-        await until(lambda: there._refilled_at["ann"] >= clock.monotonic() + 60)
+        await until(lambda: there._refill_times_by_client["ann"] >= clock.monotonic() + 60)
         assert not passes(there), "with its first request it has learned of the others"
         assert passes(there, "bob")
         clock.advance(15)
@@ -333,10 +333,10 @@ routes:
       - {matches: [{path: /open}], access: {}, backendRefs: [orders]}
 """)
     rules = compile_config(load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
-    found = rules.table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
+    found = rules.route_table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
-    assert found.rule.guard is not None
-    assert found.rule.guard.admit([(b"x-user", b"root"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
+    assert found.rule.access_guard is not None
+    assert found.rule.access_guard.admit([(b"x-user", b"root"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
 
 
 def test_x_forwarded_user_is_stripped_on_unauthenticated_routes(tmp_path: Path) -> None:
@@ -348,13 +348,15 @@ routes:
   - {access: {clients: clients}, rules: [{backendRefs: [orders]}]}
 """)
     rules = compile_config(load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
-    found = rules.table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
+    found = rules.route_table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
-    assert found.rule.guard is not None
-    assert found.rule.guard.admit([(b"X-Forwarded-User", b"acme"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
+    assert found.rule.access_guard is not None
+    assert found.rule.access_guard.admit([(b"X-Forwarded-User", b"acme"), (b"Accept", b"*/*")], "::1") == [
+        (b"Accept", b"*/*")
+    ]
 
 
-def test_remote_jwks_is_refreshed_every_five_minutes_and_soon_after_unknown_key(
+def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, file = ManualClock(), tmp_path / "jwks.json"
@@ -385,7 +387,7 @@ def test_remote_jwks_is_refreshed_every_five_minutes_and_soon_after_unknown_key(
     assert statuses_after(301, create_token(new, "k2")) == [200], "a failed renewal keeps the keys"
 
 
-def test_result_principal_is_token_subject_and_issuer(tmp_path: Path) -> None:
+def test_async_result_owner_is_identified_by_token_subject_and_issuer(tmp_path: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     write_keys(tmp_path / "jwks.json", k1=key)
 

@@ -103,7 +103,7 @@ def test_status_url_hides_internal_failure_details() -> None:
     ("kinds", "is_unsandboxed"),
     [((), False), ((b"text/html",), False), ((b"application/pdf",), True), ((b"application/pdf", b"text/html"), False)],
 )
-def test_async_results_are_sandboxed_except_pdf(kinds: tuple[bytes, ...], is_unsandboxed: bool) -> None:
+def test_async_results_except_pdfs_are_served_with_csp_sandbox(kinds: tuple[bytes, ...], is_unsandboxed: bool) -> None:
     async def outcome(message_id: str) -> HttpResponse:
         return HttpResponse(200, [(b"Content-Type", kind) for kind in kinds], b"%PDF-1.7")
 
@@ -133,7 +133,7 @@ def test_async_result_is_served_only_to_client_that_sent_request(tmp_path: Path)
     run(scenario())
 
 
-def test_failed_status_url_authentication_is_limited_by_address_rate(tmp_path: Path) -> None:
+def test_failed_logins_at_status_url_are_rate_limited_per_address(tmp_path: Path) -> None:
     (tmp_path / "clients").write_text("acme: k1\n")
     access = "access: {clients: clients, addressRate: {requests: 3, per: 1h}}"
 
@@ -152,9 +152,7 @@ def test_failed_status_url_authentication_is_limited_by_address_rate(tmp_path: P
     run(scenario())
 
 
-def test_concurrent_status_requests_are_limited_to_client_share(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_status_url_requests_are_limited_per_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "clients").write_text("acme: k1\n")
     may_respond = asyncio.Event()
 

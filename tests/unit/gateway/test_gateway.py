@@ -129,7 +129,7 @@ def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redirects(tm
     run(scenario())
 
 
-def test_connection_reset_before_accept_is_handled_without_peer_address() -> None:
+def test_gateway_tolerates_missing_peer_address_of_connection_reset_before_accept() -> None:
     """Load balancers probe ports like this, and uvloop cannot provide such a client's address."""
     peers: list[Peer] = []
 
@@ -211,7 +211,7 @@ def test_requests_are_queued_while_service_is_unavailable(tmp_path: Path) -> Non
             assert b"orders" not in late.body
             async with connected(gateway.port) as peer:
                 peer.send(b"POST /orders/1 HTTP/1.1\r\nHost: shop.example\r\nContent-Length: 2\r\n\r\nhi")
-                await until(lambda: len(gateway.gateway.sidecar.caller.request_reply) == 1)
+                await until(lambda: len(gateway.gateway.sidecar.caller.request_reply_client) == 1)
                 await gateway.start_service("orders")
                 response = await peer.read_response()
             assert (response.status, response.body) == (200, b"hi")
@@ -254,7 +254,7 @@ def test_pending_requests_are_limited_by_memory_budget(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_one_client_cannot_use_all_pending_slots_of_service(tmp_path: Path) -> None:
+def test_one_client_cannot_exhaust_pending_request_limit_of_service(tmp_path: Path) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -511,7 +511,7 @@ def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> Non
     run(scenario())
 
 
-def test_request_for_host_of_another_tls_listener_gets_421(tmp_path: Path) -> None:
+def test_request_gets_421_when_host_header_and_sni_select_different_listeners(tmp_path: Path) -> None:
     """Browsers reuse a connection for all hosts in its certificate."""
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)

@@ -117,7 +117,7 @@ def outcome(
     file = GatewayFile().model_copy(update={"listeners": result.listeners, "routes": result.routes})
     table = compile_config(
         LoadedConfig(Path("gateway.yaml"), file, result.reserved_hosts), AccessGuardFactory(float)
-    ).table
+    ).route_table
     path, _, query = target.encode().partition(b"?")
     matched = table.find(
         port, host, RequestAttributes(b"GET", path, query, [(k.encode(), v.encode()) for k, v in headers.items()])
@@ -196,7 +196,7 @@ def test_unchanged_status_is_not_rewritten() -> None:
     assert times == {"Accepted": NOW, "ResolvedRefs": "later"}
 
 
-def test_status_entries_of_other_controllers_cause_no_rewrite() -> None:
+def test_status_is_not_rewritten_because_of_other_controllers_entries() -> None:
     """Otherwise the controllers would overwrite each other indefinitely."""
     objects = build_snapshot(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}]}]"))
     services = frozenset({"orders"})
@@ -254,7 +254,7 @@ def test_listener_requiring_client_certificates_is_not_served() -> None:
     ).listeners
 
 
-def test_gateway_is_programmed_only_with_addresses_of_frontend_service() -> None:
+def test_gateway_is_not_programmed_if_it_requests_address_that_its_service_lacks() -> None:
     cases = {
         "addresses: [{value: 203.0.113.7}]": "Programmed",
         "addresses: [{value: 192.0.2.1}]": "AddressNotUsable",
@@ -474,7 +474,7 @@ def test_invalid_rule_with_control_characters_is_reported() -> None:
     assert "rules[0].matches[0].path.type: RegularExpression is not supported" in accepted["message"]
 
 
-def test_only_referenced_services_secrets_and_namespaces_are_dependencies() -> None:
+def test_unreferenced_services_secrets_and_namespaces_are_not_tracked_as_dependencies() -> None:
     """A cluster has thousands of Services, Secrets and Namespaces."""
     objects = build_snapshot(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}, {name: absent}]}]"))
     translate_objects(objects, SHARED_SERVICE, frozenset(), PORT_ERRORS, store_certificate, NOW)
@@ -621,7 +621,7 @@ def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annota
     ]
 
 
-def test_harmless_annotations_are_served_and_reported_unless_their_tool_is_known() -> None:
+def test_harmless_annotations_are_ignored_with_warning_unless_from_well_known_tool() -> None:
     known = ("meta.helm.sh/release-name", "checksum/secret", "corp.example/auth")
     unknown = ("internal.example.ca/build-id", "example.com/author", "note", "security.example.com/owner")
     tuning = {NGINX + "proxy-read-timeout": "60", NGINX + "whitelist-source-range": "0.0.0.0/0,::/0"}
@@ -639,7 +639,7 @@ def test_https_only_annotation_never_serves_plain_http() -> None:
     assert (outcome(without_tls, "/"), "force-ssl-redirect" in dump_events_and_statuses(without_tls)) == (500, True)
 
 
-def test_client_certificate_annotation_rejects_every_ingress_of_the_host() -> None:
+def test_client_certificate_annotation_blocks_all_ingresses_with_same_host() -> None:
     partners = ingress("partners", "/partners", {NGINX + "auth-tls-verify-client": "on"})
     result = translate_yaml(partners, ingress("api", "/api"), ingress("other", host="b.test"))
     assert (outcome(result, "/api"), outcome(result, "/", "b.test")) == (500, "orders")
@@ -647,12 +647,12 @@ def test_client_certificate_annotation_rejects_every_ingress_of_the_host() -> No
 
 
 @pytest.mark.parametrize("host", ["shop.example", "*.example", ""])
-def test_rejected_ingress_path_is_not_served_by_the_https_listener_of_another_ingress(host: str) -> None:
+def test_rejected_ingress_path_is_not_served_through_another_ingress_over_https(host: str) -> None:
     result = translate_yaml(ingress("site", host=host, tls=TLS), ingress("staff", "/admin", LOGIN))
     assert (outcome(result, "/", port=8443), outcome(result, "/admin", port=8443)) == ("orders", 500)
 
 
-def test_default_backend_does_not_take_the_requests_of_another_ingress() -> None:
+def test_default_backend_does_not_shadow_paths_of_another_ingress() -> None:
     older = ingress("a", "/public", defaultBackend={"service": {"name": "orders"}})
     assert outcome(translate_yaml(older, ingress("b", "/", LOGIN)), "/admin") == 500
 
@@ -674,7 +674,7 @@ def test_ingress_path_pattern_is_rejected_and_reported(path: str, kind: str, ann
 
 
 @pytest.mark.parametrize("entry", [{"secretName": "absent"}, {"hosts": ["shop.example"]}])
-def test_ingress_host_without_certificate_is_not_served_by_a_wildcard(entry: Any) -> None:
+def test_ingress_host_without_certificate_is_not_served_by_wildcard_listener(entry: Any) -> None:
     result = translate_yaml(ingress("all", host="*.example", tls=TLS), ingress("site", tls=[entry]))
     assert (outcome(result, "/"), outcome(result, "/", port=8443), len(result.warnings)) == ("orders", 404, 1)
 
@@ -685,7 +685,7 @@ def test_ingress_tls_host_without_rule_is_reported() -> None:
     )
 
 
-def test_ingress_class_is_selected_by_controller_or_annotation_and_its_parameters_reject() -> None:
+def test_ingress_class_is_selected_by_controller_or_annotation_and_parameters_are_rejected() -> None:
     legacy = translate_yaml(ingress("site", "/", {"kubernetes.io/ingress.class": "meshq"}, ingressClassName=None))
     assert (outcome(legacy, "/"), legacy.warnings) == ("orders", [])
     inner = "INGRESS_CLASS: [{metadata: {name: inner}, spec: {controller: meshq.io/gateway, parameters: {name: a}}}]"
@@ -694,7 +694,7 @@ def test_ingress_class_is_selected_by_controller_or_annotation_and_its_parameter
 
 
 @pytest.mark.parametrize(("key", "expected"), [("konghq.com/plugins", 500), ("unknown.example/x", "orders")])
-def test_only_ingress_controller_annotations_on_a_service_reject(key: str, expected: object) -> None:
+def test_service_annotations_block_requests_only_if_meant_for_ingress_controller(key: str, expected: object) -> None:
     service = f"SERVICE: [{{metadata: {{namespace: shop, name: orders, annotations: {{{key}: a}}}}, spec: {{}}}}]"
     for result in (
         translate_yaml(service, ingress("site")),
@@ -716,7 +716,7 @@ def test_only_ingress_controller_annotations_on_a_service_reject(key: str, expec
         ("path: {value: /api/v1/admin}, headers: [{name: Role}]", "/api/v1/admin", "orders"),
     ],
 )  # fmt: skip
-def test_unsupported_match_rejects_its_requests_despite_a_longer_prefix(
+def test_requests_for_unsupported_match_are_rejected_even_if_longer_prefix_matches(
     match: str, target: str, others: object
 ) -> None:
     rules = f"[{{matches: [{{path: {{value: /api/v1}}}}], {TO_ORDERS}}}, {{matches: [{{{match}}}], {TO_ORDERS}}}]"
@@ -728,7 +728,7 @@ def test_unsupported_match_rejects_its_requests_despite_a_longer_prefix(
     )
 
 
-def test_rejecting_pattern_does_not_backtrack() -> None:
+def test_regex_in_unsupported_match_is_evaluated_without_backtracking() -> None:
     result = translate_yaml(GATEWAY, route("rules: [{matches: [{path: {type: RegularExpression, value: '/(a+)+$'}}]}]"))
     assert outcome(result, f"/{'a' * 5000}!") == 404
 
@@ -743,7 +743,7 @@ def test_rejecting_pattern_does_not_backtrack() -> None:
         (TO_ORDERS, "", "konghq.com/plugins: login", "konghq.com/plugins"),
     ],
 )
-def test_unknown_route_setting_does_not_fall_through_to_another_route(
+def test_requests_for_route_with_unknown_setting_do_not_fall_through_to_another_route(
     rule: str, spec: str, annotations: str, name: str
 ) -> None:
     staff = route(f"rules: [{{matches: [{{path: {{value: /admin}}}}], {rule}}}]\n      {spec}", "staff")
@@ -765,7 +765,7 @@ def test_unknown_route_setting_does_not_fall_through_to_another_route(
         ("protocol: TLS, tls: {mode: Passthrough}", "TLS is not supported"),
     ],
 )
-def test_invalid_listener_keeps_its_host_from_other_listeners(listener: str, name: str) -> None:
+def test_hostname_of_invalid_listener_is_not_served_by_other_listeners(listener: str, name: str) -> None:
     gateway = f"{GATEWAY}        - {{name: staff, port: 443, hostname: shop.example, {listener}}}\n"
     result = translate_yaml(gateway, ingress("all", host="*.example", tls=TLS), ingress("newer", tls=TLS))
     assert [outcome(result, "/", host, 8443) for host in ("shop.example", "a.example")] == [404, "orders"]
@@ -891,7 +891,7 @@ def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
     assert len(messages) == 2 * len(set(messages)) > 0
 
 
-def test_controller_applies_reserved_host_of_invalid_listener() -> None:
+def test_controller_reserves_hostname_of_invalid_listener_in_applied_config() -> None:
     objects = yaml.safe_load(f"{BASE}{GATEWAY}        - {{name: staff, port: 443, hostname: a.test, protocol: TLS}}")
     applied: list[LoadedConfig] = []
 
@@ -955,7 +955,7 @@ def test_listener_is_never_programmed_when_its_port_cannot_be_opened() -> None:
     asyncio.run(scenario())
 
 
-def test_changed_file_is_applied_without_a_change_of_objects(tmp_path: Path) -> None:
+def test_changed_config_file_is_applied_even_if_kubernetes_objects_are_unchanged(tmp_path: Path) -> None:
     limits = asyncio.Queue[int]()
 
     def sources(waiting: int) -> LoadedConfig:

@@ -256,7 +256,7 @@ def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
         (b"Accept", b"*/*"),
     ]
     trusted = set_forwarded_headers(sent, Peer("10.0.0.1", is_tls=False), b"a.example", is_trusted_proxy)
-    assert (trusted.client, trusted.proto) == ("1.2.3.4", b"https")
+    assert (trusted.client_address, trusted.proto) == ("1.2.3.4", b"https")
     headers = {name.lower(): value for name, value in trusted.headers}
     assert headers[b"x-forwarded-for"] == b"6.6.6.6, 1.2.3.4, 10.0.0.2, 10.0.0.1"
     assert headers[b"x-forwarded-port"] == b"443"
@@ -271,7 +271,7 @@ def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
         == shown.certificate
     )
     stranger = set_forwarded_headers(sent, Peer("2001:db8::1", is_tls=True), b"a.example:8443", is_trusted_proxy)
-    assert stranger.client == "2001:db8::1"
+    assert stranger.client_address == "2001:db8::1"
     assert stranger.headers == [
         (b"Accept", b"*/*"),
         (b"X-Forwarded-For", b"2001:db8::1"),

@@ -59,7 +59,7 @@ async def test_replicas_share_a_rate_limit_through_the_store(harness: Harness, t
     assert statuses == [200, 200, 200, 429]
 
 
-async def test_max_body_and_max_header_limit_requests(harness: Harness, tmp_path: Path) -> None:
+async def test_gateway_enforces_max_body_and_max_header_settings(harness: Harness, tmp_path: Path) -> None:
     (await harness.start("orders")).app.respond_with(200)
     async with gateway(harness, tmp_path, MESHQ_MAX_BODY="4KiB", MESHQ_MAX_HEADER="2KiB") as port:
         assert [(await fetch(port, "POST /", body=bytes(size))).status for size in (4096, 4097)] == [200, 413]

@@ -123,7 +123,7 @@ def test_topic_permissions_cover_only_declared_calls() -> None:
     assert replies["orders"].startswith(r"^(meshq-control|orders|store)\.")
 
 
-def test_definitions_diff_ignores_foreign_users_and_removes_obsolete_permissions() -> None:
+def test_rabbitmq_definitions_diff_ignores_non_mesh_users_and_removes_obsolete_permissions() -> None:
     expected = build_broker_definitions(build_policy(), PASSWORDS)
     others = {"vhosts": [{"name": "/"}], "users": [{"name": "admin", "tags": "administrator"}]}
     has = {kind: [*items, *others.get(kind, [])] for kind, items in expected.items()}
@@ -136,7 +136,7 @@ def test_definitions_diff_ignores_foreign_users_and_removes_obsolete_permissions
     ]
 
 
-def test_service_may_read_only_external_queues_and_keys_it_declares() -> None:
+def test_service_may_read_only_its_declared_external_queues_and_routing_keys() -> None:
     taken = [{"queue": "invoices"}, {"exchange": "shop", "key": "order.#"}]
     permissions = build_broker_definitions(build_policy(services={"orders": {"from": taken}}), PASSWORDS)
     assert re.search(permissions["permissions"][0]["read"], "invoices")
@@ -208,7 +208,7 @@ def test_every_error_in_the_file_is_reported_with_its_line() -> None:
 
 
 @pytest.mark.parametrize("empty", [None, []])
-def test_empty_key_allows_nothing(empty: object) -> None:
+def test_empty_policy_field_grants_no_permissions(empty: object) -> None:
     explicit = build_policy(
         services={"orders": dict.fromkeys(["calls", "publishes", "subscribes", "logs", "from"], empty)}
     )
@@ -264,7 +264,7 @@ def test_policy_render_reports_missing_secret_and_invalid_broker_url() -> None:
         assert "broker: must name the Service of a RabbitmqCluster" in elsewhere.stderr
 
 
-def test_passwords_differ_by_user_and_come_from_the_first_secret() -> None:
+def test_passwords_are_unique_per_user_and_derived_from_first_root_secret() -> None:
     new = PasswordDeriver(["the new secret .."])
     both = PasswordDeriver(["the new secret ..", "0123456789abcdef"])
     token = both.derive_control_settings()["MESHQ_API_TOKEN"]

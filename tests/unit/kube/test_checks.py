@@ -35,7 +35,7 @@ HEALTHY_CLUSTER = ClusterFacts(
 )
 
 
-def test_healthy_cluster_has_only_good_findings() -> None:
+def test_healthy_cluster_passes_every_check() -> None:
     assert {each.status for each in check_cluster(HEALTHY_CLUSTER, NOW)} == {CheckStatus.OK}
 
 

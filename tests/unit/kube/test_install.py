@@ -104,7 +104,7 @@ def test_chart_matches_package_version_and_documents_every_value() -> None:
 
 
 @pytest.mark.parametrize("name", ["rabbitmq.conf", "redis.conf"])
-def test_bundled_server_configs_equal_broker_config_files(name: str) -> None:
+def test_chart_rabbitmq_and_redis_configs_match_repository_config_files(name: str) -> None:
     """A chart cannot link to files outside it. If this fails, copy the file into the chart again."""
     assert (CHART_DIR / "files" / name).read_text() == (BROKER_CONFIG / name).read_text()
 
@@ -170,7 +170,7 @@ def render_gateway(**values: Any) -> dict[str, Any]:
     return {each["kind"]: each for each in found if each and each["metadata"]["name"] == "meshq-gateway"}
 
 
-async def test_probes_of_the_control_api_need_no_token(harness: Harness) -> None:
+async def test_control_api_health_probes_need_no_token(harness: Harness) -> None:
     harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     control = get_first_container("meshq-control", secret="own")
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
@@ -180,7 +180,7 @@ async def test_probes_of_the_control_api_need_no_token(harness: Harness) -> None
 @pytest.mark.parametrize(
     ("values", "secret"), [({"secret": "own"}, "own"), ({"password": "0" * 16, **BUNDLED_SERVERS}, "meshq-servers")]
 )
-def test_signals_deployment_gets_only_secret_keys_it_uses(values: dict[str, Any], secret: str) -> None:
+def test_autoscaler_deployment_gets_only_secret_keys_it_uses(values: dict[str, Any], secret: str) -> None:
     more = {"name": "MESHQ_LOG_LEVEL", "value": "debug"}
     signals = get_first_container("meshq-signals", **values, signals={"env": [more, more]})
     names = ["MESHQ_MESH", "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL", "MESHQ_MANAGEMENT_URL"]

@@ -104,12 +104,12 @@ def test_json_patch_contains_only_differences() -> None:
     ],
     ids=["empty", "deeply nested", "old version", "not a pod", "empty pod"],
 )
-def test_invalid_review_gets_400(body: bytes) -> None:
+def test_invalid_admission_review_gets_400(body: bytes) -> None:
     response = client.post("/inject", content=body)
     assert (response.status_code, response.json()["code"]) == (400, "bad-request")
 
 
-def test_probes_succeed_and_other_paths_are_not_found() -> None:
+def test_webhook_health_probes_succeed_and_unknown_paths_get_404() -> None:
     statuses = [client.get(path).status_code for path in ("/livez", "/readyz", "/inject", "/openapi.json")]
     assert statuses == [200, 200, 400, 404]
 

@@ -13,7 +13,7 @@ from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.link import frames as link_frames
 from meshq.link.connection import (
     HELLO_TIMEOUT_SECONDS,
-    MAX_PIPELINED_PINGS,
+    MAX_EXTRA_UNREAD_RESPONSES,
     MAX_QUEUED_REQUESTS,
     WRITE_STALL_TIMEOUT_SECONDS,
     Link,
@@ -209,7 +209,7 @@ def test_reading_pauses_when_peer_floods_without_reading(flood: str) -> None:
         raw.transport.pause_reading()  # type: ignore[attr-defined]
         sent = 0
         while local_wire.reading:
-            assert sent <= 2 * (granted + MAX_PIPELINED_PINGS), "it takes and takes"
+            assert sent <= 2 * (granted + MAX_EXTRA_UNREAD_RESPONSES), "it takes and takes"
             frame = (
                 link_frames.encode_ping(sent) if flood == "pings" and sent else link_frames.encode_request(sent, GET)
             )
@@ -317,7 +317,7 @@ def test_request_cancelled_while_queued_is_never_sent() -> None:
     run_scenario(scenario)
 
 
-def test_timeout_frees_slot_and_unsent_request_is_rejected() -> None:
+def test_timeout_fails_queued_request_as_refused_and_frees_in_flight_slot() -> None:
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
         left, _, joined = await connect_links(RecordingLinkHandler(), served, right_grant=1)
@@ -426,7 +426,7 @@ def test_idle_link_closes_immediately_after_goodbye() -> None:
     run_scenario(scenario)
 
 
-def test_request_racing_with_goodbye_is_rejected_not_broken() -> None:
+def test_request_racing_with_goodbye_fails_with_connection_refused() -> None:
     """The request can then be retried elsewhere without counting against the retry limit."""
 
     async def scenario() -> None:
@@ -650,7 +650,7 @@ def test_invalid_request_gets_400_and_link_stays_usable(request_: HttpRequest) -
     run_scenario(scenario)
 
 
-def test_invalid_response_fails_request_as_broken() -> None:
+def test_invalid_response_fails_request_with_connection_broken() -> None:
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
         left, _, joined = await connect_links(RecordingLinkHandler(), served)
@@ -709,7 +709,7 @@ def test_unsolicited_pong_does_not_close_link() -> None:
     run_scenario(scenario)
 
 
-def test_unknown_frames_ids_and_extra_elements_are_ignored() -> None:
+def test_unknown_frame_kinds_unknown_ids_and_extra_elements_are_ignored() -> None:
     async def scenario() -> None:
         served, raw = RecordingLinkHandler(), RawLinkPeer(None)
         link = Link(served)

@@ -27,12 +27,12 @@ def get_vector_name(vector: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("vector", VECTORS["good"], ids=get_vector_name)
-def test_valid_vector_is_decoded(vector: dict[str, Any]) -> None:
+def test_valid_test_vector_decodes_to_expected_frame(vector: dict[str, Any]) -> None:
     assert as_json(decode_single_frame(get_wire_bytes(vector))) == vector["frame"]
 
 
 @pytest.mark.parametrize("vector", [each for each in VECTORS["good"] if each["canonical"]], ids=get_vector_name)
-def test_valid_vector_is_encoded(vector: dict[str, Any]) -> None:
+def test_frame_encodes_to_bytes_of_its_test_vector(vector: dict[str, Any]) -> None:
     assert from_json(vector["frame"]).hex() == vector["wire"]
 
 
@@ -42,7 +42,7 @@ def test_frame_of_unknown_kind_is_still_parsed(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS["refused"], ids=get_vector_name)
-def test_rejected_vector_has_readable_id(vector: dict[str, Any]) -> None:
+def test_frame_id_can_be_decoded_even_if_frame_content_is_invalid(vector: dict[str, Any]) -> None:
     decoded = decode_single_frame(get_wire_bytes(vector))
     assert frames.decode_id(decoded) == 7
     with pytest.raises(DecodeError):

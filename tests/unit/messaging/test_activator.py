@@ -33,7 +33,7 @@ async def start_caller(harness: Harness, *scaled_to_zero: str) -> tuple[Pod, Cal
 
 @pytest.mark.parametrize("headers", [{}, ASYNC], ids=["call", "durable"])
 @pytest.mark.parametrize("address", ["orders", "orders@2"])
-async def test_call_activates_a_version_without_instances(
+async def test_call_to_a_version_without_instances_signals_scale_from_zero(
     harness: Harness, address: str, headers: dict[str, str]
 ) -> None:
     checkout, activated = await start_caller(harness, "orders")
@@ -46,7 +46,7 @@ async def test_call_activates_a_version_without_instances(
 @pytest.mark.parametrize(
     ("policy", "status"), [({"whenAbsent": "fail"}, 503), ({"fallback": [1], "whenAbsent": "fallback"}, 200)]
 )
-async def test_rejected_or_redirected_call_activates_the_intended_version(
+async def test_rejected_or_redirected_call_signals_scale_from_zero_for_the_requested_version(
     harness: Harness, policy: dict[str, Any], status: int
 ) -> None:
     (await harness.start("orders", "1.0.0")).app.respond_with(200)
@@ -59,7 +59,7 @@ async def test_rejected_or_redirected_call_activates_the_intended_version(
 
 @pytest.mark.parametrize("when_absent", ["wait", "fail"])
 @pytest.mark.parametrize("state", ["starting", "ready", "paused", "unhealthy", "draining", "down"])
-async def test_version_is_activated_only_if_no_instance_will_take_messages(
+async def test_scale_from_zero_is_signalled_only_if_no_instance_will_consume_messages(
     harness: Harness, state: str, when_absent: str
 ) -> None:
     checkout, activated = await start_caller(harness, "orders")
@@ -72,7 +72,7 @@ async def test_version_is_activated_only_if_no_instance_will_take_messages(
     assert await activated() == (["orders.v2"] if state in ("draining", "down") else [])
 
 
-async def test_delayed_call_activates_nothing(harness: Harness) -> None:
+async def test_delayed_call_does_not_signal_scale_from_zero(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders")
 
     await checkout.send("orders", headers={"Meshq-Delay": "1h"})
@@ -80,7 +80,7 @@ async def test_delayed_call_activates_nothing(harness: Harness) -> None:
     assert await activated() == []
 
 
-async def test_topic_activation_is_broadcast_at_most_once_per_second(harness: Harness) -> None:
+async def test_scale_from_zero_signal_is_broadcast_at_most_once_per_second_per_topic(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders")
 
     for pause, expected in [(0, ["orders.v2"]), (0.9, []), (0.2, ["orders.v2"])]:
@@ -89,7 +89,7 @@ async def test_topic_activation_is_broadcast_at_most_once_per_second(harness: Ha
         assert await activated() == expected
 
 
-async def test_activations_during_slow_broadcast_are_batched(harness: Harness) -> None:
+async def test_scale_from_zero_signals_are_batched_while_a_broadcast_is_in_progress(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders", "billing", "stock")
     harness.faults.latency("registry", 0.5, checkout)
 
@@ -102,7 +102,7 @@ async def test_activations_during_slow_broadcast_are_batched(harness: Harness) -
     assert checkout.registry.calls.count("broadcast") == 2
 
 
-async def test_failed_activation_broadcast_is_dropped(harness: Harness) -> None:
+async def test_scale_from_zero_signal_is_dropped_if_its_broadcast_fails(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders")
     with harness.faults.outage("registry", checkout, method="broadcast"):
         await checkout.send("orders")
@@ -114,7 +114,9 @@ async def test_failed_activation_broadcast_is_dropped(harness: Harness) -> None:
     assert await activated() == ["orders.v2"]
 
 
-async def test_activations_for_unknown_topics_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_topics_with_scale_from_zero_signals_is_limited(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(activator, "MAX_TOPICS", 2)
     checkout, activated = await start_caller(harness, "orders")
 

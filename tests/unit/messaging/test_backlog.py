@@ -37,7 +37,7 @@ def fake_statistics(pod: Pod, depths: dict[str, int | None]) -> list[list[str]]:
 @pytest.mark.parametrize(
     "headers", [{}, ASYNC, {"Meshq-Key": "a"}, ASYNC | {"Meshq-Key": "a"}], ids=["call", "work", "key", "durable key"]
 )
-async def test_queue_at_its_backlog_limit_rejects_calls_until_it_shrinks(
+async def test_calls_are_rejected_while_their_queue_is_at_its_backlog_limit(
     harness: Harness, headers: dict[str, str]
 ) -> None:
     orders, checkout = await start_pods(harness)
@@ -73,7 +73,7 @@ async def test_backlog_limit_is_100000_unless_the_route_policy_sets_one(
 
 
 @pytest.mark.parametrize("failure", ["no depth", "no queue", "error", "timeout"])
-async def test_queue_of_unknown_depth_rejects_nothing(harness: Harness, failure: str) -> None:
+async def test_calls_are_accepted_if_the_queue_length_is_unknown(harness: Harness, failure: str) -> None:
     async def fail(_: Sequence[str]) -> None:
         await asyncio.sleep(3600 if failure == "timeout" else 0)
         raise BrokerUnavailableError("injected")

@@ -32,7 +32,7 @@ def start_calls(pod: Pod, count: int, **options: Any) -> "asyncio.Future[Any]":
 
 
 @pytest.mark.parametrize(("concurrency", "sizes"), [(4, [1] * 6), (16, [4, 2]), (64, [6])])
-async def test_batch_fills_at_most_a_quarter_of_an_instance(
+async def test_call_batch_uses_at_most_a_quarter_of_the_capacity_of_an_instance(
     harness: Harness, concurrency: int, sizes: list[int]
 ) -> None:
     _, checkout = await start_pods(harness, concurrency)
@@ -44,7 +44,7 @@ async def test_batch_fills_at_most_a_quarter_of_an_instance(
     assert len({response.headers["Meshq-Message-Id"] for response in responses}) == 6
 
 
-async def test_batch_size_follows_the_smallest_instance(harness: Harness) -> None:
+async def test_call_batch_size_is_limited_by_the_instance_with_the_lowest_capacity(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     await start_calls(checkout, 4)
     (await harness.start("orders", MESHQ_APP_CONCURRENCY="8")).app.respond_with(200)
@@ -78,7 +78,9 @@ async def test_only_calls_with_the_same_timeout_share_a_batch(harness: Harness) 
 
 
 @pytest.mark.parametrize("header", ["Meshq-Priority", "Meshq-Key", "Meshq-Deadline"])
-async def test_calls_with_a_priority_key_or_deadline_are_not_batched(harness: Harness, header: str) -> None:
+async def test_calls_with_a_priority_or_an_ordering_key_or_a_deadline_are_not_batched(
+    harness: Harness, header: str
+) -> None:
     _, checkout = await start_pods(harness, MESHQ_ORDERED="1")
 
     await start_calls(checkout, 2, headers={header: str(harness.now_ms + 1000) if "Deadline" in header else "high"})
@@ -115,7 +117,7 @@ async def test_nacked_batch_is_resent_even_if_its_first_caller_has_disconnected(
     assert sorted(batches(checkout)[21:]) == [["/1"], ["/2"]]
 
 
-async def test_call_is_left_out_of_its_batch_if_its_caller_disconnects_first(harness: Harness) -> None:
+async def test_call_is_removed_from_its_batch_if_its_caller_disconnects_before_sending(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.handler = None
     checkout.call("orders", "GET /pending")  # under load, a batch stays open for another iteration
@@ -148,7 +150,9 @@ async def test_batch_that_the_broker_does_not_accept_is_sent_later(harness: Harn
 
 
 @given(st.lists(st.integers(0, 2 * MAX_BATCH_BYTES)), st.integers(1, 20))
-def test_groups_preserve_order_and_respect_both_limits(sizes: list[int], max_size: int) -> None:
+def test_splitting_into_batches_preserves_order_and_respects_count_and_size_limits(
+    sizes: list[int], max_size: int
+) -> None:
     batched = list(split_into_batches(sizes, lambda size: size, max_size))
     assert [size for group in batched for size in group] == sizes
     assert all(len(group) == 1 or (len(group) <= max_size and sum(group) <= MAX_BATCH_BYTES) for group in batched)
@@ -173,7 +177,7 @@ def test_batch_size_is_between_1_and_16(capacity: int, state: InstanceState, siz
     assert get_call_batch_size("orders.v2", snapshot) == get_call_batch_size("billing.v1", snapshot) == 1
 
 
-def test_oversized_result_keeps_its_callback_and_trace() -> None:
+def test_truncating_an_oversized_result_keeps_its_callback_and_trace_context() -> None:
     trace = f"00-{'1' * 32}-{'2' * 16}-01"
     result = Response("m1", 200, [], b"x" * 2000, "orders/1.0.0/a", callback=b"/done", traceparent=trace)
     (error_reply,) = decode(shrink_to_fit(encode(result), 1000))
@@ -181,7 +185,7 @@ def test_oversized_result_keeps_its_callback_and_trace() -> None:
     assert (error_reply.callback, error_reply.traceparent) == (b"/done", trace)
 
 
-def test_oversized_dead_letter_of_an_undecodable_message_keeps_its_beginning() -> None:
+def test_truncating_the_dead_letter_of_an_undecodable_message_keeps_the_start_of_its_body() -> None:
     dead_letter = DeadLetter("m1", "unsendable", "", "orders.v1.work", 0, "shop/1.0.0/a", b"garbage" * 5000)
     (truncated,) = decode(shrink_to_fit(encode(dead_letter), 25_000))
     assert isinstance(truncated, DeadLetter)

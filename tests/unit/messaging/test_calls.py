@@ -8,9 +8,9 @@ from meshq.messaging.pending_calls import CallTableFullError, PendingCalls
 def test_pending_call_is_popped_only_once() -> None:
     table: PendingCalls[str] = PendingCalls(10, 100)
     table.add("a", 5.0, 7, "entry")
-    assert (table.get("a"), len(table), table.bytes) == ("entry", 1, 7)
+    assert (table.get("a"), len(table), table.total_bytes) == ("entry", 1, 7)
     assert table.pop("a") == "entry"
-    assert (table.pop("a"), table.get("a"), len(table), table.bytes) == (None, None, 0, 0)
+    assert (table.pop("a"), table.get("a"), len(table), table.total_bytes) == (None, None, 0, 0)
 
 
 def test_duplicate_call_id_is_rejected() -> None:
@@ -59,4 +59,4 @@ def test_deadline_heap_stays_bounded_after_many_completed_calls() -> None:
     for number in range(100_000):
         table.add(str(number), 1e9, 0, None)
         table.pop(str(number))
-        assert len(table._heap) <= 258
+        assert len(table._deadline_heap) <= 258

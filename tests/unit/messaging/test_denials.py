@@ -11,7 +11,7 @@ from meshq.messaging.denial_cache import (
 )
 
 
-def test_reply_denial_applies_to_every_reply_address_of_service() -> None:
+def test_broker_denial_of_one_reply_applies_to_all_reply_addresses_of_that_service() -> None:
     clock = ManualClock()
     denials = DenialCache(clock)
     denials.add(REPLIES_EXCHANGE, "evil.i-1.0a", "no right")
@@ -34,7 +34,7 @@ def test_replies_to_unverified_callers_are_denied_after_repeated_denials() -> No
     assert denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY) is None
 
 
-def test_denial_applies_to_one_destination_with_any_delay_until_it_expires() -> None:
+def test_cached_denial_covers_one_destination_regardless_of_message_delay_until_it_expires() -> None:
     clock = ManualClock()
     denials = DenialCache(clock)
     denials.add(CALLS_EXCHANGE, "orders.v1.call", "no right")

@@ -34,7 +34,9 @@ async def test_durable_call_is_accepted_with_202_and_a_status_url(harness: Harne
     assert await checkout.metric("meshq_outbound_requests_total", service="orders", code="202") == 1
 
 
-async def test_durable_call_keeps_its_deadline_but_not_its_timeout(harness: Harness) -> None:
+async def test_durable_call_message_carries_the_deadline_header_but_ignores_the_timeout_header(
+    harness: Harness,
+) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(200)
     await orders.api("POST /v1/self/pause")
@@ -71,7 +73,7 @@ async def test_delayed_call_is_delivered_after_its_delay(harness: Harness, key: 
     assert (await orders.app.next_request()).received_at - started_at == pytest.approx(5, abs=0.1)
 
 
-async def test_missing_queue_for_delayed_calls_is_cached_for_30_s(harness: Harness) -> None:
+async def test_lookup_of_a_missing_queue_for_a_delayed_call_is_cached_for_30_s(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     headers = DELAYED | {"Meshq-Key": "a"}
     assert (await checkout.call("orders", headers=headers)).error == "bad-header"
@@ -104,7 +106,7 @@ async def test_caller_without_durable_queues_cannot_make_durable_calls(harness: 
     assert (response.error, "MESHQ_DURABLE" in response.json()["detail"]) == ("bad-header", True)
 
 
-async def test_callback_needs_an_app(harness: Harness) -> None:
+async def test_durable_call_with_a_callback_is_rejected_if_no_app_is_connected(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     billing = await harness.start("billing")
     orders.app.respond_with(201, b"made")
@@ -117,7 +119,9 @@ async def test_callback_needs_an_app(harness: Harness) -> None:
     assert (request.target, request.body) == ("/done", b"made")
 
 
-async def test_broker_denial_applies_to_one_destination_with_any_delay(harness: Harness) -> None:
+async def test_broker_denial_rejects_durable_calls_to_one_destination_regardless_of_their_delay(
+    harness: Harness,
+) -> None:
     _, checkout = await start_pods(harness)
     await harness.start("stock")
     harness.faults.deny(topology.CALLS_EXCHANGE, "orders.v1.work")
@@ -152,7 +156,7 @@ async def test_durable_call_is_delivered_even_if_its_client_disconnects(harness:
 
 
 @pytest.mark.parametrize(("status", "outcome", "reason"), [(201, "done", None), (500, "failed", "attempts")])
-async def test_wait_returns_a_result_that_arrives_in_time(
+async def test_prefer_wait_returns_the_result_if_it_arrives_in_time(
     harness: Harness, status: int, outcome: str, reason: str | None
 ) -> None:
     orders, checkout = await start_pods(harness, MESHQ_RETRY="1:1s")
@@ -171,7 +175,7 @@ async def test_wait_returns_a_result_that_arrives_in_time(
     assert await checkout.metric("meshq_outbound_requests_total", code=str(status)) == 1
 
 
-async def test_wait_returns_the_mesh_error_of_a_call_without_a_response(harness: Harness) -> None:
+async def test_prefer_wait_returns_the_mesh_error_if_the_call_fails_without_a_response(harness: Harness) -> None:
     _, checkout = await start_pods(harness, MESHQ_RETRY="1:1s", MESHQ_APP_TIMEOUT="2s")
 
     response = await checkout.call("orders", headers=WAIT)
@@ -179,7 +183,7 @@ async def test_wait_returns_the_mesh_error_of_a_call_without_a_response(harness:
     assert (response.status, response.error, response.headers["Meshq-Request-Status"]) == (502, "bad-gateway", "failed")
 
 
-async def test_wait_ends_with_202_and_the_call_continues(harness: Harness) -> None:
+async def test_prefer_wait_returns_202_on_timeout_and_the_call_is_still_processed(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201, after=11)
     started_at = harness.now
@@ -194,7 +198,7 @@ async def test_wait_ends_with_202_and_the_call_continues(harness: Harness) -> No
 
 
 @pytest.mark.parametrize(("outcome", "status"), [(PublishOutcome.CONFIRMED, 202), (PublishOutcome.UNROUTABLE, 404)])
-async def test_end_of_wait_gives_no_202_before_the_confirm(
+async def test_prefer_wait_timeout_does_not_return_202_before_the_publisher_confirm(
     harness: Harness, outcome: PublishOutcome, status: int
 ) -> None:
     _, checkout = await start_pods(harness)
@@ -208,7 +212,7 @@ async def test_end_of_wait_gives_no_202_before_the_confirm(
     assert (await call).status == status
 
 
-async def test_waiting_callers_are_bounded_and_a_disconnect_frees_a_slot(
+async def test_number_of_prefer_wait_callers_is_limited_and_a_disconnect_frees_a_slot(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_reply, "MAX_EXPECTED_REPLIES", 1)
@@ -224,7 +228,7 @@ async def test_waiting_callers_are_bounded_and_a_disconnect_frees_a_slot(
     assert len(orders.app.requests) == 2
 
 
-async def test_wait_is_ignored_while_there_is_no_reply_queue(harness: Harness) -> None:
+async def test_prefer_wait_is_ignored_while_the_sidecar_has_no_reply_queue(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201)
     started_at = harness.now

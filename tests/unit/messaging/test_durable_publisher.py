@@ -46,7 +46,9 @@ async def spooled(pod: Pod) -> float:
 
 
 @pytest.mark.parametrize("has_spool", [False, True])
-async def test_202_waits_for_the_confirm_by_default(harness: Harness, tmp_path: Path, has_spool: bool) -> None:
+async def test_durable_call_gets_202_only_after_the_publisher_confirm_by_default(
+    harness: Harness, tmp_path: Path, has_spool: bool
+) -> None:
     _, checkout = await start_pods(harness, tmp_path if has_spool else None)
 
     with harness.faults.hold_confirms(checkout):
@@ -60,7 +62,7 @@ async def test_202_waits_for_the_confirm_by_default(harness: Harness, tmp_path: 
 
 
 @pytest.mark.parametrize("kind", ["call", "ordered call", "event"])
-async def test_ack_spool_responds_after_the_disk_write_without_a_confirm(
+async def test_ack_spool_setting_returns_202_after_the_disk_write_without_a_publisher_confirm(
     harness: Harness, tmp_path: Path, kind: str
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
@@ -78,7 +80,9 @@ async def test_ack_spool_responds_after_the_disk_write_without_a_confirm(
     assert await spooled(checkout) == 0
 
 
-async def test_message_accepted_with_ack_spool_survives_a_crash(harness: Harness, tmp_path: Path) -> None:
+async def test_message_accepted_with_the_ack_spool_setting_survives_a_sidecar_crash(
+    harness: Harness, tmp_path: Path
+) -> None:
     orders, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
     harness.faults.hold_publishes(checkout)
     calls = [start_call(checkout, f"/{number}", key="a") for number in range(3)]
@@ -104,7 +108,7 @@ async def test_spooled_call_gets_202_without_waiting_for_its_result(harness: Har
 # --- without a spool --------------------------------------------------------------------------------------------------
 
 
-async def test_messages_are_held_in_order_during_a_short_outage(harness: Harness) -> None:
+async def test_durable_messages_are_buffered_in_order_during_a_short_broker_outage(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     await asyncio.sleep(10)
 
@@ -159,7 +163,9 @@ async def test_retry_backoff_doubles_from_100_ms_to_1_s(harness: Harness) -> Non
         assert len(hold.held) == 1, pause
 
 
-async def test_unknown_outcome_is_reported_even_if_retries_are_rejected(harness: Harness) -> None:
+async def test_publish_with_unknown_outcome_is_reported_as_unknown_even_if_its_retries_are_rejected(
+    harness: Harness,
+) -> None:
     _, checkout = await start_pods(harness)
     harness.faults.fail_publishes(PublishOutcome.UNKNOWN, checkout, times=1)
     harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout)
@@ -186,7 +192,7 @@ async def test_unconfirmed_message_is_republished_with_the_same_id_after_a_recon
     assert ((await call).status, checkout.broker.published) == (202, [lost.publication])
 
 
-async def test_missing_confirm_gets_503_after_30_s(harness: Harness) -> None:
+async def test_durable_call_gets_503_after_30_s_without_a_publisher_confirm(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     started_at = harness.now
 
@@ -199,7 +205,7 @@ async def test_missing_confirm_gets_503_after_30_s(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("kind", ["call", "event"])
-async def test_rejected_message_delays_only_messages_with_its_key(harness: Harness, kind: str) -> None:
+async def test_rejected_message_delays_only_messages_with_the_same_ordering_key(harness: Harness, kind: str) -> None:
     _, checkout = await start_pods(harness)
     harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout, times=1)
 
@@ -213,7 +219,7 @@ async def test_rejected_message_delays_only_messages_with_its_key(harness: Harne
     assert [publication.message_id for publication in checkout.broker.published] == [other, a1, a2, a3]
 
 
-async def test_messages_queued_behind_unconfirmed_message_with_same_key_are_never_sent(harness: Harness) -> None:
+async def test_message_is_not_sent_while_an_earlier_one_with_its_ordering_key_is_unconfirmed(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
 
     with harness.faults.hold_confirms(checkout):
@@ -225,7 +231,7 @@ async def test_messages_queued_behind_unconfirmed_message_with_same_key_are_neve
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_PENDING_MESSAGES", 2), ("MAX_PENDING_BYTES", 25_000)])
-async def test_unconfirmed_messages_are_bounded(
+async def test_number_and_size_of_unconfirmed_messages_are_limited(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(durable_publisher, limit, value)
@@ -241,7 +247,7 @@ async def test_unconfirmed_messages_are_bounded(
 @pytest.mark.parametrize(
     ("outcome", "error"), [(PublishOutcome.REJECTED, "deadline"), (PublishOutcome.UNKNOWN, "unavailable")]
 )
-async def test_native_event_is_retried_with_its_remaining_time_until_its_deadline(
+async def test_native_amqp_event_is_retried_until_its_deadline_with_a_shrinking_expiration(
     harness: Harness, outcome: PublishOutcome, error: str
 ) -> None:
     """After an unknown outcome the broker may have the event, so `deadline` would be untrue."""
@@ -261,7 +267,9 @@ async def test_native_event_is_retried_with_its_remaining_time_until_its_deadlin
 
 
 @pytest.mark.parametrize(("remaining_ms", "expiration_ms"), [(1, 1), (0, None)])
-def test_native_message_is_not_sent_at_its_deadline(remaining_ms: int, expiration_ms: int | None) -> None:
+def test_native_amqp_message_is_not_sent_once_its_deadline_is_reached(
+    remaining_ms: int, expiration_ms: int | None
+) -> None:
     clock = ManualClock()
     publication = Publication(
         "", "paid", b"", "m1", "event", native_properties={}, deadline_ms=clock.mesh_ms() + remaining_ms
@@ -292,7 +300,7 @@ async def test_native_event_to_a_missing_queue_gets_404(harness: Harness) -> Non
         (PublishOutcome.UNKNOWN, 10),
     ],
 )
-async def test_message_is_spooled_when_the_broker_does_not_take_it(
+async def test_message_is_spooled_if_the_broker_does_not_accept_it(
     harness: Harness, tmp_path: Path, outcome: PublishOutcome, seconds: float
 ) -> None:
     orders, checkout = await start_pods(harness, tmp_path)
@@ -321,7 +329,7 @@ async def test_new_messages_do_not_overtake_spooled_ones(harness: Harness, tmp_p
 
 
 @pytest.mark.parametrize("late_outcome", [PublishOutcome.UNKNOWN, PublishOutcome.REJECTED, PublishOutcome.UNAVAILABLE])
-async def test_message_without_a_confirm_is_spooled_once_after_10_s(
+async def test_unconfirmed_message_is_spooled_after_10_s_and_only_once(
     harness: Harness, tmp_path: Path, late_outcome: PublishOutcome
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path)
@@ -354,7 +362,9 @@ async def test_message_whose_confirm_never_arrives_is_accepted_by_the_spool(
     assert "spooled" in [step["step"] for step in trace.json()["steps"]]
 
 
-async def test_rejected_message_is_written_once_to_a_slow_spool(harness: Harness, tmp_path: Path) -> None:
+async def test_rejected_message_is_spooled_only_once_even_if_the_spool_write_is_slow(
+    harness: Harness, tmp_path: Path
+) -> None:
     _, checkout = await start_pods(harness, tmp_path)
     harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout)
 
@@ -366,7 +376,9 @@ async def test_rejected_message_is_written_once_to_a_slow_spool(harness: Harness
     assert ((await call).status, await spooled(checkout)) == (202, 1)
 
 
-async def test_late_confirm_does_not_duplicate_the_next_message_of_its_key(harness: Harness, tmp_path: Path) -> None:
+async def test_late_publisher_confirm_does_not_duplicate_the_next_message_with_the_same_ordering_key(
+    harness: Harness, tmp_path: Path
+) -> None:
     _, checkout = await start_pods(harness, tmp_path)
 
     with harness.faults.stall_disk():
@@ -379,7 +391,9 @@ async def test_late_confirm_does_not_duplicate_the_next_message_of_its_key(harne
     assert [sent.message_id for sent in checkout.broker.published].count((await second).json()["id"]) == 1
 
 
-async def test_confirm_during_the_spool_write_accepts_the_message(harness: Harness, tmp_path: Path) -> None:
+async def test_message_is_accepted_if_its_publisher_confirm_arrives_during_the_spool_write(
+    harness: Harness, tmp_path: Path
+) -> None:
     _, checkout = await start_pods(harness, tmp_path)
 
     with harness.faults.stall_disk():
@@ -392,7 +406,7 @@ async def test_confirm_during_the_spool_write_accepts_the_message(harness: Harne
     assert await checkout.metric("meshq_outbound_requests_total") == 1
 
 
-async def test_stalled_spool_gives_503_after_30_s(harness: Harness, tmp_path: Path) -> None:
+async def test_durable_call_gets_503_if_the_spool_write_stalls_for_30_s(harness: Harness, tmp_path: Path) -> None:
     _, checkout = await start_pods(harness, tmp_path)
     started_at = harness.now
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
 
@@ -26,7 +26,7 @@ both_kinds = pytest.mark.parametrize("mode", [{}, ASYNC], ids=["call", "durable"
 
 
 async def start_caller(harness: Harness, **settings: str) -> Pod:
-    queue = Queue("images", (("x-queue-type", "quorum"),))
+    queue = QueueSpec("images", (("x-queue-type", "quorum"),))
     await (await harness.broker_client()).declare(Topology(queues=(queue,)))
     return await harness.start("checkout", MESHQ_CALL=json.dumps(WORKERS), MESHQ_PUBLISH=json.dumps(SINKS), **settings)
 
@@ -58,7 +58,9 @@ def milliseconds(timestamp: str) -> int:
 
 
 @both_kinds
-async def test_call_keeps_its_key_priority_deadline_and_trace(harness: Harness, mode: dict[str, str]) -> None:
+async def test_call_to_an_external_worker_keeps_its_ordering_key_priority_deadline_and_trace(
+    harness: Harness, mode: dict[str, str]
+) -> None:
     checkout = await start_caller(harness)
     headers = {"Meshq-Key": "a", "Meshq-Priority": "high", "Meshq-Deadline": str(harness.now_ms + 5000)}
     headers["Traceparent"] = f"00-{'1' * 32}-{'2' * 16}-00"
@@ -78,7 +80,7 @@ async def test_call_keeps_its_key_priority_deadline_and_trace(harness: Harness, 
     assert (sent.reply_to == topology.reply_queue_from_key(checkout.broker.reply_to)) == (not mode)
 
 
-async def test_reply_is_limited_by_max_body(harness: Harness) -> None:
+async def test_external_worker_reply_is_limited_by_the_max_body_setting(harness: Harness) -> None:
     checkout = await start_caller(harness, MESHQ_MAX_BODY="100")
 
     for size, status, error in [(100, 200, None), (101, 502, "bad-gateway")]:
@@ -101,7 +103,7 @@ async def test_call_that_cannot_be_delivered_is_rejected(harness: Harness, mode:
     assert (missing.error, "missing" in missing.json()["detail"]) == ("unknown-service", True)
 
 
-async def test_durable_call_has_no_result_callback_or_delay(harness: Harness) -> None:
+async def test_durable_call_to_an_external_worker_supports_no_result_or_callback_or_delay(harness: Harness) -> None:
     checkout = await start_caller(harness)
 
     for headers in ({"Meshq-Async": "wait=5"}, {"Meshq-Callback": "/done"}, {"Meshq-Delay": "5s"}):
@@ -121,7 +123,7 @@ async def test_caller_without_durable_queues_cannot_make_durable_calls(harness: 
     assert (await checkout.call("thumbnails", "POST /", headers=ASYNC)).error == "bad-header"
 
 
-async def test_held_call_is_sent_once_and_never_retried(harness: Harness) -> None:
+async def test_call_buffered_during_a_broker_outage_is_sent_once_and_never_retried(harness: Harness) -> None:
     """An external worker does not deduplicate, so an idempotency key does not make a second attempt safe."""
     checkout = await start_caller(harness)
     with harness.faults.outage("broker", checkout):
@@ -179,7 +181,7 @@ async def test_event_for_an_exchange_without_a_binding_is_accepted(harness: Harn
     assert (response.status, response.headers["Meshq-Subscribers"]) == (202, "0")
 
 
-async def test_durable_call_after_its_deadline_is_not_sent(harness: Harness) -> None:
+async def test_durable_call_is_not_sent_if_its_deadline_has_passed(harness: Harness) -> None:
     checkout = await start_caller(harness)
     response = await checkout.call("thumbnails", "POST /", headers=ASYNC | {"Meshq-Deadline": str(harness.now_ms)})
     assert (response.error, await harness.depth("images")) == ("deadline", (0, 0))

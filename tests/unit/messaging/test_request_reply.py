@@ -142,7 +142,7 @@ async def test_unroutable_call_is_rejected_immediately(harness: Harness, mode: d
 
 
 @pytest.mark.parametrize(("mode", "status"), [({}, 200), (ASYNC, 202)])
-async def test_only_a_major_version_can_be_called_before_the_first_registry_snapshot(
+async def test_before_the_first_registry_snapshot_only_calls_that_name_a_major_version_succeed(
     harness: Harness, mode: dict[str, str], status: int
 ) -> None:
     (await harness.start("orders")).app.respond_with(200)
@@ -184,7 +184,9 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
     assert [request.attempt for request in orders.app.requests] == [1]
 
 
-async def test_call_that_waits_for_a_queue_is_dropped_when_its_client_disconnects(harness: Harness) -> None:
+async def test_call_waiting_for_its_queue_to_be_declared_is_dropped_when_its_client_disconnects(
+    harness: Harness,
+) -> None:
     checkout = await harness.start_client("checkout")
     await harness.registry.register(Instance("orders", "a", parse_version("1.0.0"), (1,), InstanceState.STARTING))
     await harness.sync()
@@ -251,7 +253,7 @@ async def test_client_disconnect_frees_the_pending_call(harness: Harness) -> Non
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-async def test_one_service_gets_at_most_half_of_the_pending_calls(
+async def test_calls_to_one_service_may_use_at_most_half_of_the_pending_call_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_reply, "MAX_PENDING_CALLS", 4)
@@ -272,7 +274,7 @@ async def test_one_service_gets_at_most_half_of_the_pending_calls(
     assert (await checkout.call("orders")).status == 200
 
 
-async def test_bytes_of_pending_calls_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_total_size_of_pending_calls_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_reply, "MAX_PENDING_BYTES", 10_000)
     orders, checkout = await start_pods(harness)
     first = checkout.call("orders", "POST /", body=bytes(6000))
@@ -287,7 +289,7 @@ async def test_bytes_of_pending_calls_are_bounded(harness: Harness, monkeypatch:
 
 async def test_load_shedding_rejects_only_calls_that_would_time_out_in_the_queue(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout._sidecar.caller.request_reply.set_limits(100, 2**20)  # only the gateway enables load shedding
+    checkout._sidecar.caller.request_reply_client.set_limits(100, 2**20)  # only the gateway enables load shedding
     orders.app.respond_with(200, after=0.1)
     calls = [checkout.call("orders") for _ in range(35)]
     for _ in range(2):  # the rate is known after two periods of ten responses
@@ -340,7 +342,9 @@ async def test_broker_denial_rejects_only_calls_to_that_queue_for_5_s(harness: H
 
 
 @pytest.mark.parametrize("mode", [{}, {"Meshq-Async": "wait=10"}], ids=["call", "durable"])
-async def test_reply_from_another_broker_user_is_dropped(harness: Harness, mode: dict[str, str]) -> None:
+async def test_reply_from_a_broker_user_other_than_the_called_service_is_dropped(
+    harness: Harness, mode: dict[str, str]
+) -> None:
     orders, checkout = await start_pods(harness)
     call = checkout.call("orders", headers=mode)
     request = await orders.app.next_request()
@@ -402,7 +406,7 @@ async def test_reply_cannot_forge_mesh_or_framing_headers(harness: Harness) -> N
     assert "Transfer-Encoding" not in response.headers
 
 
-async def test_error_of_the_other_sidecar_becomes_a_problem_response(harness: Harness) -> None:
+async def test_error_reply_from_the_called_sidecar_becomes_a_problem_response(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     call = checkout.call("orders")
     request = await orders.app.next_request()
@@ -490,7 +494,7 @@ async def test_only_idempotent_calls_are_resent_if_the_broker_may_have_lost_them
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-async def test_calls_are_held_during_a_short_broker_outage(harness: Harness, method: str) -> None:
+async def test_calls_are_buffered_during_a_short_broker_outage(harness: Harness, method: str) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201)
     await asyncio.sleep(10)
@@ -505,7 +509,7 @@ async def test_calls_are_held_during_a_short_broker_outage(harness: Harness, met
     assert [(request.target, request.attempt) for request in orders.app.requests] == [("/1", 1), ("/2", 1)]
 
 
-async def test_held_post_survives_a_second_disconnect(harness: Harness) -> None:
+async def test_buffered_post_call_survives_a_second_broker_disconnect(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201)
 
@@ -519,7 +523,7 @@ async def test_held_post_survives_a_second_disconnect(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("mode", [{}, ASYNC], ids=["call", "durable"])
-async def test_calls_get_503_from_2_s_after_the_start_of_each_outage(harness: Harness, mode: dict[str, str]) -> None:
+async def test_calls_get_503_once_a_broker_outage_has_lasted_2_s(harness: Harness, mode: dict[str, str]) -> None:
     _, checkout = await start_pods(harness)
     with harness.faults.outage("broker", checkout):
         checkout.call("orders", headers=mode)
@@ -539,7 +543,7 @@ async def test_calls_get_503_from_2_s_after_the_start_of_each_outage(harness: Ha
     assert b"/rejected" not in [request.target for request in sent_requests(checkout)]
 
 
-async def test_held_call_is_not_sent_after_its_deadline_or_a_client_disconnect(harness: Harness) -> None:
+async def test_buffered_call_is_not_sent_after_its_deadline_or_a_client_disconnect(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("broker", checkout):
@@ -553,7 +557,7 @@ async def test_held_call_is_not_sent_after_its_deadline_or_a_client_disconnect(h
     assert "injected broker outage" in response.json()["detail"]
 
 
-async def test_held_call_is_not_sent_if_mesh_time_has_jumped_to_its_deadline(harness: Harness) -> None:
+async def test_buffered_call_is_not_sent_if_mesh_time_has_jumped_to_its_deadline(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("broker", checkout):
@@ -580,7 +584,7 @@ async def test_calls_wait_up_to_2_s_under_backpressure_and_keep_their_order(harn
     assert [request.target for request in sent_requests(checkout)] == [b"/0", b"/1", b"/2"]
 
 
-async def test_call_is_sent_as_soon_as_a_full_broker_has_capacity(harness: Harness) -> None:
+async def test_buffered_call_is_sent_as_soon_as_broker_backpressure_ends(harness: Harness) -> None:
     harness.broker_limits["max_messages"] = 2
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(200)

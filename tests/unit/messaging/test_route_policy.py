@@ -74,7 +74,7 @@ async def test_selector_chooses_the_version_and_overrides_weights(harness: Harne
 
 
 @both_kinds
-async def test_range_selector_travels_with_the_message(harness: Harness, kind: Headers) -> None:
+async def test_version_range_selector_is_included_in_the_message(harness: Harness, kind: Headers) -> None:
     """An older instance may start before the message is delivered, and must be able to decline it."""
     _, checkout = await start_versions(harness, "1.4.0")
 
@@ -86,7 +86,7 @@ async def test_range_selector_travels_with_the_message(harness: Harness, kind: H
     assert shown == [("^1.2", False), ("", False), ("", True)]
 
 
-async def test_range_needs_every_ready_instance_of_a_major_version(harness: Harness) -> None:
+async def test_version_range_must_match_every_ready_instance_of_a_major_version(harness: Harness) -> None:
     old, _, checkout = await start_versions(harness, "1.0.0", "1.4.0")
     assert await routed_to(checkout, "orders@^1.2") == "no-such-version"
 
@@ -109,7 +109,9 @@ async def test_new_major_version_gets_unversioned_calls_only_once_it_is_current(
 
 
 @both_kinds
-async def test_weights_split_calls_and_weight_0_gets_none(harness: Harness, kind: Headers) -> None:
+async def test_version_weights_split_calls_and_a_version_with_weight_0_gets_no_calls(
+    harness: Harness, kind: Headers
+) -> None:
     *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
 
     await harness.set_route("orders", weights={1: 80, 2: 20, 3: 0})
@@ -132,7 +134,9 @@ async def test_weight_of_a_version_that_never_existed_is_ignored(harness: Harnes
 @pytest.mark.parametrize(
     ("header", "weaker"), [("X-User", "Meshq-Key"), ("Meshq-Key", "Idempotency-Key"), ("Idempotency-Key", "X-Other")]
 )
-async def test_equal_values_stick_to_one_version_on_every_sidecar(harness: Harness, header: str, weaker: str) -> None:
+async def test_equal_sticky_header_values_select_the_same_version_on_every_sidecar(
+    harness: Harness, header: str, weaker: str
+) -> None:
     *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", MESHQ_ORDERED="1")
     billing = await harness.start_client("billing")
     await harness.set_route("orders", weights={1: 1, 2: 1}, sticky="header:X-User")
@@ -147,7 +151,7 @@ async def test_equal_values_stick_to_one_version_on_every_sidecar(harness: Harne
     )
 
 
-async def test_raising_a_weight_moves_sticky_values_only_to_that_version(harness: Harness) -> None:
+async def test_raising_the_weight_of_a_version_moves_sticky_sessions_only_to_that_version(harness: Harness) -> None:
     *_, checkout = await start_versions(harness, "1.0.0", "2.0.0")
     requests = [{"X-User": f"user-{number}"} for number in range(30)]
 
@@ -180,7 +184,9 @@ async def test_fallback_is_the_first_listed_version_with_a_ready_instance(harnes
 
 
 @pytest.mark.parametrize("policy", [{}, {"whenAbsent": "wait", "fallback": [1]}])
-async def test_call_waits_for_its_version_by_default(harness: Harness, policy: dict[str, Any]) -> None:
+async def test_call_waits_in_the_queue_by_default_if_its_version_has_no_ready_instance(
+    harness: Harness, policy: dict[str, Any]
+) -> None:
     _, v2, checkout = await start_versions(harness, "1.0.0", "2.0.0")
     await harness.set_route("orders", weights={2: 1}, **policy)
     await pause(harness, v2)
@@ -193,7 +199,7 @@ async def test_call_waits_for_its_version_by_default(harness: Harness, policy: d
 
 
 @both_kinds
-async def test_when_absent_fail_rejects_calls_without_a_ready_instance(harness: Harness, kind: Headers) -> None:
+async def test_policy_when_absent_fail_rejects_calls_if_no_instance_is_ready(harness: Harness, kind: Headers) -> None:
     _, v2, checkout = await start_versions(harness, "1.0.0", "2.0.0")
     await harness.set_route("orders", weights={2: 1}, whenAbsent="fail")
     assert await routed_to(checkout, headers=kind) == 2
@@ -238,7 +244,7 @@ async def test_caller_outside_the_allow_list_is_denied_before_anything_is_sent(h
     assert await routed_to(checkout, headers=kind) == 1
 
 
-async def test_policy_timeout_is_the_default_for_calls_without_one(harness: Harness) -> None:
+async def test_route_policy_timeout_applies_to_calls_that_set_no_timeout(harness: Harness) -> None:
     orders, checkout = await start_versions(harness, "1.0.0")
     await harness.set_route("orders", timeout="2s")
     now = harness.now_ms
@@ -357,7 +363,7 @@ async def test_mirror_percent_selects_a_share_of_the_calls(
 
 
 @both_kinds
-async def test_nothing_is_mirrored_to_the_called_version_or_to_one_that_is_not_ready(
+async def test_calls_are_not_mirrored_to_the_called_version_or_to_a_version_that_is_not_ready(
     harness: Harness, kind: Headers
 ) -> None:
     _, v2, checkout = await start_mirror(harness)
@@ -390,7 +396,7 @@ async def test_rejected_mirror_request_does_not_affect_original_call(
 
 
 @pytest.mark.parametrize("headers", [{}, ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["call", "durable", "delayed"])
-async def test_keyed_mirror_request_is_dropped_if_mirror_version_is_not_ordered(
+async def test_mirror_request_with_ordering_key_is_dropped_if_mirror_version_has_no_ordered_queues(
     harness: Harness, headers: Headers
 ) -> None:
     (await harness.start("orders", "1.0.0", MESHQ_ORDERED="1")).app.respond_with(200)

@@ -6,7 +6,7 @@ from meshq.messaging import topic_usage
 from meshq.messaging.topic_usage import TopicUsage
 
 
-def test_used_topic_is_due_until_reported() -> None:
+def test_called_topic_is_due_for_a_usage_report_until_it_is_reported() -> None:
     usage = TopicUsage()
     usage.record("orders.v1", 10.0)
     usage.record("stock.v2", 11.0)
@@ -16,7 +16,7 @@ def test_used_topic_is_due_until_reported() -> None:
     assert usage.get_due_topics(13.0) == ["stock.v2"]
 
 
-def test_topic_is_due_again_after_one_minute_if_used_since_last_report() -> None:
+def test_topic_usage_is_reported_again_after_one_minute_if_the_topic_was_called_again() -> None:
     usage = TopicUsage()
     usage.record("orders.v1", 10.0)
     usage.mark_reported(usage.get_due_topics(10.0), 10.0)
@@ -33,7 +33,7 @@ def test_unused_topics_are_pruned() -> None:
     usage.mark_reported(usage.get_due_topics(5.0), 5.0)
     usage.record("orders.v4", 50.0)
     usage.mark_reported(usage.get_due_topics(70.0), 70.0)
-    assert (list(usage._sent_at), list(usage._reported_at)) == (["orders.v4"], ["orders.v4"])
+    assert (list(usage._sent_at_by_topic), list(usage._reported_at_by_topic)) == (["orders.v4"], ["orders.v4"])
 
 
 def test_forgotten_topic_is_not_reported() -> None:

@@ -59,7 +59,7 @@ async def complete_one(checkout: Pod, orders: Pod, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("kind", ["request-reply", "durable", "ordered", "event"])
-async def test_service_scales_to_zero_only_after_its_long_request_and_the_idle_time(
+async def test_service_scales_to_zero_only_once_idle_for_the_idle_time_following_a_long_request(
     harness: Harness, kind: str
 ) -> None:
     orders = await start_orders(harness, MESHQ_ORDERED="1", MESHQ_SUBSCRIBE="closed:cart.closed@1=/closed")
@@ -98,7 +98,7 @@ async def test_message_in_flight_at_a_draining_instance_keeps_the_service_from_b
 
 
 @pytest.mark.parametrize("service_time_is_known", [False, True])
-async def test_message_in_flight_at_the_last_draining_instance_needs_a_replica(
+async def test_one_replica_is_requested_while_the_last_draining_instance_has_a_message_in_flight(
     harness: Harness, service_time_is_known: bool
 ) -> None:
     orders = await start_orders(harness)
@@ -134,7 +134,7 @@ async def test_instance_is_busy_while_it_handles_a_request_for_another_version(h
     assert await desired_during(harness, 35, "orders.v2") == [1, 0]
 
 
-async def test_long_requests_keep_the_replicas_that_they_occupy(harness: Harness) -> None:
+async def test_replicas_busy_with_long_requests_are_not_scaled_down(harness: Harness) -> None:
     pods = [await start_orders(harness, MESHQ_APP_CONCURRENCY="2") for _ in range(3)]
     checkout = await harness.start_client("checkout")
     await harness.set_route("orders", scale={"stabilization": "10s"})
@@ -206,7 +206,9 @@ async def test_service_is_not_idle_while_a_message_waits_for_a_retry(harness: Ha
     assert len(orders.app.requests) == 1
 
 
-async def test_spooled_message_keeps_its_sender_and_activates_its_target(harness: Harness, tmp_path: Path) -> None:
+async def test_spooled_message_keeps_its_sender_running_and_scales_its_target_from_zero(
+    harness: Harness, tmp_path: Path
+) -> None:
     await (await start_orders(harness)).terminate()
     shop = await harness.start("shop", MESHQ_SPOOL_DIR=str(tmp_path))
     await harness.set_route("shop", scale=IDLE)
@@ -229,7 +231,7 @@ async def test_backlog_of_an_external_queue_counts_for_the_service_that_consumes
     assert (await signal(harness))["ready"] == 1
 
 
-async def test_dependency_of_a_waiting_instance_gets_a_replica(harness: Harness) -> None:
+async def test_service_gets_a_replica_when_a_starting_instance_waits_for_it(harness: Harness) -> None:
     await (await start_orders(harness)).terminate()
     assert (await signal(harness))["desired"] == 0
 
@@ -239,7 +241,9 @@ async def test_dependency_of_a_waiting_instance_gets_a_replica(harness: Harness)
 
 
 @pytest.mark.parametrize("kind", ["request-reply", "durable"])
-async def test_call_activates_a_service_at_zero_before_the_next_evaluation(harness: Harness, kind: str) -> None:
+async def test_call_scales_a_service_from_zero_without_waiting_for_the_next_evaluation(
+    harness: Harness, kind: str
+) -> None:
     await (await start_orders(harness)).terminate()
     checkout = await harness.start_client("checkout")
     sampler = harness.sampler()

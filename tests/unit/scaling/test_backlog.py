@@ -69,7 +69,7 @@ def test_pending_results_count_toward_exactly_one_version(present: Sequence[Inst
     assert {topic for topic, (_, other) in result.items() if other == "results of its calls are waiting"} == {owner}
 
 
-def test_waiting_dependent_service_counts_as_work() -> None:
+def test_service_has_pending_work_while_another_service_waits_for_it_to_start() -> None:
     reports = {("shop", "shop-1"): LoadReport(awaited_topics=(OLD,))}
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports)[OLD] == (
         0,
@@ -101,11 +101,11 @@ def test_broadcast_spooled_retrying_and_in_flight_messages_count_as_work() -> No
         work_by_topic(present, queues_with_backlog(f"meshq.{NEW}.on.audit.orders-2"))[NEW][1]
         == "events are waiting for individual instances"
     )
-    spool = {("orders", "orders-2"): LoadReport(spooled={"billing.v1": 3})}
+    spool = {("orders", "orders-2"): LoadReport(spooled_counts={"billing.v1": 3})}
     assert (
         work_by_topic(present, queues_with_backlog("q"), spool)[NEW][1] == "its instances have spooled messages to send"
     )
-    failed = {("orders", "orders-2"): LoadReport(retrying={NEW: 1})}
+    failed = {("orders", "orders-2"): LoadReport(retrying_counts={NEW: 1})}
     assert work_by_topic(present, queues_with_backlog("q"), failed)[NEW][1] == "messages are waiting for a retry"
     assert (
         work_by_topic([instance("2.0.0", in_flight=1)], queues_with_backlog("q"))[NEW][1]
@@ -120,7 +120,7 @@ def test_unreplayed_external_stream_events_count_as_work() -> None:
     assert work_by_topic(NO_INSTANCES, queues, reports)[NEW][1] == "audit has events that were not replayed"
 
 
-def test_unknown_work_is_none_rather_than_zero() -> None:
+def test_unknown_backlog_is_reported_as_none_rather_than_zero() -> None:
     assert work_by_topic([instance("2.0.0")], None)[NEW] == (None, None)
     assert work_by_topic([instance("2.0.0")], queues_with_backlog("q"), None)[NEW] == (0, None)
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("meshq.orders.results", None))[NEW] == (0, None)

@@ -99,7 +99,7 @@ def test_activation_affects_only_known_topics_at_zero_replicas() -> None:
 # --- missing statistics ---
 
 
-def test_missing_statistics_keep_replica_count() -> None:
+def test_replica_count_is_unchanged_while_statistics_are_missing() -> None:
     driver = TableDriver(ORDERS)
     driver.tick(replicas=4, ready=4)
     for _ in range(200):

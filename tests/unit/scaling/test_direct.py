@@ -211,7 +211,7 @@ async def _unready_busy_pod_scenario(folder: Path) -> None:
         assert shop.pods == ["orders-1", "orders-2"]
 
 
-def test_scale_down_waits_while_kubernetes_would_delete_busy_pod_first(tmp_path: Path) -> None:
+def test_scale_down_is_postponed_while_kubernetes_would_delete_a_busy_pod_first(tmp_path: Path) -> None:
     asyncio.run(_unready_busy_pod_scenario(tmp_path))
 
 
@@ -388,7 +388,9 @@ def test_deletion_cost_is_patched_only_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("stale", [False, True])
-def test_unknown_decision_causes_no_api_requests(tmp_path: Path, stale: bool) -> None:
+def test_no_kubernetes_api_request_is_made_while_the_desired_replica_count_is_unknown(
+    tmp_path: Path, stale: bool
+) -> None:
     async def scenario() -> None:
         async with open_scaler(tmp_path) as shop:
             await shop.reconcile(None, stale)
@@ -400,7 +402,7 @@ def test_unknown_decision_causes_no_api_requests(tmp_path: Path, stale: bool) ->
     asyncio.run(scenario())
 
 
-def test_stale_decision_only_scales_up(tmp_path: Path) -> None:
+def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with open_scaler(tmp_path) as shop:
             await shop.reconcile(1, stale=True)
@@ -531,7 +533,7 @@ def test_untrusted_api_certificate_is_logged(tmp_path: Path, caplog: pytest.LogC
         with running_kube_api(FakeKubeApi(), other):
             pass
         with running_kube_api(FakeKubeApi(), tmp_path) as account:
-            cluster = KubernetesClient(account._replace(ca=other / "ca.crt"))
+            cluster = KubernetesClient(account._replace(ca_path=other / "ca.crt"))
             await DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS]).reconcile(2)
             await cluster.close()
 
@@ -796,7 +798,7 @@ def test_scaling_plan_selects_pods_to_drain_and_delete(
     pods: list[Pod], pod_instances: list[PodInstance], desired: int, to_drain: str, costs: dict[str, int], replicas: int
 ) -> None:
     plan = plan_scaling(pods, pod_instances, sum(not pod.terminating for pod in pods), desired)
-    assert "".join(strip_instance_suffix(each.id) for each in plan.to_drain) == to_drain
+    assert "".join(strip_instance_suffix(each.id) for each in plan.instances_to_drain) == to_drain
     assert (plan.deletion_costs, plan.replicas) == (costs, replicas)
 
 
@@ -806,14 +808,16 @@ def test_rollout_surge_pods_are_not_drained() -> None:
         pods,
         [pod_instance("a", 2, drains=True), *(pod_instance(name) for name in "bcde")],
         current_replicas=4,
-        desired=3,
+        desired_replicas=3,
     )
-    assert (plan.to_drain, plan.replicas) == ((), 4)
+    assert (plan.instances_to_drain, plan.replicas) == ((), 4)
 
 
-def test_uncreated_pods_are_cancelled_before_running_pods_are_drained() -> None:
-    plan = plan_scaling([Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], current_replicas=5, desired=1)
-    assert ([each.id for each in plan.to_drain], plan.replicas) == (["b-aaaaaa"], 2)
+def test_scale_down_removes_replicas_without_a_pod_before_draining_running_pods() -> None:
+    plan = plan_scaling(
+        [Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], current_replicas=5, desired_replicas=1
+    )
+    assert ([each.id for each in plan.instances_to_drain], plan.replicas) == (["b-aaaaaa"], 2)
 
 
 @pytest.mark.parametrize("pod", ["orders-7d9f8c6b5-x2x4z", "a" * 80, "Orders_1"])
@@ -824,9 +828,9 @@ def test_instance_is_matched_to_pod_by_id_prefix(pod: str) -> None:
         [Pod(pod), Pod("z")],
         [PodInstance("orders", pod_instance_id, "", 0), pod_instance("z", 1)],
         current_replicas=2,
-        desired=1,
+        desired_replicas=1,
     )
-    assert [each.id for each in plan.to_drain] == [pod_instance_id]
+    assert [each.id for each in plan.instances_to_drain] == [pod_instance_id]
 
 
 def test_comma_separated_targets_are_parsed() -> None:

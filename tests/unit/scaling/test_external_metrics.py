@@ -204,8 +204,10 @@ def test_write_request_gets_405(signals: FakeSignals) -> None:
 
 
 @pytest.mark.parametrize("selector", ["", "service=orders", "service=orders,version=2"])
-@pytest.mark.parametrize("metric", external_metrics.METRICS)
-def test_one_stale_topic_makes_whole_response_503_keda_7180(signals: FakeSignals, metric: str, selector: str) -> None:
+@pytest.mark.parametrize("metric", external_metrics.GAUGE_BY_METRIC_NAME)
+def test_whole_response_is_503_if_one_topic_has_stale_statistics(
+    signals: FakeSignals, metric: str, selector: str
+) -> None:
     """An HPA sums the values, so it would count an omitted topic as 0 (kedacore/keda#7180)."""
     signals.update(make_stale_signal("orders", 2, desired=3))
     status, body = request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector={selector}")
@@ -218,7 +220,7 @@ def test_one_stale_topic_makes_whole_response_503_keda_7180(signals: FakeSignals
 
 def test_unknown_metric_value_gets_503(signals: FakeSignals) -> None:
     signals.update(make_signal("orders", 2, None, terms={"arrivalRate": None}, waiting=None))
-    for metric in external_metrics.METRICS:
+    for metric in external_metrics.GAUGE_BY_METRIC_NAME:
         assert request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector=version=2")[0] == 503
 
 

@@ -30,7 +30,7 @@ def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desire
     return [item.value for item in external_metrics.get_metric_values(sampler, metric, selector)]
 
 
-async def test_new_version_gets_a_replica_until_it_has_been_ready_and_is_not_started_again(harness: Harness) -> None:
+async def test_unregistered_version_gets_one_initial_replica_and_then_scales_to_zero_normally(harness: Harness) -> None:
     await (await harness.start("mailer", "1.0.0")).terminate()
     await harness.set_route("mailer", scale={"idle": "1s"})
     scaler = KedaScaler(run_sampler(harness))
@@ -59,7 +59,7 @@ async def test_new_version_gets_a_replica_until_it_has_been_ready_and_is_not_sta
     assert scaler.get_desired_replicas(TRIGGER) == 0
 
 
-async def test_unknown_version_has_no_replica_count_until_instances_could_register_again(harness: Harness) -> None:
+async def test_unregistered_version_gets_no_replica_count_during_the_reregistration_window(harness: Harness) -> None:
     sampler = run_sampler(harness)
     scaler = KedaScaler(sampler)
     await asyncio.sleep(20)
@@ -76,7 +76,9 @@ async def test_unknown_version_has_no_replica_count_until_instances_could_regist
     assert scaler.get_desired_replicas(TRIGGER) == scaler.get_desired_replicas({"service": "mailer"}) == 1
 
 
-async def test_external_metric_is_one_only_for_a_selector_that_names_an_unknown_topic(harness: Harness) -> None:
+async def test_external_metric_requests_a_first_replica_only_if_the_selector_names_an_unknown_topic(
+    harness: Harness,
+) -> None:
     sampler = run_sampler(harness)
     await asyncio.sleep(16)
 

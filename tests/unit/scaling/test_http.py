@@ -82,7 +82,7 @@ def test_unknown_values_are_null(signals: FakeSignals) -> None:
     assert [body[1][key] for key in ("replicas", "arrivalRate", "serviceSeconds", "oldestAgeSeconds")] == [None] * 4
 
 
-def test_scale_explanation_includes_policy_counts_and_terms(signals: FakeSignals) -> None:
+def test_scale_explanation_includes_the_policy_counters_and_formula_terms(signals: FakeSignals) -> None:
     status, body = get_json(signals, "/v1/scale/orders")
     assert status == 200
     assert [row["topic"] for row in body] == ["orders.v1", "orders.v2"]
@@ -100,7 +100,9 @@ def test_scale_explanation_includes_policy_counts_and_terms(signals: FakeSignals
 
 
 @pytest.mark.parametrize("unknown", ["counted_at", "waiting", "in_flight", "dequeued"])
-def test_arrived_count_is_null_if_any_component_is_unknown(signals: FakeSignals, unknown: str) -> None:
+def test_arrived_count_is_null_if_the_dequeued_waiting_or_in_flight_count_is_unknown(
+    signals: FakeSignals, unknown: str
+) -> None:
     signals.update(make_signal(**{unknown: None}))
     _, body = get_json(signals, "/v1/scale/orders")
     assert [row["counts"]["arrived"] for row in body] == [1010, None]
@@ -153,14 +155,16 @@ def test_metrics_endpoint_exports_gauges_per_topic(signals: FakeSignals) -> None
 
 
 @pytest.mark.parametrize("desired", [None, 0, 3])
-def test_missing_statistics_have_no_series_and_never_0_keda_7180(signals: FakeSignals, desired: int | None) -> None:
+def test_gauges_are_omitted_instead_of_zero_when_statistics_are_missing(
+    signals: FakeSignals, desired: int | None
+) -> None:
     """A missing statistic that is read as 0 would cause a scale to zero (kedacore/keda#7180)."""
     signals.update(make_signal_without_counts() if desired is None else make_stale_signal(desired=desired))
     response = make_client(signals).get("/metrics")
     assert topic_gauges(parse_metrics(response.content)) == {"meshq_scale_signal_stale": 1.0}
 
 
-def test_unknown_value_has_no_series(signals: FakeSignals) -> None:
+def test_gauge_with_an_unknown_value_is_omitted(signals: FakeSignals) -> None:
     signals.update(
         make_signal("orders", 2, None, terms={"arrivalRate": None, "serviceSeconds": float("nan")}, waiting=None)
     )

@@ -164,7 +164,7 @@ def test_invalid_metadata_is_rejected_by_every_rpc(run: Run) -> None:
 # --- missing statistics ---
 
 
-def test_missing_statistics_are_unavailable_and_never_zero_keda_7180(run: Run, signals: FakeSignals) -> None:
+def test_scaler_returns_unavailable_instead_of_zero_when_statistics_are_missing(run: Run, signals: FakeSignals) -> None:
     """KEDA's own RabbitMQ scaler reads a missing statistic as 0, and scales to zero (kedacore/keda#7180)."""
 
     async def scenario(client: Client) -> None:
@@ -280,7 +280,7 @@ def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, An
     uvloop.run(scenario())
 
 
-def test_stream_count_is_limited_and_freed_on_client_cancel(
+def test_concurrent_streams_are_limited_and_a_cancelled_stream_frees_its_slot(
     stubs: tuple[Any, Any], signals: FakeSignals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshq.adapters.keda_grpc.MAX_STREAMS", 2)
@@ -374,7 +374,9 @@ print(json.dumps({
 """
 
 
-def test_client_of_older_four_rpc_contract_is_supported(signals: FakeSignals, tmp_path: Path) -> None:
+def test_keda_client_using_the_older_scaler_protocol_with_four_rpcs_is_supported(
+    signals: FakeSignals, tmp_path: Path
+) -> None:
     """Covers KEDA 2.20 and older. Uses a subprocess, because one process cannot load both versions of the .proto."""
     four = re.sub(r"(?m)^.*rpc StreamMetricSpec.*\n", "", PROTO_FILE.read_text())
     (tmp_path / "client.py").write_text(OLD_CLIENT_SCRIPT)

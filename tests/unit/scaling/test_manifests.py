@@ -147,7 +147,7 @@ def _behaviour(kind: str, kubernetes: str) -> tuple[Mapping[str, Any], str]:
     ("kubernetes", "tolerance", "warned"),
     [("1.37", "0", False), ("1.35", "0", False), ("v1.34.2", "0", True), ("1.33", "0", True), ("1.32", None, True)],
 )
-def test_hpa_tolerance_is_zero_or_warned_about_by_kubernetes_version(
+def test_hpa_manifest_sets_zero_tolerance_or_warns_depending_on_the_kubernetes_version(
     kind: str, kubernetes: str, tolerance: str | None, warned: bool
 ) -> None:
     behaviour, comment_text = _behaviour(kind, kubernetes)
@@ -194,7 +194,7 @@ def test_hpa_min_replicas_is_zero_only_if_cluster_supports_scale_to_zero(
     assert found["spec"]["minReplicas"] == min_replicas
 
 
-def test_hpa_min_zero_is_rejected_without_feature_gate() -> None:
+def test_hpa_with_zero_min_replicas_is_rejected_without_the_feature_gate() -> None:
     assert "needs the feature gate HPAScaleToZero" in usage_error("orders", "--for", "hpa", "--min", "0")
 
 
@@ -253,7 +253,7 @@ def test_names_resembling_yaml_numbers_or_booleans_are_quoted(kind: str) -> None
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
-def test_address_and_version_option_give_same_manifest(kind: str) -> None:
+def test_version_in_the_service_address_and_version_option_give_the_same_manifest(kind: str) -> None:
     assert manifest_text("orders@1", "--for", kind) == manifest_text("orders", "--version", "1", "--for", kind)
 
 

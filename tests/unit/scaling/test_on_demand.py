@@ -8,7 +8,7 @@ from meshq.scaling.on_demand import OnDemandSampler
 from tests.support.harness import Harness
 
 
-async def test_first_requests_share_two_evaluations_and_later_ones_do_not_wait(harness: Harness) -> None:
+async def test_only_the_first_requests_wait_for_the_two_initial_evaluations(harness: Harness) -> None:
     await harness.start("orders")
     started_at = harness.now
 
@@ -72,7 +72,7 @@ async def test_empty_mesh_has_no_rows(harness: Harness) -> None:
     assert (await harness.control("GET /v1/scale")).json() == []
 
 
-async def test_closing_ends_the_wait_for_the_second_evaluation(harness: Harness) -> None:
+async def test_closing_the_sampler_unblocks_a_request_waiting_for_the_second_evaluation(harness: Harness) -> None:
     await harness.start("orders")
     on_demand = OnDemandSampler(harness.sampler(), harness.clock)
     rows = harness.spawn(on_demand.get_rows(None))
@@ -83,7 +83,7 @@ async def test_closing_ends_the_wait_for_the_second_evaluation(harness: Harness)
     assert [row["topic"] for row in await rows] == ["orders.v1"]
 
 
-async def test_closing_before_the_first_evaluation_fails_the_request(harness: Harness) -> None:
+async def test_pending_request_fails_if_the_sampler_closes_before_its_first_evaluation(harness: Harness) -> None:
     on_demand = OnDemandSampler(harness.sampler(), harness.clock)
 
     rows, _ = await asyncio.gather(on_demand.get_rows(None), on_demand.close(), return_exceptions=True)

@@ -28,7 +28,7 @@ async def start_before_surge(harness: Harness, **options: bool) -> Sampler:
     return sampler
 
 
-async def test_newer_replica_follows_the_older_one(harness: Harness) -> None:
+async def test_newer_autoscaler_replica_adopts_the_decisions_of_the_older_one(harness: Harness) -> None:
     older = await start_before_surge(harness)
     await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     newer = harness.sampler()
@@ -78,7 +78,7 @@ async def test_follower_adopts_a_new_decision_immediately(harness: Harness) -> N
     assert (desired(newer), set(changes)) == (6, {TOPIC, "orders"})
 
 
-async def test_successor_starts_from_the_last_decision_and_then_decides_itself(harness: Harness) -> None:
+async def test_new_autoscaler_replica_inherits_the_last_decision_and_then_computes_its_own(harness: Harness) -> None:
     await start_before_surge(harness)
     await asyncio.sleep(MAX_INHERITED_AGE_SECONDS / 2)
     successor = harness.sampler()
@@ -104,7 +104,9 @@ async def test_old_and_unpublished_decisions_are_not_adopted(harness: Harness, p
     assert desired(sampler) == 2
 
 
-async def test_activation_is_not_undone_by_a_replica_that_has_not_received_it(harness: Harness) -> None:
+async def test_scale_from_zero_is_not_undone_by_an_autoscaler_replica_that_missed_the_activation(
+    harness: Harness,
+) -> None:
     await (await harness.start("orders")).terminate()
     await harness.sampler().evaluate()
     await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)

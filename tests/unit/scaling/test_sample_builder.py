@@ -49,7 +49,7 @@ def reported(instance_id: str, report: LoadReport, at_ms: int = 1, service: str 
 
 
 def work(busy_seconds: float, handled: int, failed: int = 0, topic: str = TOPIC, slots: int = 16) -> LoadReport:
-    return LoadReport(inbound={topic: InboundStats(busy_seconds, busy_seconds**2, handled, failed)}, slots=slots)
+    return LoadReport(inbound_stats={topic: InboundStats(busy_seconds, busy_seconds**2, handled, failed)}, slots=slots)
 
 
 class BuilderDriver:
@@ -123,7 +123,7 @@ def test_requeued_calls_do_not_count_as_dequeued() -> None:
     """For example, an instance requeues its prefetched calls when it starts draining."""
     driver = BuilderDriver(make_snapshot(instance("a"), instance("b", InstanceState.DRAINING)))
     for returned in (0, 5):
-        requeue_report = reported("b", LoadReport(inbound={TOPIC: InboundStats(requeued=returned)}))
+        requeue_report = reported("b", LoadReport(inbound_stats={TOPIC: InboundStats(requeued=returned)}))
         sample = driver.sample([queue(CALL, 5, 2, 10.0 + returned)], [reported("a", LoadReport()), requeue_report])
         assert sample.dequeued == 0
 
@@ -144,7 +144,7 @@ def test_non_work_queues_are_excluded_from_sample(name: str) -> None:
     assert (sample.waiting, sample.in_flight, sample.dequeued) == (0, 0, 0.0)
 
 
-def test_count_missing_for_one_queue_is_unknown_for_workload() -> None:
+def test_workload_message_count_is_unknown_if_the_count_of_one_queue_is_missing() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     sample = driver.sample([queue(CALL, 1, 1, 1.0), queue(WORK, None, 2, 2.0)])
     assert (sample.waiting, sample.in_flight, sample.dequeued) == (None, 3, 0.0)
@@ -152,14 +152,14 @@ def test_count_missing_for_one_queue_is_unknown_for_workload() -> None:
     assert (sample.waiting, sample.in_flight, sample.dequeued) == (2, None, None)
 
 
-def test_unavailable_broker_gives_unknown_counts_not_zero_keda_7180() -> None:
+def test_message_counts_are_unknown_instead_of_zero_when_the_broker_is_unavailable() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     driver.sample([queue(CALL, 50, 5, 100.0)])
     sample = driver.sample(None)
     assert (sample.counted_at, sample.waiting, sample.in_flight, sample.dequeued) == (None, None, None, None)
 
 
-def test_missing_queues_count_as_empty_only_without_ready_instances() -> None:
+def test_missing_queues_count_as_empty_only_if_no_instance_is_ready() -> None:
     others = [queue("meshq.shop.v1.call", 5, 5, 5.0)]
     nobody, with_instance = (
         BuilderDriver(make_snapshot()).sample(others),
@@ -182,7 +182,7 @@ def test_counter_reset_of_one_queue_does_not_affect_other_queues() -> None:
     assert (again.dequeued or 0) - (first.dequeued or 0) == 10 + 5 + 3
 
 
-def test_dequeue_count_recovering_from_partial_statistics_is_not_double_counted() -> None:
+def test_dequeued_messages_are_not_counted_twice_when_partial_broker_statistics_recover() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     totals = [driver.sample([queue(CALL, dequeued=dequeued)]).dequeued for dequeued in (500.0, 30.0, 510.0, 512.0)]
     assert totals == [0.0, None, None, 2.0]
@@ -213,7 +213,7 @@ def test_abandoned_subscription_is_excluded_from_backlog() -> None:
     assert driver.sample([queue(WORK, 1, consumers=1), queue(EVENT, 100, consumers=1)]).waiting == 101
 
 
-def test_external_queue_counts_only_from_when_service_consumes_it() -> None:
+def test_external_queue_is_counted_only_once_the_service_starts_consuming_it() -> None:
     """The queue's past deliveries and existing backlog must not appear as a burst."""
     driver, takes = (
         BuilderDriver(make_snapshot(instance("a"))),
@@ -263,7 +263,7 @@ def test_external_queue_consumed_by_two_major_versions_counts_once() -> None:
     assert waiting("a") == {"orders.v1": takes, "orders.v2": (0, "")}
 
 
-def test_sample_reports_single_consumer_queues_and_shared_fraction() -> None:
+def test_sample_reports_single_consumer_queues_and_the_fraction_of_parallelizable_work() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
 
     def distribution(*queues: QueueStats) -> tuple[int, float]:
@@ -327,7 +327,7 @@ def test_report_time_is_oldest_among_ready_instances() -> None:
     )
 
 
-def test_report_time_is_sample_time_without_ready_instances() -> None:
+def test_report_time_equals_sample_time_if_no_instance_is_ready() -> None:
     sample = BuilderDriver(make_snapshot(instance("a", InstanceState.STARTING))).sample()
     assert (sample.reported_at, sample.ready, sample.replicas) == (sample.at, 0, 1)
 
@@ -347,7 +347,7 @@ def test_registry_outage_gives_unknown_replica_counts() -> None:
     assert (sample.replicas, sample.ready, sample.reported_at, sample.waiting) == (None, None, None, 7)
 
 
-def test_zero_reported_slots_count_as_unknown() -> None:
+def test_reported_concurrency_of_zero_counts_as_unknown() -> None:
     assert BuilderDriver(make_snapshot(instance("a"))).sample([], [reported("a", work(1, 1, slots=0))]).slots is None
 
 
@@ -355,7 +355,9 @@ def test_zero_reported_slots_count_as_unknown() -> None:
 
 
 def calls(expired: int = 0, oldest: float = 0.0, spooled: int = 0) -> LoadReport:
-    return LoadReport(outbound={TOPIC: OutboundStats(100, expired, 50 - expired, oldest)}, spooled={TOPIC: spooled})
+    return LoadReport(
+        outbound_stats={TOPIC: OutboundStats(100, expired, 50 - expired, oldest)}, spooled_counts={TOPIC: spooled}
+    )
 
 
 def test_spooled_messages_of_all_senders_are_summed() -> None:
@@ -371,7 +373,7 @@ def test_expired_request_reply_calls_count_as_dequeued() -> None:
     assert (second.dequeued or 0) - (first.dequeued or 0) == 4
 
 
-def test_calls_expired_before_first_report_cause_no_spike() -> None:
+def test_calls_that_expired_before_the_first_report_cause_no_spike_in_the_dequeue_count() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     assert driver.sample([queue(CALL, dequeued=100.0)], None).dequeued is None, "nobody told of them yet"
     first = driver.sample([queue(CALL, dequeued=100.0)], [reported("x", calls(10_000), service="shop")])
@@ -404,7 +406,7 @@ def test_counter_sum_never_decreases() -> None:
     assert found.has_readings
 
 
-def test_counter_sum_forgets_part_after_max_missed_readings() -> None:
+def test_counter_sum_forgets_a_counter_that_is_missing_from_too_many_readings() -> None:
     found = CounterSum()
     found.add({"a": 100.0, "b": 1.0})
     for _ in range(MAX_MISSED_READINGS - 1):

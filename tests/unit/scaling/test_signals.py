@@ -45,7 +45,7 @@ def test_aggregate_workload_includes_major_versions_of_same_deployment() -> None
     assert served_topics(service(current=current)) == ("orders.v1",), "not the highest that ever was"
 
 
-def test_aggregate_counters_continue_as_major_versions_change() -> None:
+def test_aggregate_counters_stay_continuous_when_major_versions_come_and_go() -> None:
     """The earlier counts of a major version that joins the aggregate must not appear as a burst."""
     aggregator = SampleAggregator()
 

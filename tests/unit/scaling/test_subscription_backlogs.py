@@ -63,7 +63,7 @@ async def test_backlog_counts_toward_the_version_that_will_consume_it(
     assert [each.waiting for each in await sample(harness.sampler())] == expected
 
 
-async def test_forwarded_events_count_as_consumed_only_once_and_by_their_version(harness: Harness) -> None:
+async def test_forwarded_events_count_as_consumed_once_and_only_for_the_receiving_version(harness: Harness) -> None:
     v1, v2 = await start_versions(harness)
     sampler = harness.sampler()
     await harness.set_route("shop", current=1)
@@ -82,7 +82,7 @@ async def test_forwarded_events_count_as_consumed_only_once_and_by_their_version
 
 
 @pytest.mark.parametrize(("mode", "expected"), [("shared", [1, 1]), ("exclusive", [1, 0]), ("broadcast", [0, 0])])
-async def test_event_activates_its_versions_before_the_next_sample(
+async def test_event_scales_its_subscribing_versions_from_zero_before_the_next_sample(
     harness: Harness, mode: str, expected: list[int]
 ) -> None:
     sampler, payments = await scale_to_zero(harness, mode, weights={"1": 90, "2": 10})

@@ -32,7 +32,7 @@ async def get_dead_letter_statuses(orders: Service, *operations: str, event: str
 
 
 @run
-async def test_redirect_instead_of_the_handler_is_a_failure() -> None:
+async def test_durable_message_redirected_before_its_handler_runs_is_dead_lettered() -> None:
     def login() -> None:
         raise HTTPException(302, headers={"Location": "/login"})
 
@@ -81,7 +81,7 @@ async def test_forgotten_await_or_caught_reject_in_background_task_fails_message
 
 
 @run
-async def test_response_streamed_by_middleware_is_buffered_at_port() -> None:
+async def test_streamed_response_to_durable_message_on_app_port_is_buffered() -> None:
     """The sidecar has a complete response once Content-Length bytes have arrived, whatever `more_body` says."""
     orders, sent = Service("orders"), list[Message]()
 

@@ -45,7 +45,9 @@ async def test_request_and_chunked_response_pass_through_an_app_without_lifespan
     ids=["nothing", "no body", "unfinished body", "no start"],
 )
 @run
-async def test_incomplete_response_is_a_failure(messages: list[Any], caplog: pytest.LogCaptureFixture) -> None:
+async def test_incomplete_asgi_response_is_reported_as_handler_failure(
+    messages: list[Any], caplog: pytest.LogCaptureFixture
+) -> None:
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         for message in messages if scope["type"] == "http" else ():
             await send(message)
@@ -76,7 +78,7 @@ async def test_oversized_response_is_aborted() -> None:
 
 
 @run
-async def test_plain_fastapi_app_can_use_the_context() -> None:
+async def test_plain_fastapi_app_can_use_context_dependency() -> None:
     app = FastAPI()
 
     @app.post("/create")
@@ -91,7 +93,9 @@ async def test_plain_fastapi_app_can_use_the_context() -> None:
 
 @pytest.mark.parametrize(("app", "expected"), [(FastAPI(), "disconnected"), (Service("orders"), "cancelled")])
 @run
-async def test_broken_link_cancels_only_the_handlers_of_a_service(app: FastAPI, expected: str) -> None:
+async def test_broken_link_cancels_handlers_of_service_but_not_of_plain_fastapi_app(
+    app: FastAPI, expected: str
+) -> None:
     outcomes: list[str] = []
 
     @app.post("/wait")
@@ -113,7 +117,7 @@ async def test_broken_link_cancels_only_the_handlers_of_a_service(app: FastAPI, 
 
 
 @run
-async def test_wrapper_with_variable_arguments_is_not_taken_for_wsgi() -> None:
+async def test_asgi_wrapper_with_varargs_is_not_mistaken_for_wsgi() -> None:
     app = FastAPI()
     app.get("/")(lambda: "tea")
     async with TestMesh() as mesh:

@@ -15,9 +15,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field
 
-from meshq.sdk.bodies import BYTES, JSON, MSGPACK, TEXT, EncodedBody, InvalidBodyError, decode, encode, is_msgpack
+from meshq.sdk.bodies import (
+    BINARY_CONTENT_TYPE,
+    JSON_CONTENT_TYPE,
+    MSGPACK_CONTENT_TYPE,
+    TEXT_CONTENT_TYPE,
+    EncodedBody,
+    InvalidBodyError,
+    decode,
+    encode,
+    is_msgpack,
+)
 
-CONTENT_TYPES = [JSON, MSGPACK]
+CONTENT_TYPES = [JSON_CONTENT_TYPE, MSGPACK_CONTENT_TYPE]
 
 
 class Colour(Enum):
@@ -69,7 +79,7 @@ json_values = st.recursive(
 def test_json_values_round_trip(value: Any) -> None:
     body, content_type = encode(value)
     assert decode(body, content_type, Any) == value
-    body, content_type = encode(value, JSON)
+    body, content_type = encode(value, JSON_CONTENT_TYPE)
     if body is not None:
         assert json.loads(body) == value
 
@@ -77,12 +87,12 @@ def test_json_values_round_trip(value: Any) -> None:
 @given(json_values | st.binary())
 def test_msgpack_values_round_trip(value: Any) -> None:
     if isinstance(value, bytes):  # bytes are sent unchanged, whatever the content type
-        assert encode(value, MSGPACK) == EncodedBody(value, MSGPACK)
+        assert encode(value, MSGPACK_CONTENT_TYPE) == EncodedBody(value, MSGPACK_CONTENT_TYPE)
     else:
-        assert decode(*encode(value, MSGPACK), Any) == value
+        assert decode(*encode(value, MSGPACK_CONTENT_TYPE), Any) == value
 
 
-@given(st.binary(max_size=200), st.sampled_from([*CONTENT_TYPES, TEXT, "", "application/problem+json"]))
+@given(st.binary(max_size=200), st.sampled_from([*CONTENT_TYPES, TEXT_CONTENT_TYPE, "", "application/problem+json"]))
 def test_decoding_garbage_raises_only_invalid_body_error(body: bytes, content_type: str) -> None:
     for expected_type in (Any, dict, str, int, Order, Parcel, list[Line], None, bytes):
         with suppress(InvalidBodyError):
@@ -107,13 +117,13 @@ def test_field_aliases_are_used_on_wire(content_type: str) -> None:
 
 def test_encode_selects_content_type_from_value_type() -> None:
     assert encode(None) == EncodedBody(None, "")
-    assert encode("grün") == EncodedBody("grün".encode(), TEXT)
-    assert encode("a", JSON) == EncodedBody(b'"a"', JSON)
-    assert encode(bytearray(b"a")) == encode(memoryview(b"a")) == EncodedBody(b"a", BYTES)
+    assert encode("grün") == EncodedBody("grün".encode(), TEXT_CONTENT_TYPE)
+    assert encode("a", JSON_CONTENT_TYPE) == EncodedBody(b'"a"', JSON_CONTENT_TYPE)
+    assert encode(bytearray(b"a")) == encode(memoryview(b"a")) == EncodedBody(b"a", BINARY_CONTENT_TYPE)
     assert encode(b"a", "image/png") == EncodedBody(b"a", "image/png")
     assert encode("a,b", "text/csv") == EncodedBody(b"a,b", "text/csv")
-    assert encode({"ü": 1}) == EncodedBody('{"ü":1}'.encode(), JSON)
-    assert encode({"day": date(2026, 1, 2)}) == EncodedBody(b'{"day":"2026-01-02"}', JSON)
+    assert encode({"ü": 1}) == EncodedBody('{"ü":1}'.encode(), JSON_CONTENT_TYPE)
+    assert encode({"day": date(2026, 1, 2)}) == EncodedBody(b'{"day":"2026-01-02"}', JSON_CONTENT_TYPE)
 
 
 def self_referencing_list() -> list[Any]:
@@ -129,10 +139,10 @@ def self_referencing_list() -> list[Any]:
     ids=["object", "object within", "function", "loop", "half a character", "too large", "no number"],
 )
 def test_unencodable_value_raises_type_error(value: Any, content_type: str) -> None:
-    if content_type == JSON and value == 2**70:
+    if content_type == JSON_CONTENT_TYPE and value == 2**70:
         assert encode(value).body == str(2**70).encode()
-    elif content_type == MSGPACK and isinstance(value, float):
-        assert isnan(decode(*encode(value, MSGPACK), Any))
+    elif content_type == MSGPACK_CONTENT_TYPE and isinstance(value, float):
+        assert isnan(decode(*encode(value, MSGPACK_CONTENT_TYPE), Any))
     else:
         with pytest.raises(TypeError):
             encode(value, content_type)
@@ -151,7 +161,7 @@ def test_nan_and_infinity_raise_instead_of_becoming_null(price: float) -> None:
             encode(value)
 
 
-def test_dict_cannot_be_encoded_as_image() -> None:
+def test_encoding_dict_with_image_content_type_is_rejected() -> None:
     with pytest.raises(TypeError, match="a dict cannot be encoded as image/png: pass bytes instead"):
         encode({"a": 1}, "image/png")
 
@@ -162,18 +172,18 @@ def test_dict_cannot_be_encoded_as_image() -> None:
         (None, "", Any, None),
         (b"", "", Any, None),
         (None, "", bytes, b""),
-        (b"{", JSON, bytes, b"{"),
-        (b"{", JSON, None, None),
-        (b"[1]", JSON, list, [1]),
+        (b"{", JSON_CONTENT_TYPE, bytes, b"{"),
+        (b"{", JSON_CONTENT_TYPE, None, None),
+        (b"[1]", JSON_CONTENT_TYPE, list, [1]),
         (b"[1]", "application/JSON; charset=utf-8", Any, [1]),
         (b'{"a":1}', "application/problem+json", dict, {"a": 1}),
-        (b'"a"', JSON, str, "a"),
+        (b'"a"', JSON_CONTENT_TYPE, str, "a"),
         (b"a", "text/plain", Any, "a"),
         (b"a", "text/plain", str, "a"),
         (b"a", "image/png", Any, b"a"),
         (b"a", "image/png", str, "a"),
-        (b"7", JSON, int | None, 7),
-        (b"null", JSON, int | None, None),
+        (b"7", JSON_CONTENT_TYPE, int | None, 7),
+        (b"null", JSON_CONTENT_TYPE, int | None, None),
         (b'{"a":1}', "", dict, {"a": 1}),
         (b'{"item":"tea","count":1}', "text/plain; charset=utf-8", Line, Line(item="tea", count=1)),
         (b'{"item":"tea","count":1}', "application/x-www-form-urlencoded", Line, Line(item="tea", count=1)),
@@ -189,11 +199,11 @@ def test_decode_follows_content_type_and_expected_type(
 @pytest.mark.parametrize(
     ("body", "content_type", "expected_type", "status", "detail"),
     [
-        (b'{"item":1,"count":0}', JSON, Line, 422, "item: Input should be a valid string, and 1 more"),
-        (b"{", JSON, dict, 422, "the body is not JSON: "),
-        (b"[" * 100_000, JSON, Any, 422, "the body is not JSON: "),
-        (b"\xc1", MSGPACK, Any, 422, "the body is not msgpack: "),
-        (b"\x81\x90\x01", MSGPACK, Any, 422, "the body is not msgpack: "),
+        (b'{"item":1,"count":0}', JSON_CONTENT_TYPE, Line, 422, "item: Input should be a valid string, and 1 more"),
+        (b"{", JSON_CONTENT_TYPE, dict, 422, "the body is not JSON: "),
+        (b"[" * 100_000, JSON_CONTENT_TYPE, Any, 422, "the body is not JSON: "),
+        (b"\xc1", MSGPACK_CONTENT_TYPE, Any, 422, "the body is not msgpack: "),
+        (b"\x81\x90\x01", MSGPACK_CONTENT_TYPE, Any, 422, "the body is not msgpack: "),
         (b"\xff", "text/plain", str, 422, "the body is not UTF-8: "),
         (b"a", "text/plain", Line, 415, "the body (content type text/plain) is not valid JSON"),
         (None, "", Line, 422, "the body: "),

@@ -15,7 +15,9 @@ from tests.support.harness import Harness
 
 
 @pytest.mark.parametrize("method", ["call", "send", "publish"])
-async def test_headers_replace_defaults_and_options_replace_headers(harness: Harness, method: str) -> None:
+async def test_caller_headers_override_sdk_defaults_and_keyword_options_override_headers(
+    harness: Harness, method: str
+) -> None:
     orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
     orders.app.respond_with(200)
     send = getattr(orders.sdk(), method)
@@ -93,7 +95,7 @@ async def test_content_type_header_applies_to_the_request(
         (None, "2s", 5, [0, 2, 4], 5),
     ],
 )
-async def test_timeout_limits_each_attempt_and_within_limits_all(
+async def test_timeout_limits_each_attempt_and_retry_within_option_limits_total_time(
     harness: Harness, timeout: float | None, route_timeout: str, within: float | None, starts: list[int], seconds: int
 ) -> None:
     orders = await harness.start("orders")
@@ -107,7 +109,7 @@ async def test_timeout_limits_each_attempt_and_within_limits_all(
     assert round(harness.now - started_at) == seconds
 
 
-async def test_retry_after_a_timeout_gets_the_response_of_the_first_attempt(harness: Harness) -> None:
+async def test_retry_of_timed_out_call_gets_response_of_first_attempt(harness: Harness) -> None:
     orders = await harness.start("orders")
     orders.app.respond_with(200, json=7, after=3)
 
@@ -115,7 +117,7 @@ async def test_retry_after_a_timeout_gets_the_response_of_the_first_attempt(harn
     assert len(orders.app.requests) == 1
 
 
-async def test_error_of_the_last_attempt_names_the_previous_error(harness: Harness) -> None:
+async def test_final_retry_error_mentions_error_of_previous_attempt(harness: Harness) -> None:
     orders = await harness.start("orders")
     call = harness.spawn(orders.sdk().call("orders", "GET /", timeout=2, retry=Retry(within=2)))
     (await orders.app.next_request()).respond(503, b"database unavailable")
@@ -124,7 +126,7 @@ async def test_error_of_the_last_attempt_names_the_previous_error(harness: Harne
         await call
 
 
-async def test_retry_after_is_honoured_unless_it_exceeds_within(harness: Harness) -> None:
+async def test_retry_after_header_is_honoured_unless_it_exceeds_total_retry_time_limit(harness: Harness) -> None:
     orders = await harness.start("orders")
     orders.app.respond_with(503, headers={"Retry-After": "5"})
 
@@ -134,7 +136,7 @@ async def test_retry_after_is_honoured_unless_it_exceeds_within(harness: Harness
         assert len(orders.app.requests) == attempts
 
 
-async def test_within_limits_send_and_publish(harness: Harness) -> None:
+async def test_total_retry_time_limit_applies_to_send_and_publish(harness: Harness) -> None:
     orders = await harness.start("orders")
     mesh, retry, started_at = orders.sdk(), Retry(within=1), harness.now
 
@@ -147,12 +149,12 @@ async def test_within_limits_send_and_publish(harness: Harness) -> None:
     assert round(harness.now - started_at) == 1
 
 
-def test_within_must_be_positive() -> None:
+def test_total_retry_time_limit_must_be_positive() -> None:
     with pytest.raises(ValueError, match="within"):
         Retry(within=0)
 
 
-def test_call_is_a_child_of_the_current_span() -> None:
+def test_call_propagates_current_opentelemetry_span_as_parent() -> None:
     span = trace.SpanContext(trace_id=7, span_id=8, is_remote=False, trace_flags=trace.TraceFlags(1))
     with trace.use_span(trace.NonRecordingSpan(span)):
         headers = SidecarRequestBuilder("").build_request("GET", b"/", [], None).headers

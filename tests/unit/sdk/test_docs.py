@@ -51,7 +51,7 @@ def test_methods_that_raise_document_their_exceptions(name: str) -> None:
     assert undocumented == []
 
 
-def test_mesh_call_methods_document_examples_and_exceptions() -> None:
+def test_docstrings_of_mesh_call_methods_include_examples_and_exceptions() -> None:
     for call in CALLS:
         doc = inspect.getdoc(getattr(meshq.Mesh, call)) or ""
         assert "Raises:" in doc, call

@@ -112,7 +112,7 @@ async def test_request_reply_call_retried_with_same_key_repeats_only_last_nested
 
 
 @run
-async def test_uncaught_nested_call_error_is_handler_failure_not_passed_through() -> None:
+async def test_uncaught_nested_call_error_becomes_handler_failure_instead_of_being_forwarded() -> None:
     orders = Service("orders")
 
     @orders.post("/create")

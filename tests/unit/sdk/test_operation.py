@@ -28,7 +28,7 @@ def test_invalid_operation_raises_value_error(text: str) -> None:
         parse_operation(text)
 
 
-def test_params_are_encoded_in_format_handlers_parse() -> None:
+def test_url_params_are_encoded_in_a_format_that_handlers_can_parse() -> None:
     params = {"id": "../b", "after": timedelta(days=2), "since": datetime(2026, 1, 1, tzinfo=UTC), "all": True}
     found = apply_params("/orders/{id}", params)
     assert found == "/orders/..%2Fb?after=PT172800.000000S&since=2026-01-01T00%3A00%3A00%2B00%3A00&all=true"

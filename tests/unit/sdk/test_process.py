@@ -77,7 +77,9 @@ else:
     ],
     ids=["it ends", "it forks", "a child of a service is ended", "a service in a thread"],
 )
-def test_sdk_survives_process_exit_fork_and_running_in_thread(program: str, argument: str, expected: str) -> None:
+def test_sdk_works_at_process_exit_after_fork_and_in_non_main_thread(
+    program: str, argument: str, expected: str
+) -> None:
     command = [sys.executable, "-c", program, argument]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (done.returncode, done.stdout.strip()) == (0, expected), done.stderr

@@ -19,7 +19,7 @@ from tests.support.fakes.doubles import until
 from tests.support.servers.processes import free_port
 
 
-def test_failure_after_startup_is_logged_immediately_and_raised_at_the_end(
+def test_background_server_failure_is_logged_immediately_and_raised_on_block_exit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     rejected, fail = MeshError("denied", "no more subscriptions"), asyncio.Event()
@@ -43,7 +43,7 @@ def test_failure_after_startup_is_logged_immediately_and_raised_at_the_end(
 
 @pytest.mark.parametrize(("version", "warned"), [("2.0.0", True), ("1.0.0", False), (None, False)])
 @run
-async def test_version_that_differs_from_the_sidecars_is_logged(
+async def test_version_mismatch_between_service_and_sidecar_is_logged(
     version: str | None, warned: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with TestMesh() as mesh:
@@ -57,7 +57,7 @@ async def test_version_that_differs_from_the_sidecars_is_logged(
 
 @pytest.mark.parametrize("kind", [FastAPI, Service])
 @run
-async def test_lifespan_surrounds_the_requests_and_provides_their_state(kind: type[FastAPI]) -> None:
+async def test_requests_run_between_lifespan_startup_and_shutdown_and_receive_its_state(kind: type[FastAPI]) -> None:
     steps: list[str] = []
 
     @asynccontextmanager
@@ -91,7 +91,7 @@ async def test_failed_startup_raises_the_applications_exception() -> None:
 
 
 @run
-async def test_subscription_of_an_earlier_run_is_deleted_if_its_handler_is_gone() -> None:
+async def test_subscription_left_by_earlier_run_is_deleted_if_its_handler_was_removed() -> None:
     async with TestMesh() as mesh:
         sidecar = mesh.client("orders")
         for event in ("a.old", "a.new"):
@@ -141,7 +141,7 @@ Service("orders").run()
 """
 
 
-def test_run_exits_although_a_thread_hangs() -> None:
+def test_run_exits_even_if_handler_thread_hangs() -> None:
     process = run_python(HUNG_THREAD)
     assert process.returncode == 1
     assert (

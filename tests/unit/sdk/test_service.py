@@ -40,7 +40,9 @@ def test_problem_becomes_a_problem_json_response(where: str) -> None:
 
 @pytest.mark.parametrize("how", ["exception", "stop-iteration", "cancelled", "exit"])
 @run
-async def test_failure_is_logged_and_hidden_from_the_caller(how: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_handler_exception_is_logged_and_its_details_are_hidden_from_caller(
+    how: str, caplog: pytest.LogCaptureFixture
+) -> None:
     orders = Service("orders")
 
     @orders.post("/stop-iteration")
@@ -62,7 +64,7 @@ async def test_failure_is_logged_and_hidden_from_the_caller(how: str, caplog: py
 
 
 @run
-async def test_caller_gets_fastapis_validation_error_as_a_sentence() -> None:
+async def test_fastapi_validation_error_reaches_caller_as_readable_message() -> None:
     orders = Service("orders")
 
     @orders.post("/create")
@@ -76,7 +78,7 @@ async def test_caller_gets_fastapis_validation_error_as_a_sentence() -> None:
 
 
 @pytest.mark.parametrize("content_type", [{}, {"Content-Type": "application/x-www-form-urlencoded"}])
-def test_unlabelled_json_is_accepted_only_from_the_mesh(content_type: dict[str, str]) -> None:
+def test_json_body_without_json_content_type_is_accepted_only_from_mesh(content_type: dict[str, str]) -> None:
     orders = Service("orders")
 
     @orders.post("/create")
@@ -95,7 +97,7 @@ def test_unlabelled_json_is_accepted_only_from_the_mesh(content_type: dict[str, 
 
 @pytest.mark.parametrize("step", ["cleanup", "background task"])
 @run
-async def test_durable_call_is_retried_if_a_step_after_the_response_fails(step: str) -> None:
+async def test_durable_call_is_retried_if_background_task_or_dependency_cleanup_fails(step: str) -> None:
     orders, attempts = Service("orders"), list[int]()
 
     def fail_once(at: str) -> None:
@@ -141,7 +143,7 @@ async def test_background_task_of_a_request_reply_call_outlives_the_response_and
 @pytest.mark.parametrize("has_middleware", [False, True])
 @pytest.mark.parametrize(("mistake", "status"), [("forgotten-await", 500), ("caught-retry", 503)])
 @run
-async def test_transaction_is_rolled_back_if_the_handler_only_seems_to_succeed(
+async def test_transaction_is_rolled_back_if_handler_forgets_await_or_suppresses_retry(
     mistake: str, status: int, has_middleware: bool
 ) -> None:
     orders, router, commits = Service("orders"), APIRouter(), list[None]()
@@ -179,7 +181,7 @@ async def test_synchronous_handlers_get_as_many_threads_as_the_concurrency_limit
 
 
 @run
-async def test_session_outlives_a_synchronous_handler_that_times_out() -> None:
+async def test_session_dependency_stays_open_until_timed_out_sync_handler_finishes() -> None:
     orders, steps = Service("orders"), list[str]()
 
     async def session() -> AsyncIterator[None]:
@@ -205,7 +207,7 @@ async def test_session_outlives_a_synchronous_handler_that_times_out() -> None:
     assert steps == ["handler finished", "session closed"]
 
 
-async def test_request_without_a_route_goes_to_the_port_of_the_surrounding_app(harness: Harness) -> None:
+async def test_request_matching_no_service_route_is_forwarded_to_app_port(harness: Harness) -> None:
     pod = await harness.start("orders")
     orders = Service("orders", mesh=pod.sdk())
 
@@ -231,14 +233,14 @@ def build_caller_echo_service() -> Service:
     return orders
 
 
-def test_caller_at_the_port_is_only_claimed_without_an_app_token() -> None:
+def test_caller_on_app_port_is_unauthenticated_if_no_app_token_is_configured() -> None:
     assert TestClient(build_caller_echo_service()).get("/who", headers={"Meshq-Caller": "billing"}).json() == [
         "",
         "billing",
     ]
 
 
-def test_app_token_is_required_for_events_and_mesh_headers_at_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_app_port_requires_app_token_for_events_and_meshq_headers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHQ_APP_TOKEN", "s3cret")
     outer = FastAPI()
     outer.mount("/mounted", orders := build_caller_echo_service())

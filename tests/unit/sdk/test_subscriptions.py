@@ -40,7 +40,7 @@ def with_upgrades(seen: list[Any]) -> Service:
 
 
 @run
-async def test_old_events_reach_the_handler_through_upgrades() -> None:
+async def test_events_of_older_major_version_are_upgraded_before_reaching_handler() -> None:
     seen: list[Any] = []
     async with TestMesh() as mesh:
         await mesh.serve(with_upgrades(seen))
@@ -51,7 +51,7 @@ async def test_old_events_reach_the_handler_through_upgrades() -> None:
     assert seen == [(f"payments.settled.v{major}", V3(amount=1.5), "EUR") for major in (1, 2, 3)]
 
 
-def test_openapi_document_has_the_payload_of_each_major_version() -> None:
+def test_openapi_document_has_event_schema_for_each_major_version() -> None:
     document = with_upgrades([]).openapi()
     validate(document)
     schemas = {
@@ -65,7 +65,7 @@ def test_openapi_document_has_the_payload_of_each_major_version() -> None:
     }
 
 
-def test_shortest_chain_of_upgrades_is_used() -> None:
+def test_shortest_chain_of_event_upgrade_functions_is_used() -> None:
     orders, seen = Service("orders"), list[str]()
     orders.on("a.b@4")(lambda event: seen.append(event))
     for old, new in [(1, 2), (2, 3), (3, 4), (1, 3), (2, 9)]:
@@ -78,7 +78,7 @@ def test_shortest_chain_of_upgrades_is_used() -> None:
     ("data", "kind"), [("tea", str), (7, int), (b"\xff", bytes), ([1], list[int]), ([1], Any), (None, Any)]
 )
 @run
-async def test_event_of_any_type_is_the_body(data: Any, kind: Any) -> None:
+async def test_event_parameter_of_any_type_is_read_from_request_body(data: Any, kind: Any) -> None:
     orders, seen = Service("orders"), list[Any]()
 
     @orders.on("a.b")
@@ -93,7 +93,7 @@ async def test_event_of_any_type_is_the_body(data: Any, kind: Any) -> None:
 
 
 @pytest.mark.parametrize(("body", "status"), [(b'{"cents": 1}', 204), (b"{", 422), (b"\xff", 422)])
-def test_model_is_read_from_json_with_any_content_type(body: bytes, status: int) -> None:
+def test_event_model_is_parsed_from_json_regardless_of_content_type(body: bytes, status: int) -> None:
     orders = Service("orders")
 
     @orders.on("a.b")
@@ -103,7 +103,7 @@ def test_model_is_read_from_json_with_any_content_type(body: bytes, status: int)
     assert TestClient(orders).post("/.meshq/on/a-b-v1", content=body, headers=headers).status_code == status
 
 
-def test_declarations_are_named_after_event_and_mode() -> None:
+def test_default_subscription_name_is_derived_from_event_and_mode() -> None:
     orders = Service("orders")
     for options in ({}, {}, {"mode": "exclusive", "filter": {"ce-type": "x"}}):
         orders.on("a.b", **options)(lambda: None)  # type: ignore[arg-type]
@@ -114,7 +114,7 @@ def test_declarations_are_named_after_event_and_mode() -> None:
     assert declarations["all"] == {"events": "a.*@2", "path": "/.meshq/on/all", "mode": "replay", "from": 0}
 
 
-def test_topic_selects_the_handler_for_subscriptions_of_an_earlier_release() -> None:
+def test_handler_is_selected_by_topic_if_subscription_name_is_from_earlier_release() -> None:
     orders, seen = Service("orders"), list[str]()
     orders.post("/{anything:path}")(lambda anything: seen.append("catch-all"))
     orders.on("payments.settled")(lambda: seen.append("settled"))
@@ -130,7 +130,7 @@ def test_topic_selects_the_handler_for_subscriptions_of_an_earlier_release() -> 
     assert seen == ["refund", "settled"]
 
 
-def test_invalid_declarations_are_rejected() -> None:
+def test_invalid_event_handler_and_upgrade_declarations_are_rejected() -> None:
     orders = Service("orders")
     orders.on("a.b", name="mine")(lambda: None)
     with pytest.raises(ValueError, match="two subscriptions are named 'mine'"):
@@ -157,7 +157,7 @@ async def test_call_cannot_pose_as_an_event() -> None:
     assert seen == []
 
 
-def test_catch_all_route_gets_no_event_below_a_root_path() -> None:
+def test_catch_all_route_of_mounted_service_does_not_receive_unhandled_event() -> None:
     orders, outer = Service("orders"), FastAPI()
     orders.post("/{anything:path}")(lambda anything: None)
     outer.mount("/orders", orders)
@@ -181,7 +181,7 @@ def test_bound_arguments_and_defaults_reach_the_handler_unchanged() -> None:
     assert seen == [V1(cents=1), 2, "three"]
 
 
-def test_constraints_of_a_scalar_event_are_checked() -> None:
+def test_validation_constraints_on_scalar_event_parameter_are_enforced() -> None:
     orders = Service("orders")
 
     @orders.on("a.b")
@@ -190,7 +190,7 @@ def test_constraints_of_a_scalar_event_are_checked() -> None:
     assert [TestClient(orders).post("/.meshq/on/a-b-v1", json=cents).status_code for cents in (1, -1)] == [204, 422]
 
 
-def test_result_of_a_handler_is_ignored_unless_it_shows_unfinished_work() -> None:
+def test_event_handler_return_value_is_ignored_unless_it_is_exception_or_callable() -> None:
     orders, results = Service("orders"), [True, {"rows": 1}, object(), Problem("sold-out", status=409), print]
     orders.on("a.b")(lambda index: results[index])
     client = TestClient(orders, raise_server_exceptions=False)

@@ -8,7 +8,7 @@ from meshq.core.http import HttpResponse
 from tests.support.harness import Harness
 
 
-async def test_polling_rate_is_limited_and_finished_calls_are_collected_without_delay(
+async def test_result_polling_is_rate_limited_without_delaying_finished_calls(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshq.sdk.transport.manager.MAX_CONCURRENT_POLLS", 2)

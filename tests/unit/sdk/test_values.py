@@ -32,7 +32,7 @@ from meshq.sdk.transport import manager
 
 
 @pytest.mark.parametrize("code", list(Code))
-def test_mesh_error_response_is_parsed_with_code_status_and_retryable(code: Code) -> None:
+def test_mesh_error_response_is_parsed_into_code_status_and_retryable_flag(code: Code) -> None:
     result = parse_call_error(MeshProblem(code, "why").as_response())
     assert result is not None
     assert (result.code, result.status, result.retryable) == (
@@ -154,10 +154,10 @@ def test_nested_calls_inherit_trace_and_only_request_reply_inherits_deadline() -
 def test_derived_idempotency_keys_are_stable_across_attempts_and_otherwise_unique() -> None:
     def keys(ctx: Context) -> list[str]:
         return [
-            ctx.nested.derive_key("POST /a", b"1"),
-            ctx.nested.derive_key("POST /a", b"1"),
-            ctx.nested.derive_key("POST /a", b"2"),
-            ctx.nested.derive_key("POST /b", b"1"),
+            ctx.nested.derive_idempotency_key("POST /a", b"1"),
+            ctx.nested.derive_idempotency_key("POST /a", b"1"),
+            ctx.nested.derive_idempotency_key("POST /a", b"2"),
+            ctx.nested.derive_idempotency_key("POST /b", b"1"),
         ]
 
     own = (b"Idempotency-Key", b"own")
@@ -281,7 +281,7 @@ def test_invalid_sdk_settings_raise_value_error(
 
 
 @given(st.text())
-def test_header_value_is_sent_unchanged_or_rejected(value: str) -> None:
+def test_header_value_is_either_sent_unchanged_or_rejected(value: str) -> None:
     try:
         name, sent = encode_header("X-A", value)
     except ValueError:
@@ -294,7 +294,7 @@ def test_header_value_is_sent_unchanged_or_rejected(value: str) -> None:
 
 
 @given(st.text(alphabet=st.characters(exclude_categories=["Cs"])))
-def test_quoted_address_is_single_path_segment(text: str) -> None:
+def test_percent_encoded_service_address_is_single_path_segment(text: str) -> None:
     assert not set(quote_segment(text)) & set(b"/?# \r\n")
 
 
@@ -325,9 +325,13 @@ def collect_batches(*arguments: Any) -> list[EventBatch]:
     return asyncio.run(collect())
 
 
-def test_batches_respect_event_count_and_byte_limits() -> None:
-    assert [batch.size for batch in collect_batches(range(1001), None, None)] == [500, 500, 1]
-    assert [batch.size for batch in collect_batches(["a" * 40, "b" * 40, "c" * 200, "d"], None, None, 300)] == [2, 1, 1]
+def test_event_batches_respect_count_and_byte_limits() -> None:
+    assert [batch.event_count for batch in collect_batches(range(1001), None, None)] == [500, 500, 1]
+    assert [batch.event_count for batch in collect_batches(["a" * 40, "b" * 40, "c" * 200, "d"], None, None, 300)] == [
+        2,
+        1,
+        1,
+    ]
     assert collect_batches([], None, None) == []
     (batch,) = collect_batches([b"\xff", "ü", {"a": None}, None], lambda item: "k", lambda item: "i")
     assert json.loads(batch.body) == [
@@ -341,7 +345,7 @@ def test_batches_respect_event_count_and_byte_limits() -> None:
     ]
 
 
-def test_batch_outcomes_are_parsed_from_response() -> None:
+def test_event_batch_outcomes_are_parsed_from_response() -> None:
     body = {
         "events": [
             {"id": "1", "status": "accepted"},

@@ -48,7 +48,7 @@ def test_server_reports_unknown_variables_and_sidecar_settings() -> None:
     assert "MESHQ_API_READ_TOKEN" in warnings[0].message
 
 
-def test_settings_file_overrides_the_defaults_of_a_component(tmp_path: Path) -> None:
+def test_settings_file_overrides_component_defaults(tmp_path: Path) -> None:
     (tmp_path / "sidecar.yaml").write_text("service: edge")
 
     assert load_settings({"MESHQ_CONFIG": str(tmp_path / "sidecar.yaml")}, **REQUIRED).service == "edge"
@@ -94,7 +94,9 @@ def test_injector_rejects_unknown_value_of_the_inject_annotation() -> None:
         ),
     ],
 )
-def test_chart_rejects_values_that_another_value_disables(values: dict[str, object], ignored: list[str]) -> None:
+def test_helm_chart_rejects_values_that_another_value_makes_ineffective(
+    values: dict[str, object], ignored: list[str]
+) -> None:
     with pytest.raises(InvalidSettingsError) as raised:
         install.resolve_values(values)
 

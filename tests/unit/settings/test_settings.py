@@ -134,7 +134,7 @@ def test_valid_setting_is_parsed(name: str, text: str, value: object) -> None:
     assert getattr(load_settings(REQUIRED | {f"MESHQ_{name}": text}), name.lower()) == value
 
 
-def test_every_setting_has_valid_value_case() -> None:
+def test_valid_value_test_cases_cover_every_setting() -> None:
     tried = {name.lower() for name, _, _ in VALID_SETTINGS} | {"tls_ca", "tls_cert", "tls_key"}
     assert tried == set(Settings.__dataclass_fields__)
 
@@ -253,7 +253,7 @@ def test_port_zero_may_be_used_twice() -> None:
     "more",
     [{"MESHQ_ORDERED": "1"}, {"MESHQ_SUBSCRIBE": "a:payments.settled=/a"}, {"MESHQ_SPOOL_DIR": "/var/spool/meshq"}],
 )
-def test_settings_that_need_durable_queues_are_rejected_without_them(more: dict[str, str]) -> None:
+def test_settings_that_need_durable_queues_are_rejected_when_durable_is_off(more: dict[str, str]) -> None:
     (error,) = load_errors(REQUIRED | {"MESHQ_DURABLE": "0"} | more)
     assert ([error.location], error.message) == (list(more), "needs MESHQ_DURABLE=1")
 
@@ -440,7 +440,7 @@ def test_url_error_never_contains_password(url: str, name: str) -> None:
 # --- derived values ---------------------------------------------------------------------------------------------------
 
 
-def test_majors_are_empty_without_app_port() -> None:
+def test_consumed_major_versions_are_empty_without_app_port() -> None:
     assert load_settings(REQUIRED | {"MESHQ_SERVES": "1"}).majors == ()
     assert load_settings(REQUIRED | {"MESHQ_SERVES": "1", "MESHQ_APP_PORT": "8000"}).majors == (1, 2)
     assert load_settings(REQUIRED | {"MESHQ_APP_PORT": "8000"}).majors == (2,)

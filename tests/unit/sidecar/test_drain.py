@@ -100,7 +100,9 @@ async def test_sigterm_waits_for_the_applications_own_calls(harness: Harness) ->
     assert (await call).status == 200
 
 
-async def test_sigterm_empties_the_spool_when_the_broker_returns_in_time(harness: Harness, tmp_path: Path) -> None:
+async def test_sigterm_flushes_the_spool_if_the_broker_recovers_within_the_drain_timeout(
+    harness: Harness, tmp_path: Path
+) -> None:
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
     with harness.faults.outage("broker", checkout):
@@ -112,7 +114,7 @@ async def test_sigterm_empties_the_spool_when_the_broker_returns_in_time(harness
     assert (await orders.app.next_request()).id == call_id
 
 
-async def test_instance_is_draining_and_then_deregistered(harness: Harness) -> None:
+async def test_instance_is_reported_as_draining_and_then_deregistered_on_shutdown(harness: Harness) -> None:
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout")
 
@@ -152,7 +154,7 @@ async def test_sigterm_ends_a_blocking_query_without_waiting_for_it(harness: Har
 
 
 @pytest.mark.parametrize("hook", [False, True], ids=["api", "preStop hook"])
-async def test_waiting_for_the_drain_returns_when_nothing_is_in_flight(harness: Harness, hook: bool) -> None:
+async def test_drain_wait_endpoint_responds_once_no_message_is_in_flight(harness: Harness, hook: bool) -> None:
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout")
     send, path = (orders.admin, "/drained") if hook else (orders.request, "/v1/self/drain/wait")
@@ -179,7 +181,7 @@ async def test_waiting_for_the_drain_returns_when_nothing_is_in_flight(harness: 
     assert (await orders.api("POST /v1/self/drain")).json()["drained"] is True
 
 
-async def test_oldest_of_too_many_waiting_hooks_is_rejected(harness: Harness) -> None:
+async def test_oldest_prestop_hook_request_is_rejected_if_too_many_are_waiting(harness: Harness) -> None:
     orders = await harness.start("orders")
     hooks = [orders.admin("GET /drained") for _ in range(17)]
     await harness.settle()

@@ -13,7 +13,7 @@ async def test_malformed_address_in_the_path_gets_400(harness: Harness, address:
     assert (response.status, response.error) == (400, "bad-address")
 
 
-async def test_unknown_service_or_version_gets_404_that_lists_the_known_ones(harness: Harness) -> None:
+async def test_unknown_service_or_version_gets_404_that_lists_the_known_services_or_versions(harness: Harness) -> None:
     await harness.start("orders", "1.4.0")
     shop = await harness.start_client("shop", MESHQ_INTERCEPT="8081=ghost@1")
 
@@ -66,7 +66,9 @@ async def test_dns_uses_the_stale_snapshot_during_a_registry_outage(harness: Har
     assert await late.resolve("orders.mesh") == ("SERVFAIL", [])
 
 
-async def test_evicted_pod_finishes_its_call_and_its_app_can_call_out_after_the_drain(harness: Harness) -> None:
+async def test_evicted_pod_finishes_its_call_and_its_app_can_make_outbound_calls_after_the_drain(
+    harness: Harness,
+) -> None:
     """Kubernetes runs both preStop hooks, then sends SIGTERM to the app, and to the sidecar once the app is gone."""
     orders, billing = await harness.start("orders"), await harness.start("billing")
     billing.app.respond_with(200)

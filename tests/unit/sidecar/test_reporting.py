@@ -30,19 +30,19 @@ async def test_load_report_includes_reason_and_duration_of_unready_state(harness
 
     await asyncio.sleep(20)
     report = await next_report(harness, orders)
-    assert report.unready is not None
-    assert ("500" in report.unready.reason, "billing" in report.unready.reason) == (True, True)
-    assert 20 <= report.unready.seconds <= 26
+    assert report.not_ready_status is not None
+    assert ("500" in report.not_ready_status.reason, "billing" in report.not_ready_status.reason) == (True, True)
+    assert 20 <= report.not_ready_status.seconds <= 26
     assert report.awaited_topics == ("billing.v2",)
 
     orders.app.health_status = 200
     await harness.start("billing", "2.0.0")
     await harness.until(orders.is_ready)
     report = await next_report(harness, orders)
-    assert (report.unready, report.awaited_topics) == (None, ())
+    assert (report.not_ready_status, report.awaited_topics) == (None, ())
 
 
-async def test_report_and_gauges_show_the_load_on_both_sides_of_a_call(harness: Harness) -> None:
+async def test_load_report_and_gauges_show_the_load_of_both_caller_and_callee(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="8")
     checkout = await harness.start_client("checkout")
     for _ in range(3):
@@ -51,8 +51,8 @@ async def test_report_and_gauges_show_the_load_on_both_sides_of_a_call(harness: 
     await orders.api("PATCH /v1/self", json={"capacity": 7})
 
     server, client = await next_report(harness, orders), await next_report(harness, checkout)
-    assert (server.slots, server.inbound["orders.v1"].handled, dict(server.outbound)) == (7, 1, {})
-    assert (client.slots, client.outbound["orders.v1"].pending, dict(client.inbound)) == (0, 2, {})
+    assert (server.slots, server.inbound_stats["orders.v1"].handled, dict(server.outbound_stats)) == (7, 1, {})
+    assert (client.slots, client.outbound_stats["orders.v1"].pending_calls, dict(client.inbound_stats)) == (0, 2, {})
     (instance,) = (await harness.registry.snapshot()).services["orders"].instances
     assert tuple(instance.load) == (2, 7)
     names = "inbound_in_flight", "outbound_in_flight", "registry_instances", "app_ready", "links"
@@ -60,7 +60,7 @@ async def test_report_and_gauges_show_the_load_on_both_sides_of_a_call(harness: 
     assert await gauges(checkout, *names) == [0, 2, 2, 1, 0]
 
 
-async def test_broker_outage_shows_in_readiness_gauges_and_report(harness: Harness, tmp_path: Path) -> None:
+async def test_broker_outage_shows_in_readiness_checks_gauges_and_load_report(harness: Harness, tmp_path: Path) -> None:
     await harness.start("orders")
     checkout = await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
     names = "broker_publishing", "broker_consuming", "broker_reconnects_total", "spool_messages", "spool_lost"
@@ -69,19 +69,21 @@ async def test_broker_outage_shows_in_readiness_gauges_and_report(harness: Harne
     with harness.faults.outage("broker", checkout):
         await checkout.send("orders", body=bytes(1000))
         await checkout.send("orders")
-        assert dict((await next_report(harness, checkout)).spooled) == {"orders.v1": 2}
+        assert dict((await next_report(harness, checkout)).spooled_counts) == {"orders.v1": 2}
         assert await gauges(checkout, *names) == [0, 0, 1, 2, 0]
         spool = (await checkout.status())["spool"]
         assert (spool["waiting"], spool["bytes"]) == (2, await checkout.metric("meshq_spool_bytes"))
         assert spool["bytes"] > 1000
         assert not await checkout.is_ready()
 
-    assert dict((await next_report(harness, checkout)).spooled).get("orders.v1", 0) == 0
+    assert dict((await next_report(harness, checkout)).spooled_counts).get("orders.v1", 0) == 0
     assert await gauges(checkout, *names) == [1, 1, 1, 0, 0]
 
 
 @pytest.mark.parametrize("direction", ["can_publish", "can_consume"])
-async def test_sidecar_is_not_ready_with_only_one_broker_connection(harness: Harness, direction: str) -> None:
+async def test_sidecar_is_not_ready_if_only_one_of_its_two_broker_connections_is_up(
+    harness: Harness, direction: str
+) -> None:
     orders = await harness.start("orders")
     vars(orders.broker)["state"] = orders.broker.state._replace(**{direction: False})
 
@@ -93,7 +95,7 @@ async def test_sidecar_is_not_ready_with_only_one_broker_connection(harness: Har
     del vars(orders.broker)["state"]
 
 
-async def test_learned_connection_limit_leaves_excess_calls_to_other_instances(
+async def test_calls_beyond_the_observed_app_connection_limit_are_left_to_other_instances(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients: list[Client] = []
@@ -112,7 +114,7 @@ async def test_learned_connection_limit_leaves_excess_calls_to_other_instances(
     assert len(second.app.requests) == 2
 
 
-async def test_report_counts_a_failed_call_and_a_requeued_one(harness: Harness) -> None:
+async def test_load_report_counts_failed_and_requeued_calls(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
     checkout = await harness.start_client("checkout")
     failing = checkout.call("orders", "POST /")
@@ -124,5 +126,5 @@ async def test_report_counts_a_failed_call_and_a_requeued_one(harness: Harness) 
     request.reset()
     assert (await failing).error == "bad-gateway"
 
-    work = (await next_report(harness, orders)).inbound["orders.v1"]
+    work = (await next_report(harness, orders)).inbound_stats["orders.v1"]
     assert (work.failed, work.requeued) == (1, 1)

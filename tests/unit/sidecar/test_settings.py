@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.settings import Settings
 from tests.support import ROOT
 from tests.support.harness import App, Harness, Pod
@@ -38,7 +38,7 @@ async def consume(harness: Harness, queue: str) -> list[bytes]:
     """Declare a queue as an external AMQP client. The returned list collects the bodies of its messages."""
     client = await harness.broker_client("legacy")
     bodies: list[bytes] = []
-    await client.declare(Topology(queues=(Queue(queue, ()),)))
+    await client.declare(Topology(queues=(QueueSpec(queue, ()),)))
     client.subscribe(queue, 10, lambda delivery: bodies.append(delivery.body))
     return bodies
 

@@ -75,7 +75,7 @@ async def test_timer_does_not_fire_early_after_many_small_advances() -> None:
 
 
 @run
-async def test_concurrent_advances_run_sequentially() -> None:
+async def test_concurrent_clock_advances_run_sequentially() -> None:
     async with TestMesh() as mesh:
         started_at = mesh.now
         await asyncio.gather(mesh.advance(10), mesh.advance(20), mesh.settle())
@@ -83,7 +83,7 @@ async def test_concurrent_advances_run_sequentially() -> None:
 
 
 @run
-async def test_cancelled_advance_stops_clock_at_cancellation() -> None:
+async def test_cancelling_advance_stops_virtual_clock_at_that_time() -> None:
     async with TestMesh() as mesh:
         started_at = mesh.now
         advancing = asyncio.create_task(mesh.advance(3600))

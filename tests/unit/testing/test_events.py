@@ -58,7 +58,7 @@ async def test_broadcast_mode_delivers_event_to_every_instance() -> None:
 
 
 @run
-async def test_ordered_mode_keeps_key_order_across_retry() -> None:
+async def test_ordered_mode_preserves_per_key_event_order_across_retry() -> None:
     subscriber = Subscriber("ordered")
     async with TestMesh() as mesh:
         await mesh.serve(subscriber.service)

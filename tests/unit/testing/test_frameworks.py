@@ -43,7 +43,7 @@ def test_flask_app_serves_calls_and_events_and_calls_others() -> None:
     assert events == [{"page": 1}]
 
 
-def test_plain_app_needs_a_name() -> None:
+def test_serving_non_service_app_requires_service_name() -> None:
     with SyncTestMesh() as mesh, pytest.raises(ValueError, match="needs a service name"):
         mesh.serve(FastAPI())
 
@@ -63,7 +63,7 @@ def front_app() -> tuple[Service, FastAPI]:
     return front, app
 
 
-def test_routes_under_testclient_call_through_the_sync_mesh() -> None:
+def test_routes_invoked_by_testclient_can_make_calls_through_sync_test_mesh() -> None:
     front, app = front_app()
     with SyncTestMesh() as mesh:
         mesh.serve(ocr())

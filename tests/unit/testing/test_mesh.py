@@ -206,7 +206,7 @@ async def test_durable_call_is_dead_lettered_when_deadline_passes() -> None:
 
 
 @run
-async def test_idempotency_key_is_handled_once_within_window() -> None:
+async def test_calls_with_same_idempotency_key_are_handled_once_within_deduplication_window() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -244,7 +244,7 @@ async def test_nested_call_of_retried_message_is_handled_once() -> None:
 
 
 @run
-async def test_crash_fails_call_and_slow_delays_it() -> None:
+async def test_injected_crash_fails_call_and_injected_delay_slows_call() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -329,7 +329,7 @@ async def test_serve_raises_startup_error_of_service() -> None:
 
 
 @run
-async def test_two_instances_share_the_work() -> None:
+async def test_messages_are_distributed_across_two_instances() -> None:
     one, two = Shop(), Shop()
     async with TestMesh() as mesh:
         await mesh.serve(one.orders)
@@ -352,7 +352,7 @@ async def test_clock_waits_for_handler_threads() -> None:
 
 
 @run
-async def test_existing_client_is_attached_and_restored_afterwards() -> None:
+async def test_existing_client_is_connected_to_test_mesh_and_restored_on_close() -> None:
     shop, own = Shop(), Mesh("http://127.0.0.1:9")
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -409,7 +409,7 @@ async def test_failed_assertion_lists_recorded_messages() -> None:
 
 
 @run
-async def test_misuse_raises_descriptive_errors() -> None:
+async def test_misusing_test_mesh_raises_descriptive_errors() -> None:
     async with TestMesh() as mesh:
         with pytest.raises(ValueError, match="there is no service 'orders' in this mesh; known services: none"):
             mesh.fail("orders")

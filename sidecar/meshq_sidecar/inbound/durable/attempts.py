@@ -36,14 +36,18 @@ class AttemptRecorder:
     service: str
 
     def record_failure(
-        self, job: DurableJob, outcome: HttpResponse | RequestFailure, retry: RetryAfterDelay, concurrency_limit: int
+        self,
+        job: DurableJob,
+        outcome: HttpResponse | RequestFailure,
+        retry_decision: RetryAfterDelay,
+        concurrency_limit: int,
     ) -> None:
         """Log a failed attempt and, if the sender expects a result and the retry is delayed, store it.
 
         Args:
             job: The job whose attempt failed.
             outcome: The app's response, or the transport failure.
-            retry: The scheduled retry.
+            retry_decision: The scheduled retry.
             concurrency_limit: The current limit on concurrent durable messages, which is logged after a timeout.
         """
         request = job.request
@@ -59,12 +63,16 @@ class AttemptRecorder:
         logger.warning(
             "%s (%s) %s; attempt %d follows in %d s",
             request.event or f"{request.method} {request.target.decode('latin-1')}",
-            request.id, description, retry.request.attempt, retry.delay,
+            request.id, description, retry_decision.request.attempt, retry_decision.delay_seconds,
         )  # fmt: skip
-        if retry.delay and job.expects_result:
-            failed_attempt = FailedAttempt(request.attempt, status, self.clock.mesh_ms() + retry.delay * 1000)
+        if retry_decision.delay_seconds and job.expects_result:
+            failed_attempt = FailedAttempt(
+                request.attempt, status, self.clock.mesh_ms() + retry_decision.delay_seconds * 1000
+            )
             self.tasks.start(
-                self._store_failure(request.id, failed_attempt, retry.delay + FAILED_ATTEMPT_TTL_SECONDS),
+                self._store_failure(
+                    request.id, failed_attempt, retry_decision.delay_seconds + FAILED_ATTEMPT_TTL_SECONDS
+                ),
                 "store a failed attempt",
             )
 

@@ -32,14 +32,14 @@ logger = logging.getLogger(__name__)
 class QueueConsumer:
     """The consumer of one durable queue, and the jobs that it has received."""
 
-    def __init__(self, source: QueueSource, intake: IntakeBudget) -> None:
+    def __init__(self, source: QueueSource, intake_budget: IntakeBudget) -> None:
         self.source = source
-        self.intake = intake
+        self.intake_budget = intake_budget
         self.subscription: ConsumerHandle | None = None
         self.key_queues: KeyQueues[DurableJob] | None = KeyQueues() if source.ordered else None
-        self.unstarted: dict[DurableJob, None] = {}
+        self.unstarted_jobs: dict[DurableJob, None] = {}
         """Jobs that have not started, in arrival order. The dict serves as an ordered set."""
-        self.active_count = 0
+        self.active_job_count = 0
         """Number of jobs that are in flight or being settled."""
         self.stopping = False
         """Whether the consumer of this ordered queue will be cancelled once its active jobs finish.
@@ -56,7 +56,7 @@ class DurableJob(Job):
     consumer: QueueConsumer = field(kw_only=True)
     key_queues: "KeyQueues[DurableJob] | None" = field(kw_only=True)
     """The consumer's per-key queues at the time the job arrived; None for an unordered queue."""
-    attempts_loaded_for: Delivery | None = None
+    attempt_count_loaded_for_delivery: Delivery | None = None
     """The delivery for which the attempt count was loaded from the store, so that it is loaded once per delivery."""
     is_active: bool = False
     """Whether the job is in flight or being settled."""
@@ -74,47 +74,53 @@ class DurableJob(Job):
     @property
     def native_reply_to(self) -> str:
         """The queue on which an external AMQP client expects the reply, or "" if it expects none."""
-        return "" if self.source.celery and not wants_result(self.request.headers) else self.native_reply_queue
+        return (
+            "" if self.source.holds_celery_tasks and not wants_result(self.request.headers) else self.allowed_reply_to
+        )
 
     @property
-    def native_reply_queue(self) -> str:
+    def allowed_reply_to(self) -> str:
         """The `reply_to` of a native AMQP message if this service may reply to it, otherwise "".
 
         If `reply_to` names a queue that meshq manages, it must be a reply queue. An external client could otherwise use
         this service's permissions to publish to any mesh queue.
         """
-        if self.source.template is None or not self.source.sends_replies:
+        if self.source.path_template is None or not self.source.sends_replies:
             return ""
         reply_to = self.delivery.reply_to
         if not reply_to.startswith(NAME_PREFIX):
             return reply_to
-        name = parse_queue_name(reply_to)
-        return reply_to if name is not None and name.kind == "reply" else ""
+        parsed_queue_name = parse_queue_name(reply_to)
+        return reply_to if parsed_queue_name is not None and parsed_queue_name.kind == "reply" else ""
 
     def remove_from_unstarted(self) -> None:
         """Remove the job from its consumer's unstarted jobs, so that it is not requeued when the consumer stops."""
-        self.consumer.unstarted.pop(self, None)
+        self.consumer.unstarted_jobs.pop(self, None)
 
     def mark_active(self) -> None:
         """Mark the job as in flight or being settled, after which it can no longer be requeued."""
-        self.consumer.unstarted.pop(self, None)
+        self.consumer.unstarted_jobs.pop(self, None)
         if not self.is_active:
             self.is_active = True
-            self.consumer.active_count += 1
+            self.consumer.active_job_count += 1
 
     def mark_inactive(self) -> None:
         if self.is_active:
             self.is_active = False
-            self.consumer.active_count -= 1
+            self.consumer.active_job_count -= 1
 
     def matches_redelivery(self, delivery: Delivery) -> bool:
         """Return whether `delivery` redelivers this job's message after a connection loss.
 
         The caller must already have checked that the `attempt_key` matches.
         """
-        previous = self.delivery
-        same_route = (previous.queue, previous.reply_to) == (delivery.queue, delivery.reply_to)
-        return same_route and not previous.can_settle and hash_content(previous) == hash_content(delivery)
+        previous_delivery = self.delivery
+        same_route = (previous_delivery.queue, previous_delivery.reply_to) == (delivery.queue, delivery.reply_to)
+        return (
+            same_route
+            and not previous_delivery.can_settle
+            and hash_content(previous_delivery) == hash_content(delivery)
+        )
 
 
 class DurableConsumers:
@@ -123,7 +129,7 @@ class DurableConsumers:
     Args:
         broker: The broker to consume from.
         metrics: Sink for circuit breaker metrics.
-        intake: Memory budget for fetched messages.
+        intake_budget: Memory budget for fetched messages.
         prefetch: Initial prefetch of each queue.
         on_delivery: Called with each delivery.
         requeue: Called to return an unstarted job to the broker.
@@ -133,13 +139,13 @@ class DurableConsumers:
         self,
         broker: Broker,
         metrics: Metrics,
-        intake: IntakeBudget,
+        intake_budget: IntakeBudget,
         prefetch: int,
         on_delivery: Callable[[QueueConsumer, Delivery], None],
         requeue: Callable[[DurableJob], None],
     ) -> None:
         self.consumers: dict[str, QueueConsumer] = {}
-        self.breaker = CircuitBreaker()
+        self.circuit_breaker = CircuitBreaker()
         self._broker = broker
         self._metrics = metrics
         self._prefetch = prefetch
@@ -149,15 +155,15 @@ class DurableConsumers:
         Results do not depend on the app's speed, and no other instance could take the surplus messages of an ordered or
         exclusive queue.
         """
-        self._intake = intake
-        self._results_intake = IntakeBudget(intake.max_bytes // 2, intake.max_body)
+        self._intake_budget = intake_budget
+        self._results_intake_budget = IntakeBudget(intake_budget.max_bytes // 2, intake_budget.max_body_bytes)
         """Separate memory budget for call results, so that they cannot block other messages during a store outage."""
-        self._results_intake.on_change = self.apply_backpressure
+        self._results_intake_budget.on_change = self.apply_backpressure
         self._on_delivery = on_delivery
-        self._requeue = requeue
-        self._ready = False
+        self._requeue_job = requeue
+        self._is_app_ready = False
         self._stopped = False
-        self._trial_in_flight = False
+        self._is_trial_message_in_flight = False
         """Whether the trial message of the half-open circuit is in flight."""
         self._timers = TimerGroup()
 
@@ -167,18 +173,18 @@ class DurableConsumers:
 
     @property
     def is_app_accepting(self) -> bool:
-        return self._ready and self._prefetch > 0 and self.breaker.state is not CircuitState.OPEN
+        return self._is_app_ready and self._prefetch > 0 and self.circuit_breaker.state is not CircuitState.OPEN
 
     @property
-    def can_start(self) -> bool:
+    def can_start_job(self) -> bool:
         """Whether the circuit breaker allows another message to start."""
-        return not self._trial_in_flight or self.breaker.state is not CircuitState.HALF_OPEN
+        return not self._is_trial_message_in_flight or self.circuit_breaker.state is not CircuitState.HALF_OPEN
 
     def add(self, source: QueueSource) -> None:
         """Register a queue to consume whenever the app accepts messages, replacing any earlier registration of it."""
         self.remove(source.queue)
         self.consumers[source.queue] = QueueConsumer(
-            source, self._results_intake if source.holds_results else self._intake
+            source, self._results_intake_budget if source.holds_results else self._intake_budget
         )
         self._start_consumers()
 
@@ -189,13 +195,13 @@ class DurableConsumers:
 
     def resume(self) -> None:
         """Start consuming the durable queues, because the app is ready. Does nothing if they are already consumed."""
-        self._ready = True
+        self._is_app_ready = True
         self._start_consumers()
 
     def pause(self) -> None:
         """Stop consuming all queues except the results queue, and requeue unstarted messages. Idempotent."""
-        self._ready = False
-        self._stop_all_but_results()
+        self._is_app_ready = False
+        self._stop_consumers_except_results()
 
     def stop(self) -> None:
         self._stopped = True
@@ -215,7 +221,7 @@ class DurableConsumers:
         for consumer in self.consumers.values():
             if consumer.source.holds_results:
                 if not prefetch:  # requeue the callbacks, which need the app
-                    self._requeue_excess(consumer, 0)
+                    self._requeue_excess_jobs(consumer, 0)
             elif not prefetch:
                 self._stop_consumer(consumer)
             elif consumer.key_queues is None and not consumer.source.exclusive:
@@ -229,7 +235,7 @@ class DurableConsumers:
         one.
         """
         for consumer in self.consumers.values():
-            if consumer.subscription is not None and consumer.intake.is_full:
+            if consumer.subscription is not None and consumer.intake_budget.is_full:
                 consumer.subscription.cancel()
                 if consumer.key_queues is None:
                     consumer.subscription = None
@@ -243,36 +249,36 @@ class DurableConsumers:
         If an ordered queue has such a message, all its unstarted messages are requeued, to preserve their order.
         """
         for consumer in self.consumers.values():
-            overdue = list(takewhile(lambda job: job.received_at < cutoff, consumer.unstarted))
-            if overdue and consumer.key_queues is not None:
+            overdue_jobs = list(takewhile(lambda job: job.received_at < cutoff, consumer.unstarted_jobs))
+            if overdue_jobs and consumer.key_queues is not None:
                 self._stop_consumer(consumer)
             else:
-                for job in overdue:
-                    self._requeue(job)
+                for job in overdue_jobs:
+                    self._requeue_job(job)
         self._start_consumers()
 
     def on_job_start(self) -> None:
-        if self.breaker.state is CircuitState.HALF_OPEN:
-            self._trial_in_flight = True
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
+            self._is_trial_message_in_flight = True
 
     def on_job_outcome(self, outcome: HttpResponse | RequestFailure) -> None:
         if not is_breaker_failure(outcome):
-            if self.breaker.record_success():
+            if self.circuit_breaker.record_success():
                 logger.info("circuit breaker closed: the app has recovered; consuming durable messages again")
                 self._restore_prefetch()
             return
-        seconds = self.breaker.record_failure()
-        if seconds is not None:
+        pause_seconds = self.circuit_breaker.record_failure()
+        if pause_seconds is not None:
             logger.warning(
-                "circuit breaker opened: the app failed repeatedly; pausing durable messages for %g s", seconds
+                "circuit breaker opened: the app failed repeatedly; pausing durable messages for %g s", pause_seconds
             )
             self._metrics.count("circuit_opened")
-            self._stop_all_but_results()
-            self._timers.call_later(seconds, self._half_open_circuit)
+            self._stop_consumers_except_results()
+            self._timers.call_later(pause_seconds, self._half_open_circuit)
 
     def _half_open_circuit(self) -> None:
-        self.breaker.enter_half_open()
-        self._trial_in_flight = False
+        self.circuit_breaker.enter_half_open()
+        self._is_trial_message_in_flight = False
         self._start_consumers()
 
     def _restore_prefetch(self) -> None:
@@ -283,7 +289,7 @@ class DurableConsumers:
 
     def finish_stopping(self, consumer: QueueConsumer) -> None:
         """Cancel and restart the consumer of an ordered queue that was waiting to stop, once it has no active jobs."""
-        if not consumer.active_count:
+        if not consumer.active_job_count:
             self._stop_consumer(consumer)
             self._start_consumers()
 
@@ -294,7 +300,7 @@ class DurableConsumers:
             should_consume = consumer.source.holds_results or self.is_app_accepting
             if (
                 should_consume
-                and not consumer.intake.is_full
+                and not consumer.intake_budget.is_full
                 and consumer.subscription is None
                 and not consumer.stopping
             ):
@@ -306,11 +312,11 @@ class DurableConsumers:
             # A quorum queue keeps requeued messages in a separate list. If a consumer fetches only some of them and
             # stops after the first, the second is moved behind the rest, which breaks their order.
             prefetch = self._fixed_prefetch
-        elif self.breaker.state is CircuitState.HALF_OPEN:
+        elif self.circuit_breaker.state is CircuitState.HALF_OPEN:
             prefetch = 1
         else:
             prefetch = self._fixed_prefetch if source.exclusive else self._prefetch
-        prefetch = min(prefetch, consumer.intake.max_prefetch)
+        prefetch = min(prefetch, consumer.intake_budget.max_prefetch)
         consumer.subscription = self._broker.subscribe(
             source.queue, prefetch, partial(self._on_delivery, consumer), in_order=source.ordered
         )
@@ -320,27 +326,27 @@ class DurableConsumers:
         if consumer.subscription is None:
             return
         consumer.subscription.cancel()
-        self._requeue_excess(consumer, self._prefetch - consumer.active_count)
+        self._requeue_excess_jobs(consumer, self._prefetch - consumer.active_job_count)
         self._subscribe(consumer)
 
-    def _requeue_excess(self, consumer: QueueConsumer, max_unstarted: int) -> None:
-        for job in list(consumer.unstarted)[max(0, max_unstarted) :]:
-            self._requeue(job)
+    def _requeue_excess_jobs(self, consumer: QueueConsumer, max_unstarted_jobs: int) -> None:
+        for job in list(consumer.unstarted_jobs)[max(0, max_unstarted_jobs) :]:
+            self._requeue_job(job)
 
-    def _stop_all_but_results(self) -> None:
+    def _stop_consumers_except_results(self) -> None:
         for consumer in self.consumers.values():
             if not consumer.source.holds_results:
                 self._stop_consumer(consumer)
 
     def _stop_consumer(self, consumer: QueueConsumer) -> None:
         if consumer.subscription is not None:
-            if consumer.key_queues is not None and consumer.active_count:
+            if consumer.key_queues is not None and consumer.active_job_count:
                 consumer.stopping = True
                 return
             consumer.stopping = False
             subscription, consumer.subscription = consumer.subscription, None
             subscription.cancel()
-        self._requeue_excess(consumer, 0)
+        self._requeue_excess_jobs(consumer, 0)
         if consumer.key_queues is not None:
             consumer.key_queues.clear()
             consumer.key_queues = KeyQueues()

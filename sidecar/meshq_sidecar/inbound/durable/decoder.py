@@ -15,7 +15,7 @@ from meshq.core.selectors import Selector
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.durable.consumers import QueueConsumer
-from meshq_sidecar.inbound.intake_budget import BODY_COPIES, RESULT_BODY_COPIES
+from meshq_sidecar.inbound.intake_budget import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
 from meshq_sidecar.inbound.pipeline import InboundContext
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -44,19 +44,19 @@ class DeliveryDecoder:
         self._broker = context.broker
         self._clock = context.clock
         self._service = context.identity.service
-        self._policy = context.policy
+        self._inbound_policy = context.policy
         self._settler = context.settler
         self._verifies_callers = context.verifies_callers
         self._handler = handler
 
     def on_delivery(self, consumer: QueueConsumer, delivery: Delivery) -> None:
         source = consumer.source
-        delivery.queue = source.retry_queue or source.forwarded_from or delivery.queue
-        if source.template is not None and not self._is_trusted_publisher(source, delivery.user_id):
+        delivery.queue = source.retry_queue or source.forwarded_from_queue or delivery.queue
+        if source.path_template is not None and not self._is_trusted_publisher(source, delivery.user_id):
             delivery.content_type = ""
         # If there is no subscription, the message was already in transit when the consumer was cancelled.
-        copies = RESULT_BODY_COPIES if source.holds_results else BODY_COPIES
-        if consumer.subscription is None or not consumer.intake.try_reserve(delivery, copies):
+        body_copy_count = RESULT_COPIES_IN_MEMORY if source.holds_results else BODY_COPIES_IN_MEMORY
+        if consumer.subscription is None or not consumer.intake_budget.try_reserve(delivery, body_copy_count):
             self._requeue_unstarted(consumer, delivery)
             return
         try:
@@ -76,14 +76,14 @@ class DeliveryDecoder:
 
     def _decode_and_dispatch(self, consumer: QueueConsumer, delivery: Delivery) -> None:
         source = consumer.source
-        decoded = [
+        decoded_messages = [
             self._parse_results_queue_message(message, delivery, source)
             if source.holds_results
             else parse_request(message, source)
             for message in decode_delivery(delivery, source)
         ]
-        shared_delivery = share_delivery(delivery, len(decoded))
-        for message, selector in decoded:
+        shared_delivery = share_delivery(delivery, len(decoded_messages))
+        for message, selector in decoded_messages:
             if isinstance(message, Request):
                 self._handler.on_request(consumer, shared_delivery, message, selector)
             else:
@@ -99,28 +99,28 @@ class DeliveryDecoder:
         source, now_ms = consumer.source, self._clock.mesh_ms()
         # Trust only this service's own envelopes: another user's could name any sender.
         is_own_envelope = delivery.user_id == self._broker.user and delivery.content_type == CONTENT_TYPE
-        wrapped_ms = unwrap_delivery(delivery) if is_own_envelope else None
-        since_ms = now_ms if wrapped_ms is None else min(wrapped_ms, now_ms)
-        if wrapped_ms is not None:
+        first_deferred_ms = unwrap_delivery(delivery) if is_own_envelope else None
+        deferred_since_ms = now_ms if first_deferred_ms is None else min(first_deferred_ms, now_ms)
+        if first_deferred_ms is not None:
             try:
                 self._decode_and_dispatch(consumer, delivery)
                 return
             except Exception as inner_error:  # noqa: BLE001 - as above
                 error = inner_error
         if isinstance(error, UnsupportedWireVersionError) and source.holds_calls:
-            rejection = self._policy.check_publisher(delivery.user_id)
+            rejection = self._inbound_policy.check_publisher(delivery.user_id)
             if rejection is not None:
                 error = DecodeError(f"{error}; {rejection.detail}")
         if (
             isinstance(error, UnsupportedWireVersionError)
             and not source.ordered
-            and now_ms < since_ms + MAX_DEFERRAL_MS
+            and now_ms < deferred_since_ms + MAX_DEFERRAL_MS
         ):
-            if wrapped_ms is None:
+            if first_deferred_ms is None:
                 logger.error(
                     "deferring a message from queue %s until a newer sidecar can decode it: %s", source.queue, error
                 )
-            self._settler.defer_unsupported_version(delivery, source.topic, str(error), since_ms)
+            self._settler.defer_unsupported_version(delivery, source.topic, str(error), deferred_since_ms)
         else:
             self._settler.dead_letter_undecodable(delivery, source, error)
 

@@ -22,16 +22,16 @@ def build_native_reply(job: DurableJob, response: HttpResponse | Problem, task_i
     """
     if isinstance(response, Problem):
         response = response.as_response()
-    if job.source.celery:
+    if job.source.holds_celery_tasks:
         response = celery.encode_task_result(task_id or celery.get_task_id(job.request.headers), response)
-    response_headers = filter_response_headers(response.headers, keep_length=False)
+    response_headers = filter_response_headers(response.headers, keep_content_length=False)
     if not is_within_header_limit(response_headers):
         detail = (
             f"the app returned {response.status} with more than {MAX_TOTAL_HEADER_BYTES} bytes of headers, "
             "the limit for a native AMQP message"
         )
         return build_native_reply(job, Problem(Code.BAD_GATEWAY, detail))
-    correlation_headers = [item for item in job.request.headers if item[0].lower() == CORRELATION_ID_HEADER]
+    correlation_headers = [header for header in job.request.headers if header[0].lower() == CORRELATION_ID_HEADER]
     reply_properties = to_amqp_properties([*response_headers, *correlation_headers])
     if task_id:
         reply_properties["correlation_id"] = task_id
@@ -40,13 +40,13 @@ def build_native_reply(job: DurableJob, response: HttpResponse | Problem, task_i
         # A receiving sidecar would otherwise decode the body as a mesh record.
         reply_properties["content_type"] = "application/octet-stream"
     return Publication(
-        "", job.native_reply_queue, response.body, job.request.id, "answer", native_properties=reply_properties
+        "", job.allowed_reply_to, response.body, job.request.id, "answer", native_properties=reply_properties
     )
 
 
 def build_native_failure_replies(job: DurableJob, problem: Problem) -> list[Publication]:
     """Return the replies that notify a waiting external AMQP client that its message was dead-lettered."""
     replies = [build_native_reply(job, problem)] if job.native_reply_to else []
-    if job.source.celery and job.native_reply_queue:
+    if job.source.holds_celery_tasks and job.allowed_reply_to:
         replies += [build_native_reply(job, problem, task_id) for task_id in celery.chained_task_ids(job.request.body)]
     return replies

@@ -20,8 +20,8 @@ from meshq.core.delivery.decisions import (
     RetryAfterDelay,
     SendToDeadLetters,
     StartAttempt,
-    decide_after_work,
-    decide_before_work,
+    decide_after_durable,
+    decide_before_durable,
     get_retry_state,
 )
 from meshq.core.delivery.key_queues import KeyQueues
@@ -47,14 +47,14 @@ from meshq_sidecar.inbound.durable.attempts import AttemptRecorder
 from meshq_sidecar.inbound.durable.consumers import DurableConsumers, DurableJob, QueueConsumer
 from meshq_sidecar.inbound.durable.decoder import DeliveryDecoder
 from meshq_sidecar.inbound.durable.native_replies import build_native_failure_replies, build_native_reply
-from meshq_sidecar.inbound.message_parser import open_envelope, stable_id
+from meshq_sidecar.inbound.message_parser import get_stable_message_id, unwrap_celery_task
 from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.settlement import PendingSettlement, attempt_key_from_id
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown to write received call results to the store. The unwritten ones are then requeued."""
-DEFER_SECONDS = 5
+DEFERRED_RETRY_DELAY_SECONDS = 5
 """Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Delivery count at or above which a message is republished instead of requeued.
@@ -63,8 +63,8 @@ Before RabbitMQ 4.3, a requeue counts toward the broker's delivery limit. The li
 the threshold for such a queue is one delivery.
 """
 
-Decision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue
-StoreResult = Callable[[Response | ErrorReply, str, Callable[[Request | None], None]], None]
+SettlementDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue
+StoreResultFunction = Callable[[Response | ErrorReply, str, Callable[[Request | None], None]], None]
 """Function that writes the result of a durable call to the store.
 
 Its arguments are the result, the broker user that published it, and a function to call on completion. That function
@@ -72,7 +72,7 @@ receives the HTTP callback request to send to the app, or None if the call has n
 """
 
 
-class DurablePipeline(InboundPipeline[DurableJob, Decision]):
+class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     """Delivers durable messages to the app, and then acknowledges, retries or dead-letters them.
 
     Args:
@@ -90,7 +90,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         context: InboundContext,
         request_reply_pipeline: RequestReplyPipeline,
         store: Store,
-        store_result: StoreResult,
+        store_result: StoreResultFunction,
         concurrency_limit: AdaptiveConcurrencyLimit,
         prefetch: int,
         rng: Callable[[], float],
@@ -98,26 +98,26 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         super().__init__(context)
         self.decoder = DeliveryDecoder(context, self)
         self.consumers = DurableConsumers(
-            self._broker, self._metrics, self._intake, prefetch, self.decoder.on_delivery, self.requeue
+            self._broker, self._metrics, self._intake_budget, prefetch, self.decoder.on_delivery, self.requeue
         )
         self._request_reply_pipeline = request_reply_pipeline
         self._store = store
         self._store_result = store_result
         self._concurrency_limit = concurrency_limit
         self._rng = rng
-        self._awaiting_cancel_check: list[DurableJob] = []
+        self._jobs_awaiting_cancel_check: list[DurableJob] = []
         """Durable calls received in this event-loop iteration, to be checked for cancellation in one store request."""
-        self._waiting: deque[DurableJob] = deque()
-        self._suspects: deque[DurableJob] = deque()
+        self._waiting_jobs: deque[DurableJob] = deque()
+        self._poison_suspect_jobs: deque[DurableJob] = deque()
         """Jobs that were in flight when the app crashed. They are retried one at a time to isolate a poison message."""
-        self._running_suspect: DurableJob | None = None
-        """The one job from `_suspects` (suspected poison messages) that is in flight, if any."""
+        self._running_poison_suspect: DurableJob | None = None
+        """The one job from `_poison_suspect_jobs` (suspected poison messages) that is in flight, if any."""
         self._unstored_results: set[_PendingResult] = set()
         self._timers = TimerGroup()
         self._tasks = BackgroundTasks()
-        self._attempts = AttemptRecorder(store, self._tasks, self._clock, self._identity.service)
+        self._attempt_recorder = AttemptRecorder(store, self._tasks, self._clock, self._identity.service)
         self._settler.on_idle = self.notify_if_idle
-        self._app.limiter.add_source(self._dispatch_next, self._waiting, self._suspects)
+        self._app_client.limiter.add_source(self._dispatch_next, self._waiting_jobs, self._poison_suspect_jobs)
 
     def stop(self) -> None:
         self.consumers.stop()
@@ -132,7 +132,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         await self._tasks.close()
 
     @property
-    def learned_limit(self) -> int | None:
+    def learned_concurrency_limit(self) -> int | None:
         return self._concurrency_limit.learned_limit
 
     # --- received -----------------------------------------------------------------------------------------------------
@@ -142,8 +142,8 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     ) -> None:
         source = consumer.source
         raw_request = request
-        request, decode_error = open_envelope(raw_request, source)
-        request = self._as_durable(request)
+        request, decode_error = unwrap_celery_task(raw_request, source)
+        request = self._mark_request_durable(request)
         if delivery.redelivered:
             self._metrics.count("redelivered")
             if self._reattach_redelivery(consumer, delivery, request):
@@ -153,23 +153,23 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         if delivery.redelivered and source.enforces_delivery_limit and (delivery.delivery_count or 0) >= DELIVERY_LIMIT:
             detail = f"the message was delivered {DELIVERY_LIMIT} times without an outcome"
             self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
-        elif source.split is not None and (version_queue := source.split.pick(request.headers)):
+        elif source.event_splitter is not None and (version_queue := source.event_splitter.pick(request.headers)):
             self._metrics.count("event_forwarded")
             # Forward the raw request: each version applies its own envelope and filter.
-            self._republish(job, self._as_durable(raw_request), 0, version_queue)
-        elif source.accepts is not None and not decode_error and not source.accepts(request):
+            self._republish(job, self._mark_request_durable(raw_request), 0, version_queue)
+        elif source.message_filter is not None and not decode_error and not source.message_filter(request):
             self._metrics.count("event_filtered")
             delivery.ack()
         else:
-            consumer.unstarted[job] = None
+            consumer.unstarted_jobs[job] = None
             if job.key_queues is None or job.key_queues.enqueue(request.key, job):
                 self._admit(job)
 
-    def _as_durable(self, request: Request) -> Request:
+    def _mark_request_durable(self, request: Request) -> Request:
         """Mark a message from an external AMQP client as durable, and give it a stable id."""
         if request.durable or request.key:
             return request
-        return request._replace(id=stable_id(request), accepted_ms=self._clock.mesh_ms())
+        return request._replace(id=get_stable_message_id(request), accepted_ms=self._clock.mesh_ms())
 
     def _create_job(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
@@ -189,7 +189,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             return True
         if not request.durable:  # `RequestReplyPipeline` tracks whether a request-reply call had started
             return False
-        for job in chain(self._running, consumer.unstarted):
+        for job in chain(self._running_jobs, consumer.unstarted_jobs):
             # Compare the cheap key first: a connection loss redelivers hundreds of messages.
             if job.attempt_key == attempt_key and job.matches_redelivery(delivery):
                 job.delivery = delivery
@@ -203,9 +203,9 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             return
         result = _PendingResult(consumer, delivery, message)
         self._unstored_results.add(result)
-        self._store_result(message, delivery.user_id, partial(self._on_stored, result))
+        self._store_result(message, delivery.user_id, partial(self._on_result_stored, result))
 
-    def _on_stored(self, result: "_PendingResult", callback: Request | None) -> None:
+    def _on_result_stored(self, result: "_PendingResult", callback_request: Request | None) -> None:
         if result not in self._unstored_results:  # it was requeued in the meantime
             return
         self._unstored_results.discard(result)
@@ -216,23 +216,23 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._tracer.record_event(
                 [(b"traceparent", message.traceparent.encode())], "result", consumer.source.topic, message.id
             )
-        if callback is None:
+        if callback_request is None:
             self._settler.ack(PendingSettlement(attempt_key_from_id(message.id), delivery))
         elif delivery.can_settle and not (
-            delivery.redelivered and self._reattach_redelivery(consumer, delivery, callback)
+            delivery.redelivered and self._reattach_redelivery(consumer, delivery, callback_request)
         ):
-            job = self._create_job(consumer, delivery, callback, None)
+            job = self._create_job(consumer, delivery, callback_request, None)
             if consumer.subscription is None:
-                self._defer(job)
+                self._defer_job(job)
             else:
-                consumer.unstarted[job] = None
+                consumer.unstarted_jobs[job] = None
                 self._enqueue(job)
         self.notify_if_idle()
 
     def _requeue_results(self) -> None:
         """Requeue the results that could not be stored, for another instance or for the next start of this one."""
-        unstored, self._unstored_results = self._unstored_results, set()
-        for result in unstored:
+        unstored_results, self._unstored_results = self._unstored_results, set()
+        for result in unstored_results:
             result.delivery.requeue()
         self.notify_if_idle()
 
@@ -254,35 +254,41 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._dead_letter(job, SendToDeadLetters(dead_letters.UNDECODABLE, job.decode_error))
         elif (rejection := self._check_admission(job) or self._apply_path_template(job)) is not None:
             self._reject(job, rejection)
-        elif job.source.celery and (seconds := celery.seconds_until_eta(request.headers, self._clock.mesh_ms())):
-            self._republish(job, job.request, seconds)  # also in an ordered queue: the ETA must not block the key
+        elif job.source.holds_celery_tasks and (
+            seconds_until_eta := celery.seconds_until_eta(request.headers, self._clock.mesh_ms())
+        ):
+            self._republish(
+                job, job.request, seconds_until_eta
+            )  # also in an ordered queue: the ETA must not block the key
         elif request.event or request.attempt > 1 or request.mirrored or not job.reply_to:
             self._enqueue(job)
         else:
-            if not self._awaiting_cancel_check:
+            if not self._jobs_awaiting_cancel_check:
                 asyncio.get_running_loop().call_soon(self._check_cancellations)
-            self._awaiting_cancel_check.append(job)
+            self._jobs_awaiting_cancel_check.append(job)
 
     def _apply_path_template(self, job: DurableJob) -> Problem | None:
         """Set the request path from the subscription's path template, if any. Return an error if a field is missing."""
         source, request = job.source, job.request
-        if source.template is not None:
+        if source.path_template is not None:
             try:
-                job.request = request._replace(method=source.method, target=source.template.render(request.headers))
+                job.request = request._replace(
+                    method=source.method, target=source.path_template.render(request.headers)
+                )
             except MissingFieldError as error:
                 return Problem(Code.BAD_REQUEST, str(error))
         return None
 
     def _check_cancellations(self) -> None:
-        jobs, self._awaiting_cancel_check = self._awaiting_cancel_check, []
-        self._tasks.start(self._enqueue_uncancelled(jobs), "check durable calls for cancellation")
+        jobs, self._jobs_awaiting_cancel_check = self._jobs_awaiting_cancel_check, []
+        self._tasks.start(self._enqueue_uncancelled_jobs(jobs), "check durable calls for cancellation")
 
-    async def _enqueue_uncancelled(self, jobs: list[DurableJob]) -> None:
+    async def _enqueue_uncancelled_jobs(self, jobs: list[DurableJob]) -> None:
         try:
-            start_flags = await self._store.mark_started(self._identity.service, [job.request.id for job in jobs])
+            may_start_flags = await self._store.mark_started(self._identity.service, [job.request.id for job in jobs])
         except StoreUnavailableError:  # a store outage must not block delivery
-            start_flags = [True] * len(jobs)
-        for job, may_start in zip(jobs, start_flags, strict=True):
+            may_start_flags = [True] * len(jobs)
+        for job, may_start in zip(jobs, may_start_flags, strict=True):
             if job.requeued:
                 continue
             if may_start:
@@ -294,26 +300,30 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     # --- waiting for capacity -----------------------------------------------------------------------------------------
 
     def _enqueue(self, job: DurableJob) -> None:
-        waiting = self._suspects if job.request.crash_count else self._waiting
-        is_next = not waiting and (waiting is self._waiting or self._running_suspect is None)
+        job_queue = self._poison_suspect_jobs if job.request.crash_count else self._waiting_jobs
+        is_next_in_line = not job_queue and (job_queue is self._waiting_jobs or self._running_poison_suspect is None)
         has_capacity = (
-            self._app.limiter.has_capacity
-            and is_next
+            self._app_client.limiter.has_capacity
+            and is_next_in_line
             and self._concurrency_limit.has_capacity
-            and self.consumers.can_start
+            and self.consumers.can_start_job
         )
         # If the app is not accepting messages, `_dispatch` defers the job.
         if has_capacity or not self.consumers.is_app_accepting:
             self._dispatch(job)
         else:
-            waiting.append(job)
+            job_queue.append(job)
 
     def _pop_next_job(self) -> DurableJob | None:
-        while self._concurrency_limit.has_capacity and self.consumers.can_start:
-            waiting = self._suspects if self._suspects and self._running_suspect is None else self._waiting
-            if not waiting:
+        while self._concurrency_limit.has_capacity and self.consumers.can_start_job:
+            job_queue = (
+                self._poison_suspect_jobs
+                if self._poison_suspect_jobs and self._running_poison_suspect is None
+                else self._waiting_jobs
+            )
+            if not job_queue:
                 break
-            job = waiting.popleft()
+            job = job_queue.popleft()
             if not job.requeued:
                 return job
         return None
@@ -323,25 +333,25 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             return
         delivery = job.delivery
         if not self.consumers.is_app_accepting and delivery.can_settle:  # only callbacks can get here
-            self._defer(job)
+            self._defer_job(job)
         elif (
             job.key_queues is not None
             and delivery.redelivered
-            and job.attempts_loaded_for is not delivery
+            and job.attempt_count_loaded_for_delivery is not delivery
             and delivery.can_settle
         ):
-            job.attempts_loaded_for = delivery
+            job.attempt_count_loaded_for_delivery = delivery
             self._tasks.start(self._load_attempt_count(job), "load an attempt count")
         else:
             super()._dispatch(job)
 
     async def _load_attempt_count(self, job: DurableJob) -> None:
         """Load the attempt count from the store, because another instance may already have attempted the message."""
-        attempt_count = await self._attempts.get_attempt_count(job)
+        attempt_count = await self._attempt_recorder.get_attempt_count(job)
         if job.requeued:
             return
         job.request = job.request._replace(attempt=max(job.request.attempt, attempt_count + 1))
-        if attempt_count < max(DELIVERY_LIMIT, self._policy.retry.attempts):
+        if attempt_count < max(DELIVERY_LIMIT, self._policy.retry_policy.attempts):
             self._enqueue(job)
         elif not job.consumer.stopping:
             detail = (
@@ -349,22 +359,22 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             )
             self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
 
-    def _decide_start(
+    def _decide_whether_to_start(
         self, job: DurableJob, selector: Selector | None
     ) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
-        return decide_before_work(job.request, selector, self._identity.version, self._remaining_ms(job))
+        return decide_before_durable(job.request, selector, self._identity.version, self._get_remaining_ms(job))
 
     # --- in flight ----------------------------------------------------------------------------------------------------
 
     def _send_to_app(self, job: DurableJob) -> None:
         job.mark_active()
         if job.key_queues is not None:
-            self._attempts.record_attempt_count(job, job.request.attempt)
+            self._attempt_recorder.record_attempt_count(job, job.request.attempt)
         if job.request.crash_count:
-            self._running_suspect = job
+            self._running_poison_suspect = job
         self.consumers.on_job_start()
         self._concurrency_limit.on_start()
-        job.concurrency_at_start = self._app.limiter.in_flight + 1
+        job.concurrency_at_start = self._app_client.limiter.in_flight + 1
         super()._send_to_app(job)
 
     def _on_outcome(self, job: DurableJob, outcome: HttpResponse | RequestFailure) -> None:
@@ -374,13 +384,13 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._concurrency_limit.on_finish(job.concurrency_at_start, None)
         else:
             self._concurrency_limit.on_cancel()
-        if self._running_suspect is job:
-            self._running_suspect = None
-        crash = self._app.last_crash
+        if self._running_poison_suspect is job:
+            self._running_poison_suspect = None
+        crash = self._app_client.last_crash
         if (
             isinstance(outcome, RequestFailure)
             and outcome.kind is FailureKind.CONNECTION_BROKEN
-            and crash.in_flight > 1
+            and crash.in_flight_count > 1
         ):
             # Wait briefly to see whether other connections are reset too, which indicates a process crash.
             self._timers.call_later(CRASH_WINDOW_SECONDS, self._on_connection_reset, job, outcome, crash)
@@ -389,35 +399,41 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self.consumers.on_job_outcome(outcome)
 
     def _on_connection_reset(self, job: DurableJob, outcome: RequestFailure, crash: AppCrash) -> None:
-        self._complete_attempt(job, outcome, self._decide_settlement(job, outcome, collateral=crash.is_process_crash))
+        self._complete_attempt(
+            job, outcome, self._decide_settlement(job, outcome, caused_by_app_crash=crash.is_process_crash)
+        )
 
     def _decide_settlement(
-        self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, collateral: bool = False
-    ) -> Decision:
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, caused_by_app_crash: bool = False
+    ) -> SettlementDecision:
         # Skip the retry policy on success, and for external AMQP clients, which receive error responses too.
         if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.native_reply_to):
             return Completion(outcome)
-        return self._apply_retry_policy(job, outcome, collateral=collateral)
+        return self._apply_retry_policy(job, outcome, caused_by_app_crash=caused_by_app_crash)
 
     def _apply_retry_policy(
-        self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, collateral: bool = False
-    ) -> Decision:
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, caused_by_app_crash: bool = False
+    ) -> SettlementDecision:
         now_ms = self._clock.mesh_ms()
-        decision = decide_after_work(job.request, outcome, self._policy.retry, self._rng(), now_ms, collateral)
+        decision = decide_after_durable(
+            job.request, outcome, self._policy.retry_policy, self._rng(), now_ms, caused_by_app_crash
+        )
         match decision:
             case RetryAfterDelay():
-                self._app.counters.record_failure(job.source.topic, outcome)
-                self._attempts.record_failure(job, outcome, decision, self._concurrency_limit.limit)
+                self._app_client.inbound_counters.record_failure(job.source.topic, outcome)
+                self._attempt_recorder.record_failure(job, outcome, decision, self._concurrency_limit.limit)
                 if job.key_queues is None:  # an ordered message stays in its queue, where the autoscaler counts it
-                    self._app.counters.record_retry(job.source.topic, self._clock.monotonic() + decision.delay)
+                    self._app_client.inbound_counters.record_retry(
+                        job.source.topic, self._clock.monotonic() + decision.delay_seconds
+                    )
             case SendToDeadLetters():
-                self._app.counters.record_failure(job.source.topic, outcome)
+                self._app_client.inbound_counters.record_failure(job.source.topic, outcome)
                 return _explain_subscription_404(job, decision)
         return decision
 
     # --- settled ------------------------------------------------------------------------------------------------------
 
-    def _settle(self, job: DurableJob, decision: Decision) -> None:
+    def _settle(self, job: DurableJob, decision: SettlementDecision) -> None:
         match decision:
             case Completion():
                 self._respond(job, decision.response)
@@ -426,8 +442,8 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             case SendToDeadLetters():
                 self._dead_letter(job, decision)
             case Requeue() if job.key_queues is not None:  # retry until a health check marks the app as not ready
-                self._attempts.record_attempt_count(job, job.request.attempt - 1)
-                self._retry_in_place(job, RetryAfterDelay(job.request, 1))
+                self._attempt_recorder.record_attempt_count(job, job.request.attempt - 1)
+                self._retry_without_republishing(job, RetryAfterDelay(job.request, 1))
             case Requeue():
                 self.requeue(job)
 
@@ -437,33 +453,37 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             if isinstance(response, HttpResponse):
                 settlement.build_too_large_reply = partial(self._build_too_large_reply, job, len(response.body))
                 if response.status >= HTTPStatus.BAD_REQUEST:
-                    settlement.on_settled = partial(self._on_error_delivered, job, response)
-                    settlement.on_undelivered = partial(self._on_error_undelivered, job, settlement, response)
+                    settlement.on_settled = partial(self._on_error_reply_delivered, job, response)
+                    settlement.on_reply_undelivered = partial(
+                        self._on_error_reply_undelivered, job, settlement, response
+                    )
             self._settler.publish_all(settlement, build_native_reply(job, response))
             return
         if not job.expects_result:
             self._settler.ack(self._begin_settlement(job))
             return
-        record = results.encode_result(job.request, response, served_by or self._served_by)
-        self._settler.publish_result(self._begin_settlement(job), job.reply_to, record)
-        self._reply_to_waiting_caller(job, record)
+        encoded_result = results.encode_result(job.request, response, served_by or self._served_by)
+        self._settler.publish_result(self._begin_settlement(job), job.reply_to, encoded_result)
+        self._reply_to_waiting_caller(job, encoded_result)
 
-    def _on_error_delivered(self, job: DurableJob, error: HttpResponse) -> None:
-        self._app.counters.record_response(job.source.topic, error)
+    def _on_error_reply_delivered(self, job: DurableJob, error_response: HttpResponse) -> None:
+        self._app_client.inbound_counters.record_response(job.source.topic, error_response)
         self._on_job_done(job)
 
-    def _on_error_undelivered(self, job: DurableJob, settlement: PendingSettlement, error: HttpResponse) -> None:
+    def _on_error_reply_undelivered(
+        self, job: DurableJob, settlement: PendingSettlement, error_response: HttpResponse
+    ) -> None:
         """Apply the retry policy to a job whose error response could not be delivered to its external AMQP client.
 
         Some publishers always set `reply_to`, even if they do not consume replies.
         """
         job.delivery = settlement.delivery
-        self._settle(job, self._apply_retry_policy(job, error))
+        self._settle(job, self._apply_retry_policy(job, error_response))
 
     def _reject(self, job: DurableJob, problem: Problem) -> None:
         match problem.code:
             case Code.UNAVAILABLE:
-                self._defer(job)
+                self._defer_job(job)
             case Code.RESPONSE_NOT_STORED:
                 self._respond(job, problem)
             case code:
@@ -472,22 +492,22 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     def _retry(self, job: DurableJob, decision: RetryAfterDelay) -> None:
         self._metrics.count("retried")
         if job.key_queues is None:
-            self._republish(job, decision.request, decision.delay)
+            self._republish(job, decision.request, decision.delay_seconds)
         else:
-            self._retry_in_place(job, decision)
+            self._retry_without_republishing(job, decision)
 
-    def _defer(self, job: DurableJob) -> None:
-        """Schedule a retry in `DEFER_SECONDS` for a job that cannot start now. This does not count as an attempt."""
-        self._retry(job, RetryAfterDelay(job.request, DEFER_SECONDS))
+    def _defer_job(self, job: DurableJob) -> None:
+        """Schedule a retry in `DEFERRED_RETRY_DELAY_SECONDS` for a job that cannot start now. This does not count as an attempt."""
+        self._retry(job, RetryAfterDelay(job.request, DEFERRED_RETRY_DELAY_SECONDS))
 
-    def _retry_in_place(self, job: DurableJob, decision: RetryAfterDelay) -> None:
+    def _retry_without_republishing(self, job: DurableJob, decision: RetryAfterDelay) -> None:
         job.request = decision.request
         job.mark_inactive()
-        job.consumer.unstarted = {job: None, **job.consumer.unstarted}
+        job.consumer.unstarted_jobs = {job: None, **job.consumer.unstarted_jobs}
         if job.consumer.stopping:
             self.consumers.finish_stopping(job.consumer)
         else:
-            self._timers.call_later(decision.delay, self._on_retry_due, job)
+            self._timers.call_later(decision.delay_seconds, self._on_retry_due, job)
 
     def _on_retry_due(self, job: DurableJob) -> None:
         if not job.requeued:
@@ -506,49 +526,55 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._settler.ack(self._begin_settlement(job))
             return
         if job.reply_to and not request.event:
-            record = results.encode_failed_result(request, decision, self._served_by)
-            replies = [Publication(topology.REPLIES_EXCHANGE, job.reply_to, record, request.id, "result")]
-            self._reply_to_waiting_caller(job, record)
+            encoded_result = results.encode_failed_result(request, decision, self._served_by)
+            replies = [Publication(topology.REPLIES_EXCHANGE, job.reply_to, encoded_result, request.id, "result")]
+            self._reply_to_waiting_caller(job, encoded_result)
         else:
             replies = build_native_failure_replies(job, Problem(Code.BAD_GATEWAY, decision.detail))
-        attempts = (
+        attempt_count = (
             request.attempt
             if decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
             else request.attempt - 1
         )
         settlement = self._begin_settlement(job)
-        destination = job.source.dead_letters
+        destination = job.source.dead_letter_destination
         if destination and (
             native_message := to_native_dead_letter(
-                request, destination, decision.reason, decision.detail, decision.status, attempts
+                request, destination, decision.reason, decision.detail, decision.status, attempt_count
             )
         ):
-            key, encoded, body = native_message
+            routing_key, encoded_properties, body = native_message
             settlement.native_dead_letter = Publication(
-                destination.exchange, key, body, request.id, "dead", native_properties={}, encoded_properties=encoded
+                destination.exchange,
+                routing_key,
+                body,
+                request.id,
+                "dead",
+                native_properties={},
+                encoded_properties=encoded_properties,
             )
             self._journal.record_event(
                 request.id,
                 self._clock.monotonic(),
                 "left",
                 job.source.topic,
-                describe_destination(destination.exchange, key),
+                describe_destination(destination.exchange, routing_key),
             )
-        self._settler.dead_letter(settlement, decision, attempts, job.sender, replies, request)
+        self._settler.dead_letter(settlement, decision, attempt_count, job.sender, replies, request)
 
     def requeue_unstarted(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
     ) -> None:
         """Return a received message to its queue without starting it."""
-        self.requeue(self._create_job(consumer, delivery, self._as_durable(request), selector))
+        self.requeue(self._create_job(consumer, delivery, self._mark_request_durable(request), selector))
 
     def requeue(self, job: DurableJob) -> None:
         """Return an unstarted job to its queue, for any instance to consume."""
         job.remove_from_unstarted()
         job.mark_inactive()
         job.requeued = True
-        self._awaiting_claim.discard(job)
-        self._release_claim(job)
+        self._jobs_awaiting_idempotency_claim.discard(job)
+        self._release_idempotency_claim(job)
         delivery = job.delivery
         if not job.request.durable:
             # The call moves to the end of the queue. This is safe because its caller is still waiting for the reply, so
@@ -577,22 +603,24 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
 
     def _begin_settlement(self, job: DurableJob) -> PendingSettlement:
         job.mark_active()
-        if job.key_queues is not None and job.source.template is not None:
+        if job.key_queues is not None and job.source.path_template is not None:
             # Reset the count: the external client's next message may be identical, and must start at attempt 1.
-            self._attempts.record_attempt_count(job, 0)
+            self._attempt_recorder.record_attempt_count(job, 0)
         return PendingSettlement(job.attempt_key, job.delivery, job.source.topic, partial(self._on_job_done, job))
 
     def _build_too_large_reply(self, job: DurableJob, size: int) -> Publication:
         return build_native_reply(job, response_too_large(size, self._broker.max_message_bytes or 0))
 
-    def _reply_to_waiting_caller(self, job: DurableJob, record: bytes) -> None:
+    def _reply_to_waiting_caller(self, job: DurableJob, encoded_result: bytes) -> None:
         """Send a copy of the result to a caller that is waiting for it (`Prefer: wait`), if there is one."""
         reply_address = job.sender.authorize_reply_to(job.request.reply_copy_to)
         if reply_address and self._settler.find_denial(topology.REPLIES_EXCHANGE, reply_address) is None:
             max_message_bytes = self._broker.max_message_bytes
-            if max_message_bytes is not None and len(record) > max_message_bytes:
-                record = shrink_to_fit(record, max_message_bytes)
-            self._broker.send(Publication(topology.REPLIES_EXCHANGE, reply_address, record, job.request.id, "reply"))
+            if max_message_bytes is not None and len(encoded_result) > max_message_bytes:
+                encoded_result = shrink_to_fit(encoded_result, max_message_bytes)
+            self._broker.send(
+                Publication(topology.REPLIES_EXCHANGE, reply_address, encoded_result, job.request.id, "reply")
+            )
 
     def _abandon(self, job: DurableJob) -> None:
         job.remove_from_unstarted()
@@ -601,7 +629,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     def _on_job_done(self, job: DurableJob) -> None:
         """Release a job's resources after it was settled or returned to the broker."""
         job.mark_inactive()
-        self._release_claim(job)
+        self._release_idempotency_claim(job)
         if job.key_queues is not None:
             self._advance_key_queue(job, job.key_queues)
 
@@ -625,11 +653,11 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
 
     @property
     def _unstarted_jobs(self) -> Iterable[DurableJob]:
-        return chain.from_iterable(consumer.unstarted for consumer in self.consumers.consumers.values())
+        return chain.from_iterable(consumer.unstarted_jobs for consumer in self.consumers.consumers.values())
 
     @property
     def _is_idle(self) -> bool:
-        return not (self._running or self._unstored_results) and self._settler.is_idle
+        return not (self._running_jobs or self._unstored_results) and self._settler.is_idle
 
 
 @dataclass(eq=False)

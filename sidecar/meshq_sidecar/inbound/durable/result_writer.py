@@ -21,7 +21,7 @@ MAX_CONCURRENT_WRITES = 64
 """Maximum number of call results written to the store concurrently. The Redis adapter batches the commands."""
 RETRY_INTERVAL_SECONDS = 1.0
 
-StoredCallback = Callable[[Request | None], None]
+ResultStoredCallback = Callable[[Request | None], None]
 """Function that is called once a result is stored or discarded.
 
 It receives the HTTP callback request to send to the app before the result is acknowledged, or None if there is none.
@@ -49,7 +49,7 @@ class ResultWriter:
         self._service = service
         self._secret = secret
         self._verifies_callers = verifies_callers
-        self._waiting: deque[tuple[Response | ErrorReply, str, StoredCallback]] = deque()
+        self._queued_results: deque[tuple[Response | ErrorReply, str, ResultStoredCallback]] = deque()
         self._worker_count = 0
         self._store_unavailable = False
         self._tasks = BackgroundTasks()
@@ -58,17 +58,17 @@ class ResultWriter:
         """Cancel pending writes. Results that are not stored yet stay in the queue."""
         await self._tasks.close()
 
-    def submit(self, message: Response | ErrorReply, user_id: str, on_stored: StoredCallback) -> None:
+    def submit(self, message: Response | ErrorReply, user_id: str, on_stored: ResultStoredCallback) -> None:
         """Queue a result for storing. `user_id` is the broker user that published it."""
-        self._waiting.append((message, user_id, on_stored))
+        self._queued_results.append((message, user_id, on_stored))
         if self._worker_count < MAX_CONCURRENT_WRITES:
             self._worker_count += 1
             self._tasks.start(self._run_worker(), "store results")
 
     async def _run_worker(self) -> None:
         try:
-            while self._waiting:
-                message, user_id, on_stored = self._waiting.popleft()
+            while self._queued_results:
+                message, user_id, on_stored = self._queued_results.popleft()
                 on_stored(await self._store_result(message, user_id))
         finally:
             self._worker_count -= 1

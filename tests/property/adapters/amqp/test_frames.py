@@ -173,7 +173,9 @@ def test_consecutive_frames_are_parsed_in_order(content: list[tuple[int, bytes]]
 
 
 @given(st.binary(max_size=200), st.binary(min_size=14, max_size=80))
-def test_garbage_raises_index_error_or_parses_to_valid_short_strings(garbage: bytes, header: bytes) -> None:
+def test_parsing_random_bytes_raises_only_index_error_and_yields_valid_short_strings(
+    garbage: bytes, header: bytes
+) -> None:
     for payload in (garbage, header):
         with suppress(IndexError):
             read = frames.parse_header(payload)

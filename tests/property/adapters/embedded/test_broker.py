@@ -14,7 +14,7 @@ from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState, QueuedMes
 from meshq.adapters.embedded.log import EmbeddedStream, MemoryStreamStorage
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Queue, service_topology
+from meshq.core.protocol.declarations import QueueSpec, service_topology
 from meshq.core.protocol.topology import DELAY_EXCHANGE
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from tests.support.fakes.doubles import run_loop_once
@@ -167,7 +167,7 @@ class QueueModel:
 def test_queue_matches_model_without_loss_duplication_or_reordering(steps: list[tuple[str, int]], single: bool) -> None:
     hooks, model = FakeQueueHooks(), QueueModel(single)
     arguments = (("x-queue-type", "quorum"), ("x-delivery-limit", DELIVERY_LIMIT), ("x-single-active-consumer", single))
-    queue = EmbeddedQueue(Queue("q", arguments), hooks, 0.0)
+    queue = EmbeddedQueue(QueueSpec("q", arguments), hooks, 0.0)
     holders: list[ConsumerState] = []
 
     def new_holder(prefetch: int) -> ConsumerState:
@@ -235,7 +235,7 @@ log_steps = st.lists(
 @given(log_steps)
 def test_stream_consumers_receive_all_records_in_order_from_their_offset(steps: list[tuple[str, int]]) -> None:
     hooks = FakeQueueHooks()
-    log = EmbeddedStream(Queue("l", (("x-max-length-bytes", 10_000),)), hooks, MemoryStreamStorage(), None, 0.0)
+    log = EmbeddedStream(QueueSpec("l", (("x-max-length-bytes", 10_000),)), hooks, MemoryStreamStorage(), None, 0.0)
     seen: list[list[int]] = []
     starts: list[int] = []
     unsettled: list[list[Delivery]] = []
@@ -343,7 +343,7 @@ def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, fl
 
 
 @given(st.lists(st.floats(0, 30, allow_nan=False), max_size=80), st.floats(0, 40, allow_nan=False))
-def test_rate_is_mean_over_last_whole_seconds(times: list[float], later: float) -> None:
+def test_rate_meter_averages_over_complete_seconds_in_its_window(times: list[float], later: float) -> None:
     rate = RateMeter(0.0)
     for moment in sorted(times):
         rate.count(moment)

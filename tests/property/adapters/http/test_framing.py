@@ -11,7 +11,7 @@ from meshq.adapters.http.request_reader import RequestReader
 from meshq.adapters.http.response_reader import ResponseReader
 from meshq.core.http import FailureKind, RequestFailure
 
-LIMITS = Limits(max_header=64)
+LIMITS = Limits(max_header_bytes=64)
 REQUEST = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
 RESPONSE = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
@@ -101,7 +101,7 @@ SPLIT_CASES = {
 
 
 @pytest.mark.parametrize(("read", "raw", "expected"), SPLIT_CASES.values(), ids=SPLIT_CASES.keys())
-def test_result_does_not_depend_on_the_split(
+def test_parse_result_does_not_depend_on_how_input_is_split(
     read: Callable[[list[bytes]], object], raw: bytes, expected: object
 ) -> None:
     assert read([raw]) == read(split_bytes(raw)) == expected
@@ -117,7 +117,7 @@ def test_result_does_not_depend_on_the_split(
         (b"HTTP/1.1\r\nHost: Shop.example", b"Shop.example"),
     ],
 )
-def test_absolute_target_replaces_a_different_host(rest: bytes, host: bytes) -> None:
+def test_absolute_form_target_overrides_a_different_host_header(rest: bytes, host: bytes) -> None:
     reader = RequestReader(LIMITS)
     reader.feed(b"GET http://shop.example:80/a %b\r\n\r\n" % rest)
     request = reader.next_request()

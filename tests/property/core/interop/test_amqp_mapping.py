@@ -45,7 +45,7 @@ def test_any_amqp_reply_maps_to_valid_http_response(message: dict[str, Any], sta
 
 
 @given(messages, st.text(max_size=20), st.sampled_from(TEMPLATES))
-def test_rendered_path_template_cannot_escape_its_route(message: dict[str, Any], tenant: str, text: str) -> None:
+def test_path_template_values_cannot_cause_path_traversal(message: dict[str, Any], tenant: str, text: str) -> None:
     headers = to_http_headers({**message, "headers": {"tenant": tenant}})
     with suppress(MissingFieldError):
         path = PathTemplate(text).render(headers)

@@ -19,7 +19,9 @@ values = st.recursive(
 
 
 @given(st.lists(values, max_size=3), st.dictionaries(names, values, max_size=3), st.sampled_from([None, 1, "\t"]))
-def test_arguments_keep_their_source_text(args: list[Any], kwargs: dict[str, Any], indent: int | str | None) -> None:
+def test_celery_task_arguments_keep_their_exact_json_text(
+    args: list[Any], kwargs: dict[str, Any], indent: int | str | None
+) -> None:
     args_text, kwargs_text = (json.dumps(value, indent=indent) for value in (args, kwargs))
     sent = f' {{ "kwargs" :\t{kwargs_text} ,\n"args":{args_text} }}\r\n'.encode()
     properties = {"type": "shop.resize", "headers": {}}

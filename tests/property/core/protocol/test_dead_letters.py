@@ -12,7 +12,7 @@ from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, summa
 from meshq.core.http import Headers
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import UNSENDABLE, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import DeadLetter, Message, Request, is_valid_id
+from meshq.core.protocol.message import DeadLetter, Message, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode_dead_letter, encode_request
 
 QUEUE_NAMES = st.sampled_from(
@@ -96,14 +96,14 @@ DEAD_LETTERS = st.builds(
 
 @given(DEAD_LETTERS, st.booleans())
 def test_any_dead_letter_can_be_rendered_as_json(entry: DeadLetterEntry, whole: bool) -> None:
-    assert is_valid_id(entry.id)
+    assert is_valid_message_id(entry.id)
     json.dumps(summary_row(entry))
     json.dumps(detail_row(entry, whole))
     assert DeadLetterFilter(frozenset([entry.id])).matches(entry)
 
 
 @given(DEAD_LETTERS, st.integers(0, 2**53 - 1), st.booleans())
-def test_any_dead_letter_is_replayed_decodably_or_skipped_with_reason(
+def test_any_dead_letter_is_replayed_as_valid_message_or_skipped_with_reason(
     entry: DeadLetterEntry, now_ms: int, force: bool
 ) -> None:
     plan = plan_replay(entry, None, now_ms, force)

@@ -11,7 +11,7 @@ from meshq.core.protocol.declarations import (
     results_topology,
     service_topology,
 )
-from meshq.core.protocol.topology import MAX_DELAY_SECONDS, PARTITIONS, RETURN_EXCHANGE
+from meshq.core.protocol.topology import MAX_DELAY_SECONDS, PARTITION_COUNT, RETURN_EXCHANGE
 from meshq.core.subscriptions.model import SubscriptionMode
 from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import topic_matches
@@ -30,7 +30,7 @@ patterns = st.builds(
     st.integers(1, 3),
 )
 seconds = st.integers(0, MAX_DELAY_SECONDS)
-partitions = st.integers(0, PARTITIONS - 1)
+partitions = st.integers(0, PARTITION_COUNT - 1)
 instances = st.from_regex(r"[a-z]{1,4}-[a-z0-9]{6}", fullmatch=True)
 subscription_queues = st.builds(topology.subscription_queue, services, labels, patterns)
 
@@ -94,7 +94,7 @@ def test_delayed_event_reaches_same_queues_as_immediate_event(
 
 @given(st.text(max_size=200))
 def test_any_ordering_key_maps_to_valid_partition(key: str) -> None:
-    assert topology.get_partition(key) in range(PARTITIONS)
+    assert topology.get_partition(key) in range(PARTITION_COUNT)
 
 
 @given(seconds, seconds)

@@ -44,7 +44,7 @@ def ready_majors(service: ServiceRecord) -> set[int]:
 
 
 @given(services(), PINNED_MAJORS)
-def test_unversioned_calls_go_to_ready_versions_unless_current_version_will_return(
+def test_unversioned_calls_go_to_ready_versions_unless_current_version_is_expected_back(
     service: ServiceRecord, pinned: int | None
 ) -> None:
     current = current_major(service, pinned)
@@ -97,7 +97,7 @@ def test_new_major_version_does_not_replace_running_current_version(
 
 
 @given(services(), MAJORS)
-def test_only_first_call_records_current_version(service: ServiceRecord, major: int) -> None:
+def test_only_first_unversioned_call_creates_current_version_record(service: ServiceRecord, major: int) -> None:
     if major not in service.majors:
         return
     first = get_first_call_record(replace(service, current=None), None, major)

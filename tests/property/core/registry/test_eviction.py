@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from meshq.adapters.clock import ManualClock
 from meshq.core.registry.instances import (
     EVICTION_GRACE_MS,
-    GRACE_SPACING_FACTOR,
+    GRACE_PERIOD_SPACING_FACTOR,
     LEASE_TTL_MS,
     MAX_EVICTED_FRACTION_PER_SECOND,
     MAX_SELF_PRESERVATION_MS,
+    MAX_TOLERATED_EXPIRED_LEASES,
     SECOND_MS,
-    SELF_PRESERVATION_COUNT,
     SELF_PRESERVATION_FRACTION,
     InstanceLoad,
     InstanceState,
@@ -28,15 +28,17 @@ COUNTS = st.integers(0, 10_000)
 
 
 @given(COUNTS, COUNTS)
-def test_self_preservation_needs_more_expired_leases_than_both_thresholds(leases: int, expired: int) -> None:
+def test_self_preservation_starts_only_above_both_count_and_fraction_of_expired_leases(
+    leases: int, expired: int
+) -> None:
     expired = min(expired, leases)
     assert should_self_preserve(leases, expired) is (
-        expired > SELF_PRESERVATION_COUNT and expired / max(leases, 1) > SELF_PRESERVATION_FRACTION
+        expired > MAX_TOLERATED_EXPIRED_LEASES and expired / max(leases, 1) > SELF_PRESERVATION_FRACTION
     )
 
 
 @given(COUNTS, COUNTS, COUNTS)
-def test_self_preservation_is_monotonic_in_expired_leases(leases: int, expired: int, fewer: int) -> None:
+def test_more_expired_leases_never_end_self_preservation(leases: int, expired: int, fewer: int) -> None:
     expired = min(expired, leases)
     if should_self_preserve(leases, min(fewer, expired)):
         assert should_self_preserve(leases, expired)
@@ -56,7 +58,7 @@ def test_eviction_limit_is_at_least_one_and_at_most_max_fraction(leases: int) ->
 def test_self_preservation_bounds_total_evictions(leases: int, expired: int) -> None:
     expired = min(expired, leases)
     remaining = leases - expired if not should_self_preserve(leases, expired) else leases
-    assert remaining >= leases - max(SELF_PRESERVATION_COUNT, SELF_PRESERVATION_FRACTION * leases)
+    assert remaining >= leases - max(MAX_TOLERATED_EXPIRED_LEASES, SELF_PRESERVATION_FRACTION * leases)
 
 
 @given(st.integers(0, 10**6), st.integers(1, 10**6), st.booleans())
@@ -108,7 +110,7 @@ class RegistryModel:
             for instance_id, generation in self.heartbeating.items():
                 if self.now - self.last_seen[instance_id] >= LEASE_TTL_MS / 3:
                     assert self.hub.heartbeat("orders", instance_id, generation, InstanceLoad()) is not None
-                    counts = self.now >= self.last_recovery_ms + GRACE_SPACING_FACTOR * EVICTION_GRACE_MS
+                    counts = self.now >= self.last_recovery_ms + GRACE_PERIOD_SPACING_FACTOR * EVICTION_GRACE_MS
                     if counts and self.now >= self.last_seen[instance_id] + LEASE_TTL_MS:
                         self.last_recovery_ms = self.now
                     self.last_seen[instance_id] = self.now

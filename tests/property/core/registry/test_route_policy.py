@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from meshq.core.names import RESERVED_NAMES
 from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS, decode_policy, policy_as_json
-from meshq.core.traffic.routing import DRAW_RANGE, WeightedPicker
+from meshq.core.traffic.routing import RANDOM_DRAW_RANGE, WeightedPicker
 from meshq.formats.route_policy import RoutePolicy
 from tests.support.policies import parse_policy
 
@@ -82,7 +82,7 @@ values = st.recursive(
 
 
 @given(values | st.dictionaries(st.sampled_from(POLICY_KEYS), values, max_size=5))
-def test_any_input_is_rejected_or_survives_storage(data: object) -> None:
+def test_any_policy_input_is_rejected_or_round_trips_through_storage(data: object) -> None:
     with suppress(ValidationError):
         model = RoutePolicy.model_validate(data)
         policy = model.to_policy(model.service or "orders")
@@ -112,7 +112,7 @@ def test_calls_are_split_in_proportion_to_weights(weights_by_major: dict[int, in
     """Uses 20,000 calls and a tolerance of five standard deviations."""
     source, count, picker = random.Random(7), 20_000, WeightedPicker(weights_by_major)
     for pick in (
-        lambda: picker.pick_by_draw(source.randrange(DRAW_RANGE)),
+        lambda: picker.pick_by_draw(source.randrange(RANDOM_DRAW_RANGE)),
         lambda: picker.pick_by_hash(source.randbytes(8)),
     ):
         counts = Counter(pick() for _ in range(count))
@@ -122,8 +122,8 @@ def test_calls_are_split_in_proportion_to_weights(weights_by_major: dict[int, in
             assert abs(counts[major] / count - share) <= 5 * (share * (1 - share) / count) ** 0.5 + 1e-9
 
 
-@given(weight_maps, st.integers(0, DRAW_RANGE - 1), st.binary(max_size=50))
-def test_any_draw_or_hash_value_picks_weighted_version(
+@given(weight_maps, st.integers(0, RANDOM_DRAW_RANGE - 1), st.binary(max_size=50))
+def test_any_random_number_or_sticky_value_picks_version_with_positive_weight(
     weights_by_major: dict[int, int], draw: int, value: bytes
 ) -> None:
     assert WeightedPicker(weights_by_major).pick_by_draw(draw) in weights_by_major
@@ -131,9 +131,9 @@ def test_any_draw_or_hash_value_picks_weighted_version(
 
 
 @given(weight_maps)
-def test_extreme_draws_pick_first_and_last_version(weights_by_major: dict[int, int]) -> None:
+def test_lowest_and_highest_random_numbers_pick_first_and_last_version(weights_by_major: dict[int, int]) -> None:
     picker = WeightedPicker(weights_by_major)
-    assert (picker.pick_by_draw(0), picker.pick_by_draw(DRAW_RANGE - 1)) == (
+    assert (picker.pick_by_draw(0), picker.pick_by_draw(RANDOM_DRAW_RANGE - 1)) == (
         next(iter(weights_by_major)),
         list(weights_by_major)[-1],
     )

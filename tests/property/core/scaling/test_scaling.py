@@ -11,7 +11,7 @@ from meshq.core.scaling.arrivals import estimate_oldest_age, update_arrivals
 from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, EMPTY_HISTORY, ArrivalHistory, ScalingHistory
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision, Sample, ScalingPolicy
 from meshq.core.scaling.queueing_model import (
-    GroupLoad,
+    ConsumerGroupLoad,
     ReplicaEstimates,
     replicas_for_arrival_rate,
     replicas_for_backlog,
@@ -22,7 +22,7 @@ from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, NO_
 # --- replica estimates ---
 
 loads = st.builds(
-    GroupLoad,
+    ConsumerGroupLoad,
     arrival_rate=st.sampled_from([0.0, 1e-9, 0.01, 0.5, 7.0, 300.0, 1e5]),
     service_seconds=st.sampled_from([1e-4, 0.003, 0.1, 2.0, 11.0, 90.0, 1e4]),
     variation=st.sampled_from([0.0, 0.5, 1.0, 10.0]),
@@ -39,24 +39,24 @@ loads = st.builds(
 factors = st.sampled_from([1.0, 1.01, 1.5, 10.0, 1e4])
 
 
-def required_replicas(work: GroupLoad) -> int:
-    return ReplicaEstimates(replicas_for_arrival_rate(work), replicas_for_backlog(work), 0).required
+def required_replicas(work: ConsumerGroupLoad) -> int:
+    return ReplicaEstimates(replicas_for_arrival_rate(work), replicas_for_backlog(work), 0).required_replicas
 
 
 @given(loads, factors)
-def test_higher_arrival_rate_never_needs_fewer_replicas(work: GroupLoad, times: float) -> None:
+def test_higher_arrival_rate_never_needs_fewer_replicas(work: ConsumerGroupLoad, times: float) -> None:
     more = work._replace(arrival_rate=work.arrival_rate * times)
     assert replicas_for_arrival_rate(more) >= replicas_for_arrival_rate(work) >= 0
     assert required_replicas(more) >= required_replicas(work)
 
 
 @given(loads, factors)
-def test_larger_backlog_never_needs_fewer_replicas(work: GroupLoad, times: float) -> None:
+def test_larger_backlog_never_needs_fewer_replicas(work: ConsumerGroupLoad, times: float) -> None:
     assert replicas_for_backlog(work._replace(waiting=work.waiting * times)) >= replicas_for_backlog(work) >= 0
 
 
 @given(loads, factors)
-def test_longer_service_time_never_needs_fewer_replicas(work: GroupLoad, times: float) -> None:
+def test_longer_service_time_never_needs_fewer_replicas(work: ConsumerGroupLoad, times: float) -> None:
     longer = work._replace(service_seconds=work.service_seconds * times)
     assert replicas_for_arrival_rate(longer) >= replicas_for_arrival_rate(work)
     if (longer.service_seconds > work.startup_seconds) == (
@@ -66,7 +66,7 @@ def test_longer_service_time_never_needs_fewer_replicas(work: GroupLoad, times: 
 
 
 @given(loads)
-def test_additional_ready_or_pending_replicas_never_raise_backlog_estimate(work: GroupLoad) -> None:
+def test_more_ready_or_pending_replicas_never_raise_replicas_needed_for_backlog(work: ConsumerGroupLoad) -> None:
     assert replicas_for_backlog(work._replace(ready=work.ready + 5.0)) <= replicas_for_backlog(work)
     assert replicas_for_backlog(work._replace(pending=work.pending + 5.0)) <= replicas_for_backlog(work)
 
@@ -146,7 +146,7 @@ class Scenario:
         at = last.at + step.after
         dequeued = min(step.dequeued, (last.waiting or 0) + step.arrived)
         in_flight = min(5, (last.waiting or 0) + step.arrived - dequeued)
-        replicas = last.replicas if self.history.desired is None else self.history.desired
+        replicas = last.replicas if self.history.desired_replicas is None else self.history.desired_replicas
 
         def total(counter: float | None, more: float) -> float:
             return (0.0 if step.resets_counters else counter or 0.0) + more
@@ -183,7 +183,7 @@ def test_decisions_are_deterministic_and_within_policy_bounds(
 ) -> None:
     group = Scenario(policy, replicas)
     for step in scenario:
-        before = group.history.desired
+        before = group.history.desired_replicas
         decision = group.apply_step(step)
         sample = group.samples[-1]
         assert all(value is None or math.isfinite(value) for value in decision.terms.values())
@@ -220,7 +220,7 @@ def test_missing_data_never_causes_scale_down(
     group = Scenario(policy, replicas)
     for step in scenario:
         group.apply_step(step)
-    before = group.history.desired or 0
+    before = group.history.desired_replicas or 0
     last = replace(group.sample, replicas=max(1, before), ready=max(1, before), serial_queues=False)
     for number in (1, 2, 3):
         at = last.at + number * after
@@ -253,7 +253,7 @@ phases = st.lists(
 
 
 @given(phases, st.integers(0, 200), st.sampled_from([set(), {2}, {3, 4, 5}]))
-def test_oldest_age_estimate_is_within_two_intervals_or_five_percent(
+def test_oldest_message_age_is_accurate_to_two_sample_intervals_or_five_percent(
     scenario: list[Phase], initial_depth: int, not_counted: set[int]
 ) -> None:
     """`not_counted` selects which of every ten samples lack the dequeue counter."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshq.core.scaling.deployment import MARKED_DELETION_COST, Pod, PodInstance, plan_scaling
+from meshq.core.scaling.deployment import DELETABLE_POD_BASE_COST, Pod, PodInstance, plan_scaling
 
 STEPS = st.lists(
     st.tuples(st.sampled_from(("desire", "start", "begin", "finish", "obey", "unready")), st.integers(0, 5)),
@@ -52,8 +52,8 @@ STATES = (
         for in_flight in (0, 2)
     ),
     Replica(0, 3, True, 0, drain_requested=True),
-    Replica(0, 3, True, 0, True, True, MARKED_DELETION_COST),
-    Replica(0, 3, True, 1, cost=MARKED_DELETION_COST),
+    Replica(0, 3, True, 0, True, True, DELETABLE_POD_BASE_COST),
+    Replica(0, 3, True, 1, cost=DELETABLE_POD_BASE_COST),
     *(Replica(0, phase) for phase in range(4)),
 )
 REPLICAS = st.lists(st.sampled_from(STATES), max_size=6)
@@ -96,7 +96,7 @@ class SimulatedDeployment:
         known = [replica.pod_instance for replica in self.replicas if replica.started]
         plan = plan_scaling([replica.pod for replica in self.replicas], known, self.ordered, self.desired)
         by_name = {replica.pod.name: replica for replica in self.replicas}
-        for pod_instance in plan.to_drain:
+        for pod_instance in plan.instances_to_drain:
             by_name[pod_instance.id.removesuffix("-aaaaaa")].drain_requested = True
         for name, cost in plan.deletion_costs.items():
             by_name[name].cost = cost

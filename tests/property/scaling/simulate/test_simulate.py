@@ -37,7 +37,7 @@ def run_commands(trace: DisruptedTrace, orders: list[ScaleCommand], seed: int = 
         cluster.spares_busy, cluster.drains = spares_busy, drains
         cluster.scale(desired, at)
         assert len(cluster.pods) == desired
-        assert 0 <= cluster.ready <= desired
+        assert 0 <= cluster.ready_replicas <= desired
     cluster.run_until(DURATION_SECONDS)
     return cluster
 
@@ -45,24 +45,26 @@ def run_commands(trace: DisruptedTrace, orders: list[ScaleCommand], seed: int = 
 @given(TRACES, SCALE_COMMANDS)
 def test_every_message_is_completed_queued_or_in_flight(trace: DisruptedTrace, orders: list[ScaleCommand]) -> None:
     cluster = run_commands(trace, orders)
-    assert cluster.published == cluster.dequeued + len(cluster.queue) + cluster.in_flight
-    assert cluster.dequeued >= cluster.failed
+    assert cluster.published == cluster.dequeued_count + len(cluster.queue) + cluster.in_flight
+    assert cluster.dequeued_count >= cluster.failed
     assert cluster.published >= len(trace.arrivals)
     if not trace.failing:
         assert cluster.published == len(trace.arrivals)
     cluster.close(DURATION_SECONDS)
-    assert len(cluster.waits) == cluster.published
-    assert all(0 <= wait <= DURATION_SECONDS for wait in cluster.waits)
+    assert len(cluster.wait_times) == cluster.published
+    assert all(0 <= wait <= DURATION_SECONDS for wait in cluster.wait_times)
 
 
 @given(TRACES, SCALE_COMMANDS)
-def test_replicas_respect_slot_limit_and_are_full_while_messages_wait(
+def test_replicas_stay_within_their_concurrency_limit_and_reach_it_while_messages_wait(
     trace: DisruptedTrace, orders: list[ScaleCommand]
 ) -> None:
     cluster = run_commands(trace, orders)
     if cluster.queue:
         assert all(
-            pod.in_flight == trace.slots for pod in cluster.pods[: cluster.ready] if pod.ready_at <= DURATION_SECONDS
+            pod.in_flight == trace.slots
+            for pod in cluster.pods[: cluster.ready_replicas]
+            if pod.ready_at <= DURATION_SECONDS
         )
     assert all(0 <= pod.in_flight <= trace.slots for pod in cluster.pods)
     cluster.close(DURATION_SECONDS)
@@ -85,10 +87,10 @@ def test_draining_replicas_are_never_killed(trace: DisruptedTrace, orders: list[
 
 
 @given(TRACES)
-def test_single_replica_with_one_slot_preserves_order(trace: DisruptedTrace) -> None:
+def test_single_replica_with_concurrency_one_preserves_message_order(trace: DisruptedTrace) -> None:
     cluster = DisruptedCluster(Trace("t", trace.arrivals, trace.duration, replicas=1), 0)
     cluster.run_until(DURATION_SECONDS)
-    begins = [round(at + wait, 6) for (at, _), wait in zip(trace.arrivals, cluster.waits, strict=False)]
+    begins = [round(at + wait, 6) for (at, _), wait in zip(trace.arrivals, cluster.wait_times, strict=False)]
     assert begins == sorted(begins)
 
 
@@ -97,12 +99,14 @@ def test_simulation_is_deterministic_for_same_seed(
     trace: DisruptedTrace, orders: list[ScaleCommand], seed: int
 ) -> None:
     first, second = run_commands(trace, orders, seed), run_commands(trace, orders, seed)
-    assert first.waits == second.waits
+    assert first.wait_times == second.wait_times
     assert (first.pod_seconds, first.killed) == (second.pod_seconds, second.killed)
 
 
 @given(st.lists(st.tuples(st.floats(0, 700), st.integers(0, 9)), max_size=20))
-def test_reversal_count_is_bounded_by_changes_and_symmetric(gaps: list[tuple[float, int]]) -> None:
+def test_scaling_reversal_count_is_symmetric_and_at_most_the_number_of_replica_changes(
+    gaps: list[tuple[float, int]],
+) -> None:
     at, changes = 0.0, [ReplicaChange(0.0, 5)]
     for gap, replicas in gaps:
         at += gap
@@ -115,7 +119,7 @@ def test_reversal_count_is_bounded_by_changes_and_symmetric(gaps: list[tuple[flo
 
 @settings(max_examples=100)
 @given(st.lists(st.text(max_size=30), max_size=6))
-def test_trace_parser_returns_trace_or_line_error_for_any_text(lines: list[str]) -> None:
+def test_trace_parser_returns_a_trace_or_an_error_with_line_number_for_any_text(lines: list[str]) -> None:
     found = parse_or_error(lines)
     assert found.duration > 0 if isinstance(found, Trace) else found.startswith("t.csv, line ")
 

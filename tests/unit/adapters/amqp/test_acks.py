@@ -59,10 +59,12 @@ def test_acks_are_batched_only_while_backlog_is_large(
                 consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=mode == "in order")
                 await consumer.start(prefetch, None)
                 for tag in range(1, fetched + 1):
-                    connection.on_deliver[channel.number](tag, False, bytes(14), b"", b"", b"")
+                    connection.deliver_callbacks[channel.number](tag, False, bytes(14), b"", b"", b"")
                 for delivery in deliveries[:handled]:
                     delivery.ack()
-                    await channel.call(channel.inner.basic_qos, prefetch_count=prefetch)  # lets the event loop run
+                    await channel.call(
+                        channel.pika_channel.basic_qos, prefetch_count=prefetch
+                    )  # lets the event loop run
                 if mode == "stops":
                     consumer.stop()
                 await queue.until(lambda: handled in queue.acked)

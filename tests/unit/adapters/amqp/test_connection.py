@@ -119,9 +119,9 @@ class FrameFeeder:
         self.connection = connection
         self.closed = connection.closed
         self.seen: list[tuple[Any, ...]] = []
-        connection.on_deliver[1] = lambda *what: self.seen.append(("deliver", *what))
-        connection.on_return[2] = lambda *what: self.seen.append(("return", *what))
-        connection.on_confirm[2] = lambda *what: self.seen.append(("confirm", *what))
+        connection.deliver_callbacks[1] = lambda *what: self.seen.append(("deliver", *what))
+        connection.return_callbacks[2] = lambda *what: self.seen.append(("return", *what))
+        connection.confirm_callbacks[2] = lambda *what: self.seen.append(("confirm", *what))
 
     def feed(self, *pieces: bytes) -> list[tuple[Any, ...]]:
         before = self.connection.bytes_received
@@ -215,7 +215,7 @@ def test_failing_callback_does_not_close_connection(caplog: pytest.LogCaptureFix
             def fail(*_: object) -> None:
                 raise RuntimeError("a consumer's own fault")
 
-            feed.connection.on_deliver[1] = fail
+            feed.connection.deliver_callbacks[1] = fail
             assert [what[0] for what in feed.feed(STREAM)] == ["confirm", "return", "confirm"]
             assert feed.connection.is_open
 
@@ -277,7 +277,7 @@ def test_protocol_version_mismatch_is_reported_by_pika() -> None:
         asyncio.run(test(cut))
 
 
-def test_direct_and_pika_frames_are_written_in_call_order() -> None:
+def test_frames_from_fast_path_and_from_pika_are_written_in_call_order() -> None:
     async def test() -> None:
         async with open_feeder() as feed:
             written: list[bytes] = []
@@ -338,7 +338,7 @@ def test_connect_tries_next_address_after_connection_refused(monkeypatch: pytest
 
 @pytest.mark.parametrize("scheme", ["amqp", "amqps"])
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def test_closing_at_any_step_of_the_handshake_with_a_silent_broker_leaves_no_connection(
+def test_closing_during_handshake_with_unresponsive_broker_leaks_no_connection(
     new_loop: Callable[[], asyncio.AbstractEventLoop], scheme: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def resolve_without_a_thread(host: str, port: int, **more: Any) -> Any:

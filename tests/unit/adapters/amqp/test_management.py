@@ -12,7 +12,7 @@ from meshq.adapters.amqp.administration import BrokerAdmin
 from meshq.adapters.amqp.http_endpoint import BrokerHttpEndpoint
 from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.core.acl.definitions import Difference
+from meshq.core.acl.definitions import DefinitionChange
 from meshq.core.scaling.counters import CounterIncrease, CounterSet
 from meshq.interfaces import QueueStats
 from tests.support.fakes.http_node import RecordedRequest, ScriptedResponse, scripted_http_server
@@ -87,7 +87,7 @@ def test_dequeued_total_sums_acked_and_auto_acked_messages() -> None:
     assert parse_single_queue(messages_ready=2, messages_unacknowledged=0, message_stats=stats).dequeued_total == 7.0
 
 
-def test_keda_7180_missing_statistics_are_unknown() -> None:
+def test_missing_queue_statistics_are_unknown_not_zero_keda_7180() -> None:
     present = {"messages_ready": 5, "messages_unacknowledged": 1, "consumers": 2}
     for missing in (
         {},
@@ -102,7 +102,7 @@ def test_keda_7180_missing_statistics_are_unknown() -> None:
         assert parse_single_queue(messages_ready=broken, messages_unacknowledged=1).ready is None, broken
 
 
-def test_keda_7180_leaderless_queue_has_unknown_stats() -> None:
+def test_leaderless_queue_has_unknown_stats_keda_7180() -> None:
     """This applies even if the API still returns stale values."""
     present = {
         "messages_ready": 0,
@@ -151,14 +151,14 @@ def test_disabled_statistics_are_an_error_unless_depths_are_reported() -> None:
     assert found == [QueueStats("q", ready=0, in_flight=0)]
 
 
-def test_new_virtual_host_with_an_empty_cluster_state_gets_its_definitions() -> None:
+def test_definitions_are_imported_when_new_vhost_reports_empty_cluster_state() -> None:
     with scripted_http_server(lambda _: ScriptedResponse(b'{"cluster_state": []}')) as (port, requests):
         broker = BrokerAdmin("amqp://h", f"http://127.0.0.1:{port}", SystemClock())
-        broker.apply([Difference("add", "vhosts", {"name": "shop"})])
+        broker.apply([DefinitionChange("add", "vhosts", {"name": "shop"})])
     assert requests[-1].path == "/api/definitions"
 
 
-def test_keda_7180_lost_statistics_of_empty_queue_are_detected() -> None:
+def test_lost_statistics_are_detected_while_queue_is_empty_keda_7180() -> None:
     """The queue's statistics go missing at the moment when it is briefly empty."""
     empty = {"messages_ready": 0, "messages_unacknowledged": 0}
     samples = [
@@ -210,7 +210,7 @@ FAILURE_CASES = [
 
 
 @pytest.mark.parametrize(("told", "message"), FAILURE_CASES)
-def test_keda_7180_management_api_failure_names_address_and_setting(
+def test_management_api_error_names_address_and_setting_keda_7180(
     told: ScriptedResponse, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if message == "timed out":

@@ -120,7 +120,7 @@ def test_queue_depth_comes_from_leader_and_dequeued_total_is_summed_over_nodes(c
     assert cluster.stats.error == ""
 
 
-def test_counts_before_first_scrape_are_excluded(cluster: FakeCluster) -> None:
+def test_dequeued_total_excludes_messages_from_before_first_scrape(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     a.add_queue_gauges(WORK, 0, 0, 1)
     b.add_ack_count(WORK, 5_000)
@@ -130,7 +130,7 @@ def test_counts_before_first_scrape_are_excluded(cluster: FakeCluster) -> None:
     assert cluster.scrape()[WORK].dequeued_total == 3.0
 
 
-def test_new_queue_is_counted_from_zero(cluster: FakeCluster) -> None:
+def test_dequeued_total_starts_at_zero_for_new_queue(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     cluster.scrape()
     a.add_queue_gauges(WORK, 0, 1, 1)
@@ -138,7 +138,7 @@ def test_new_queue_is_counted_from_zero(cluster: FakeCluster) -> None:
     assert cluster.scrape()[WORK].dequeued_total == 7.0
 
 
-def test_old_counts_of_leaderless_queue_are_excluded_when_leader_appears(cluster: FakeCluster) -> None:
+def test_dequeued_total_excludes_old_counts_when_leaderless_queue_gets_leader(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     b.add_ack_count(WORK, 5_000)
     assert cluster.scrape() == {}
@@ -208,7 +208,7 @@ FAILURE_CASES = [
 
 
 @pytest.mark.parametrize(("response", "message"), FAILURE_CASES)
-def test_keda_7180_dequeued_total_is_unknown_while_one_node_fails(
+def test_dequeued_total_is_unknown_while_one_node_fails_keda_7180(
     cluster: FakeCluster, response: ScriptedResponse, message: str
 ) -> None:
     a, b, c = cluster.nodes
@@ -227,7 +227,7 @@ def test_keda_7180_dequeued_total_is_unknown_while_one_node_fails(
 
 
 @pytest.mark.parametrize(("response", "message"), FAILURE_CASES)
-def test_keda_7180_error_names_setting_when_all_nodes_fail(
+def test_scrape_error_names_setting_when_all_nodes_fail_keda_7180(
     cluster: FakeCluster, response: ScriptedResponse, message: str
 ) -> None:
     for node in cluster.nodes:
@@ -246,7 +246,7 @@ def test_unresponsive_nodes_time_out(cluster: FakeCluster, monkeypatch: pytest.M
     assert str(error.value).count("set MESHQ_PROMETHEUS_URLS") == 3
 
 
-def test_keda_7180_truncated_response_is_an_error() -> None:
+def test_truncated_scrape_response_is_an_error_keda_7180() -> None:
     node = FakeNode("rabbit@a")
     node.add_queue_gauges(WORK, 7, 2, 3)
     whole = node.respond(RecordedRequest("", {"family": []}, "")).body
@@ -256,7 +256,7 @@ def test_keda_7180_truncated_response_is_an_error() -> None:
             asyncio.run(stats.queues())
 
 
-def test_keda_7180_missing_or_non_numeric_values_are_unknown(cluster: FakeCluster) -> None:
+def test_missing_or_non_numeric_metric_values_are_unknown_keda_7180(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     a.add_line(f'queue_messages_ready{{vhost="shop",queue="{WORK}"}} 7')
     a.add_queue_gauges(CALL, "NaN", "+Inf", "many")
@@ -264,7 +264,7 @@ def test_keda_7180_missing_or_non_numeric_values_are_unknown(cluster: FakeCluste
     assert cluster.scrape() == {WORK: QueueStats(WORK, 7, dequeued_total=0.0), CALL: QueueStats(CALL)}
 
 
-def test_keda_7180_queue_stats_are_unknown_during_leader_change(cluster: FakeCluster) -> None:
+def test_queue_stats_are_unknown_during_leader_change_keda_7180(cluster: FakeCluster) -> None:
     a, b, c = cluster.nodes
     a.add_queue_gauges(WORK, 7, 2, 3)
     c.add_ack_count(WORK, 10)

@@ -16,10 +16,10 @@ from meshq.adapters.amqp.channel import ChannelClosedError
 from meshq.adapters.amqp.confirm_timeout import MIN_CONFIRM_TIMEOUT_SECONDS
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.publisher import (
+    FORCED_CONFIRM_PERIOD_SECONDS,
     MAX_UNCONFIRMED_MESSAGES,
-    MAX_UNCONFIRMED_PER_SUSPECT,
+    MAX_UNCONFIRMED_PER_FAILING_DESTINATION,
     RECENT_CONFIRM_SECONDS,
-    STABILIZATION_SECONDS,
     ExternalPublisher,
     Publisher,
 )
@@ -192,7 +192,7 @@ def test_multiple_flag_confirms_all_earlier_messages() -> None:
     run(test)
 
 
-def test_multiple_confirm_cost_is_independent_of_delivery_tag() -> None:
+def test_confirm_with_multiple_flag_is_fast_even_for_large_delivery_tag() -> None:
     """Millions of single confirms may precede the first one with the `multiple` flag."""
 
     async def test(harness: ConnectedPublisher) -> None:
@@ -216,7 +216,7 @@ def test_returned_message_is_unroutable_despite_later_confirm() -> None:
     run(test)
 
 
-def test_return_is_matched_by_destination_when_messages_share_id() -> None:
+def test_returned_message_is_identified_by_destination_when_messages_share_id() -> None:
     """A message's dead letter and its result share one ID, and may be unconfirmed at the same time."""
 
     async def test(harness: ConnectedPublisher) -> None:
@@ -326,7 +326,7 @@ def test_slow_confirms_extend_confirm_timeout() -> None:
     run(test)
 
 
-def test_confirm_timeout_restarts_after_unblock() -> None:
+def test_confirm_timeout_restarts_when_broker_unblocks_connection() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("a")
         await harness.broker.wait_for_publishes(1)
@@ -378,7 +378,7 @@ def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -> None
 # --- channels that fail -----------------------------------------------------------------------------------------------------------
 
 
-def test_rejected_destination_gets_new_channel_that_becomes_shared_once_confirmed() -> None:
+def test_nack_opens_new_channel_that_replaces_shared_channel_after_first_confirm() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("before")
         assert await harness.publish_and_get_channel("ill") == CONFIRM_CHANNEL
@@ -397,7 +397,7 @@ def test_rejected_destination_gets_new_channel_that_becomes_shared_once_confirme
     run(test)
 
 
-def test_unconfirmed_destination_gets_limited_channel_without_blocking_others() -> None:
+def test_queue_that_never_confirms_gets_own_channel_and_does_not_block_other_queues() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("ill")
         await harness.broker.wait_for_publishes(1)
@@ -405,7 +405,7 @@ def test_unconfirmed_destination_gets_limited_channel_without_blocking_others() 
         assert await harness.wait_for_outcomes(1) == [("ill", PublishOutcome.UNKNOWN)]
         await harness.publish_until_channel("ill", THIRD_CHANNEL)
         harness.outcomes.clear()
-        for _ in range(MAX_UNCONFIRMED_PER_SUSPECT):
+        for _ in range(MAX_UNCONFIRMED_PER_FAILING_DESTINATION):
             harness.publish("ill")
         assert harness.outcomes == [("ill", PublishOutcome.REJECTED)]
         assert await harness.publish_and_get_channel("well") == CONFIRM_CHANNEL
@@ -424,7 +424,7 @@ def test_channel_reopening_backs_off_for_permanently_rejected_destination(monkey
             harness.broker.send_method(refused, spec.Basic.Nack(1000, True, False))
             await harness.wait_for_outcomes(second + 1)
             harness.publisher._check_confirms()
-            await harness.publisher._open_suspect_channels(harness.connection)
+            await harness.publisher._open_dedicated_channels(harness.connection)
             harness.clock.now += 1
             seconds += [second] * (len(harness.broker.opened_channels) - count)
         assert seconds == [0, 1, 3, 7, 15, 23, 31]
@@ -483,7 +483,7 @@ def test_calls_skip_confirms_after_recent_confirm_on_stable_connection() -> None
         assert await send_and_get_channel("a") == CONFIRM_CHANNEL
         await confirm(1)
         assert await send_and_get_channel("a") == CONFIRM_CHANNEL  # the connection is new: there may be elections
-        harness.clock.now += STABILIZATION_SECONDS
+        harness.clock.now += FORCED_CONFIRM_PERIOD_SECONDS
         await confirm(2)
         assert await send_and_get_channel("b") == CONFIRM_CHANNEL
         assert await send_and_get_channel("a") == NO_CONFIRM_CHANNEL
@@ -506,12 +506,12 @@ def test_unconfirmed_call_is_reported_to_reply_handler() -> None:
     run(test)
 
 
-def test_tracked_destinations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call to a client without meshq may have another routing key."""
     monkeypatch.setattr(amqp_publisher, "MAX_TRACKED_DESTINATIONS", 3)
 
     async def test(harness: ConnectedPublisher) -> None:
-        harness.clock.now += STABILIZATION_SECONDS
+        harness.clock.now += FORCED_CONFIRM_PERIOD_SECONDS
         for number in range(20):
             assert harness.publisher.send(call(f"k{number}"))
             harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(number + 1))
@@ -554,7 +554,7 @@ def test_rejected_call_is_not_resent_after_expiry() -> None:
     run(test)
 
 
-def test_native_call_rejected_via_exchange_is_not_resent() -> None:
+def test_nacked_native_amqp_call_to_named_exchange_is_not_resent() -> None:
     """Another bound queue may have the message, so its consumer would process it twice."""
 
     async def test(harness: ConnectedPublisher) -> None:
@@ -570,7 +570,7 @@ def test_native_call_rejected_via_exchange_is_not_resent() -> None:
 
 def test_call_returned_on_no_confirm_channel_is_unroutable() -> None:
     async def test(harness: ConnectedPublisher) -> None:
-        harness.clock.now += STABILIZATION_SECONDS
+        harness.clock.now += FORCED_CONFIRM_PERIOD_SECONDS
         assert harness.publisher.send(call("nobody"))
         await harness.broker.wait_for_publishes(1)
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))

@@ -14,7 +14,7 @@ from meshq.adapters.embedded.delivery import MESSAGE_OVERHEAD_BYTES
 from meshq.adapters.embedded.scheduler import MAX_MESSAGES_PER_DISPATCH
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology, shared_topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology, shared_topology
 from meshq.interfaces import Delivery, Publication, PublishOutcome, QueueStats
 from tests.contract.broker.backends import Recorder, RecordingReplyHandler, message, publish_all, queue
 
@@ -83,7 +83,7 @@ def test_messages_are_distributed_round_robin() -> None:
     run_scenario(scenario)
 
 
-def test_priorities_are_strict_and_order_holds_within_each() -> None:
+def test_messages_are_delivered_by_priority_then_in_publishing_order() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
         broker = await connect_client(hub)
         for n, priority in enumerate([1, None, 9, 4, 1, 9]):
@@ -141,7 +141,7 @@ def test_messages_are_rejected_beyond_byte_limit() -> None:
 def test_exclusive_queue_frees_capacity_when_its_client_disconnects() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
         owner, other = await connect_client(hub), await connect_client(hub)
-        mine = Topology(queues=(Queue("mine", (), durable=False, exclusive=True),))
+        mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         await owner.declare(mine)
         inbox = Recorder[Delivery]()
         owner.subscribe("mine", 1, inbox)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Binding, Queue, Topology, dead_letter_topology, service_topology
+from meshq.core.protocol.declarations import Binding, QueueSpec, Topology, dead_letter_topology, service_topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import BrokerUnavailableError, Delivery, PrioritySupport, Publication
 from tests.contract.broker.backends import Recorder, message, queue
@@ -16,7 +16,7 @@ from tests.unit.adapters.embedded.hub import HubHarness, bodies, run_with_hub
 NAME = "meshq.orders.v1.dead"
 DEAD_LETTER_TOPOLOGY = queue(NAME)
 SINGLE_CONSUMER_TOPOLOGY = Topology(
-    queues=(Queue("single", (("x-queue-type", "quorum"), ("x-single-active-consumer", True))),),
+    queues=(QueueSpec("single", (("x-queue-type", "quorum"), ("x-single-active-consumer", True))),),
     bindings=(Binding(CALLS_EXCHANGE, "single", "single"),),
 )
 
@@ -74,7 +74,7 @@ def test_browse_requires_connection_and_skips_foreign_exclusive_queue() -> None:
         with pytest.raises(BrokerUnavailableError, match="not opened yet"):
             await other.browse(NAME, 1)
         await other.open()
-        await harness.broker.declare(Topology(queues=(Queue("mine", (), durable=False, exclusive=True),)))
+        await harness.broker.declare(Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),)))
         assert harness.broker.send(Publication("", "mine", b"", "m1", "event"))
         assert (await other.browse("mine", 1)).deliveries == []
         assert len((await harness.broker.browse("mine", 1)).deliveries) == 1
@@ -137,7 +137,7 @@ def test_messages_of_cancelled_consumer_are_requeued_on_disconnect(file: Path | 
     run_with_hub(scenario, file, SINGLE_CONSUMER_TOPOLOGY)
 
 
-def test_undeclared_queue_stays_deleted_after_restart(tmp_path: Path) -> None:
+def test_queue_deleted_by_undeclare_stays_deleted_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     left = subscription_topology("orders", "left", "a.b.v1") + dead_letter_topology("orders.v1")
 
@@ -172,7 +172,7 @@ def test_undeclare_keeps_queue_with_pending_write(tmp_path: Path) -> None:
 
 def test_undeclare_skips_exclusive_queue_of_other_connection() -> None:
     async def scenario(harness: HubHarness) -> None:
-        mine = Topology(queues=(Queue("mine", (), durable=False, exclusive=True),))
+        mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         other = harness.hub.connect("billing")
         await other.open()
         await harness.broker.declare(mine)

@@ -15,7 +15,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
     Binding,
     ExchangeSpec,
-    Queue,
+    QueueSpec,
     Topology,
     broadcast_topology,
     log_topology,
@@ -105,7 +105,7 @@ def test_high_priority_delayed_message_does_not_block_due_message(file: Path | N
     run_with_hub(scenario, file, ORDERS)
 
 
-def test_repeated_death_in_same_queue_increments_x_death_count() -> None:
+def test_repeated_dead_lettering_from_same_queue_increments_x_death_count() -> None:
     first = DeathRecord("work", "expired", CALLS_EXCHANGE, "orders.v1.work", START_MS, 500)
     other = DeathRecord("delay", "expired", DELAY_EXCHANGE, "1.work", START_MS + 1000, None)
     assert record_death(record_death((), first), other) == (other, first)
@@ -134,8 +134,8 @@ def test_unroutable_dead_letter_waits_until_queue_is_declared(
         ("x-message-ttl", 1000),
     )
     lossy = (("x-dead-letter-exchange", "late"), ("x-message-ttl", 1000))
-    before = Topology(queues=(Queue("kept", lossless), Queue("dropped", lossy), Queue("plain", lossy[1:])))
-    after = Topology((ExchangeSpec("late", "fanout"),), (Queue("there", ()),), (Binding("late", "there", ""),))
+    before = Topology(queues=(QueueSpec("kept", lossless), QueueSpec("dropped", lossy), QueueSpec("plain", lossy[1:])))
+    after = Topology((ExchangeSpec("late", "fanout"),), (QueueSpec("there", ()),), (Binding("late", "there", ""),))
 
     async def first(harness: HubHarness) -> None:
         await harness.publish_confirmed(
@@ -171,8 +171,8 @@ def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     limited = Topology(
         queues=(
-            Queue("work", (("x-queue-type", "quorum"), ("x-delivery-limit", 2), ("x-dead-letter-exchange", ""))),
-            Queue("meshq.dead", ()),
+            QueueSpec("work", (("x-queue-type", "quorum"), ("x-delivery-limit", 2), ("x-dead-letter-exchange", ""))),
+            QueueSpec("meshq.dead", ()),
         )
     )
     seen: list[int | None] = []
@@ -203,7 +203,7 @@ def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
 def with_dead_letter_routing_key(limited: Topology) -> Topology:
     work, dead = limited.queues
     key = ("x-dead-letter-routing-key", dead.name)
-    return Topology(queues=(Queue(work.name, (*work.arguments, key)), dead))
+    return Topology(queues=(QueueSpec(work.name, (*work.arguments, key)), dead))
 
 
 def test_message_over_delivery_limit_is_dropped_without_dead_letter_exchange(file: Path | None) -> None:
@@ -221,7 +221,7 @@ def test_message_over_delivery_limit_is_dropped_without_dead_letter_exchange(fil
         assert (len(tries.seen), await harness.get_ready_counts("work")) == (4, [0])
 
     limit = (("x-queue-type", "quorum"), ("x-delivery-limit", 3))
-    run_with_hub(scenario, file, Topology(queues=(Queue("work", limit),)))
+    run_with_hub(scenario, file, Topology(queues=(QueueSpec("work", limit),)))
 
 
 def test_message_due_while_disk_is_full_is_delivered_after_recovery(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Queue, Topology
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.interfaces import BrokerState, Clock, Delivery, PublishOutcome
 from tests.contract.broker.backends import Recorder, eventually, message, publish_all, queue
 from tests.support import ROOT
@@ -77,7 +77,7 @@ async def get_ready_count(broker: EmbeddedBroker) -> int | None:
     return (await broker.stats([NAME]))[0].ready
 
 
-def test_confirmed_messages_survive_kill_in_order(tmp_path: Path) -> None:
+def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_path: Path) -> None:
     path = tmp_path / "queues" / "broker.db"
     confirmed: list[int] = []
     with spawn_broker_process("publish", path) as running:
@@ -180,7 +180,7 @@ def test_transient_messages_and_exclusive_queues_do_not_survive_restart(tmp_path
     path = tmp_path / "broker.db"
 
     async def first(broker: EmbeddedBroker) -> None:
-        mine = Topology(queues=(Queue("mine", (), durable=False, exclusive=True),))
+        mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         await broker.declare(queue(NAME) + mine)
         assert broker.send(message(NAME, b"a waited call"))
         to_mine = message(NAME)._replace(exchange="", routing_key="mine")

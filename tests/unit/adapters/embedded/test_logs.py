@@ -9,7 +9,7 @@ from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import MAX_MEMORY_STREAM_BYTES
 from meshq.adapters.embedded.log import MAX_RECORDS_PER_READ
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Binding, Queue, Topology, log_topology
+from meshq.core.protocol.declarations import Binding, QueueSpec, Topology, log_topology
 from meshq.core.protocol.topology import EVENTS_EXCHANGE
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import Delivery, Publication, PublishOutcome, QueueStats
@@ -33,7 +33,7 @@ def event(body: bytes) -> Publication:
 
 def stream_topology(**arguments: int | str) -> Topology:
     found = tuple((name.replace("_", "-"), value) for name, value in arguments.items())
-    spec = Queue(STREAM_QUEUE, (("x-queue-type", "stream"), *found))
+    spec = QueueSpec(STREAM_QUEUE, (("x-queue-type", "stream"), *found))
     return Topology(queues=(spec,), bindings=(Binding(EVENTS_EXCHANGE, STREAM_QUEUE, f"{TOPIC}.*"),))
 
 
@@ -168,7 +168,7 @@ def test_stream_offset_accepts_number_keyword_or_timestamp() -> None:
             parse_offset(wrong)
 
 
-def test_consumer_waits_for_future_offset(file: Path | None) -> None:
+def test_stream_consumer_waits_until_its_start_offset_is_written(file: Path | None) -> None:
     async def scenario(harness: HubHarness) -> None:
         await harness.publish_confirmed(event(b"0"))
         inbox = harness.consume_with_ack(STREAM_QUEUE, offset=3)

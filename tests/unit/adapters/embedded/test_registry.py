@@ -58,7 +58,7 @@ def count_states(hub: EmbeddedRegistryHub) -> Counter[InstanceState]:
     return Counter(i.state for service in hub.snapshot().services.values() for i in service.instances)
 
 
-def test_long_silent_instances_are_evicted_gradually_despite_self_preservation() -> None:
+def test_expired_instances_are_evicted_gradually_once_self_preservation_times_out() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
     for n in range(200):
@@ -78,7 +78,7 @@ def test_long_silent_instances_are_evicted_gradually_despite_self_preservation()
     assert count_states(hub) == {}
 
 
-def test_returning_instance_delays_eviction_of_others() -> None:
+def test_late_heartbeat_from_one_instance_delays_eviction_of_other_instances() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
     hub.register(make_instance("lost"))
@@ -129,7 +129,7 @@ def test_wait_for_change_returns_on_each_rate_limited_eviction() -> None:
     virtual_time.run(clock, scenario())
 
 
-def test_callers_are_retained_for_one_day() -> None:
+def test_registry_remembers_callers_of_service_for_one_day() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
     called_at_ms = clock.mesh_ms()

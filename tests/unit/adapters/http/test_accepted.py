@@ -110,7 +110,7 @@ def test_is_accepted_distinguishes_accepted_from_backlogged_connections(family: 
         assert is_accepted(first) is None
 
 
-def test_kernel_queries_do_not_grow_with_backlogged_connections(run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_sock_diag_queries_does_not_grow_with_listen_backlog(run, monkeypatch: pytest.MonkeyPatch) -> None:
     queried: list[int] = []
 
     def record(sock: socket.socket) -> bool | None:
@@ -118,7 +118,7 @@ def test_kernel_queries_do_not_grow_with_backlogged_connections(run, monkeypatch
         return is_accepted(sock)
 
     monkeypatch.setattr("meshq.adapters.http.client.is_accepted", record)
-    monkeypatch.setattr("meshq.adapters.http.client.BACKLOG_CHECK_SECONDS", 0.005)
+    monkeypatch.setattr("meshq.adapters.http.client.ACCEPT_CHECK_DELAY_SECONDS", 0.005)
 
     async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0), backlog=64) as listening:

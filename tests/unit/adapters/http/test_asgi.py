@@ -16,7 +16,7 @@ from meshq.web import create_app
 from tests.support.harness import Harness
 from tests.support.http_tools import RawPeer, connected
 
-LIMITS = Limits(max_body=300_000, max_buffered_bytes=300_000, max_header=1000, max_connections=2, idle_timeout=30)
+LIMITS = Limits(max_body=300_000, max_buffered_bytes=300_000, max_header_bytes=1000, max_connections=2, idle_timeout=30)
 GET = b"GET /items HTTP/1.1\r\nHost: a\r\n\r\n"
 PUT = b"PUT /items HTTP/1.1\r\nHost: a\r\n"
 
@@ -76,7 +76,7 @@ async def test_invalid_request_gets_problem_json(harness: Harness, case: str) ->
     assert json.loads(response.body)["code"] == code
 
 
-async def test_405_lists_all_methods_and_head_is_served(harness: Harness) -> None:
+async def test_405_response_lists_allowed_methods_and_head_requests_are_served(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
         client.send(GET.replace(b"GET", b"BREW") + GET.replace(b"GET", b"HEAD") + GET)
         assert (await client.read_response()).get(b"allow") == b"GET, HEAD, PUT"
@@ -87,7 +87,7 @@ async def test_405_lists_all_methods_and_head_is_served(harness: Harness) -> Non
         )
 
 
-async def test_unhandled_exception_is_logged_and_hidden(harness: Harness) -> None:
+async def test_unhandled_exception_is_logged_and_hidden_from_client(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
         client.send(GET.replace(b"/items", b"/bug"))
         response = await client.read_response()
@@ -109,7 +109,7 @@ async def test_silent_connection_is_closed(harness: Harness) -> None:
         assert await client.read_to_eof() == b""
 
 
-async def test_connection_limit_evicts_idle_connections_then_rejects(harness: Harness) -> None:
+async def test_new_connection_at_limit_evicts_idle_connection_or_is_rejected(harness: Harness) -> None:
     slow = GET.replace(b"/items", b"/items?sleep=40")
     async with serving() as (_, port), connected(port) as idle, connected(port) as first:
         first.send(slow)
@@ -123,7 +123,7 @@ async def test_connection_limit_evicts_idle_connections_then_rejects(harness: Ha
             assert (await first.read_response()).status == (await second.read_response()).status == 200
 
 
-async def test_large_bodies_wait_for_memory(harness: Harness) -> None:
+async def test_large_request_bodies_wait_until_memory_budget_has_capacity(harness: Harness) -> None:
     request = PUT.replace(b"/items", b"/items?sleep=10") + b"Content-Length: 300000\r\n\r\n" + bytes(300_000)
     async with serving() as (_, port), connected(port) as first, connected(port) as second:
         start = asyncio.get_running_loop().time()

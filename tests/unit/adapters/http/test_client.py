@@ -252,7 +252,7 @@ INVALID_RESPONSES = {
 
 
 @pytest.mark.parametrize("raw", INVALID_RESPONSES.values(), ids=INVALID_RESPONSES.keys())
-def test_invalid_http_response_fails_as_broken(run, raw: bytes) -> None:
+def test_invalid_http_response_fails_with_connection_broken(run, raw: bytes) -> None:
     async def scenario() -> None:
         async with running_app(respond_with(raw)) as (client, _):
             failed = await send_request(client, GET)
@@ -275,7 +275,9 @@ def test_invalid_http_response_fails_as_broken(run, raw: bytes) -> None:
 )
 @pytest.mark.parametrize("request_", [GET, POST], ids=["get", "post"])
 @pytest.mark.parametrize("reset", [False, True], ids=["closed", "reset"])
-def test_truncated_response_fails_as_broken_without_retry(run, raw: bytes, request_: HttpRequest, reset: bool) -> None:
+def test_truncated_response_fails_with_connection_broken_and_is_not_retried(
+    run, raw: bytes, request_: HttpRequest, reset: bool
+) -> None:
     async def script(peer: RawPeer, _: int) -> None:
         await peer.request()
         peer.send(raw)
@@ -295,7 +297,7 @@ def test_truncated_response_fails_as_broken_without_retry(run, raw: bytes, reque
     run(scenario())
 
 
-def test_request_to_closed_port_fails_as_refused(run, free_port: int) -> None:
+def test_request_to_closed_port_fails_with_connection_refused(run, free_port: int) -> None:
     async def scenario() -> None:
         client = Client("127.0.0.1", free_port, max_response=1000)
         failed = await send_request(client, GET)
@@ -381,7 +383,7 @@ def test_connections_are_reused_in_lifo_order(run) -> None:
     ],
     ids=["close", "http-1.0", "timeout-0", "surplus-bytes", "surplus-response", "both-lengths", "chunked-1.0"],
 )
-def test_non_reusable_connection_is_not_reused(run, raw: bytes) -> None:
+def test_connection_is_not_reused_when_response_rules_out_keep_alive(run, raw: bytes) -> None:
     async def scenario() -> None:
         async with running_app(respond_with(raw)) as (client, fake_app):
             for expected in (1, 2):
@@ -517,7 +519,7 @@ def test_app_keep_alive_timeout_is_honored(run) -> None:
             before = now()
             await send_request(client, GET)
             (connection,) = client._idle_connections
-            assert before + 15 <= connection.idle_until <= now() + 15
+            assert before + 15 <= connection.idle_deadline <= now() + 15
 
     run(scenario())
 
@@ -556,13 +558,13 @@ def test_request_on_closed_connection_is_retried_only_once(run) -> None:
             await send_request(client, GET)
             failed = await send_request(client, GET)
             assert isinstance(failed, RequestFailure)
-            assert (failed.kind, failed.possible_starts) == (FailureKind.CONNECTION_BROKEN, 2)
+            assert (failed.kind, failed.possible_start_count) == (FailureKind.CONNECTION_BROKEN, 2)
             assert fake_app.connections == 2
 
     run(scenario())
 
 
-def test_failed_reconnect_after_reset_reports_broken_not_refused(run) -> None:
+def test_sent_request_fails_with_connection_broken_when_its_retry_cannot_connect(run) -> None:
     async def scenario() -> None:
         listening = socket.create_server(("127.0.0.1", 0))
         listening.setblocking(False)
@@ -579,14 +581,14 @@ def test_failed_reconnect_after_reset_reports_broken_not_refused(run) -> None:
         peer.reset()
         failed = await with_timeout(second)
         assert isinstance(failed, RequestFailure)
-        assert (failed.kind, failed.possible_starts) == (FailureKind.CONNECTION_BROKEN, 1)
+        assert (failed.kind, failed.possible_start_count) == (FailureKind.CONNECTION_BROKEN, 1)
         await client.close()
 
     run(scenario())
 
 
 def test_retry_is_not_sent_to_dying_app_that_still_listens(run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.adapters.http.client.BACKLOG_CHECK_SECONDS", WAIT_TIMEOUT_SECONDS)
+    monkeypatch.setattr("meshq.adapters.http.client.ACCEPT_CHECK_DELAY_SECONDS", WAIT_TIMEOUT_SECONDS)
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -607,7 +609,7 @@ def test_retry_is_not_sent_to_dying_app_that_still_listens(run, monkeypatch: pyt
         listening.close()
         failed = await with_timeout(second)
         assert isinstance(failed, RequestFailure)
-        assert (failed.kind, failed.possible_starts) == (FailureKind.CONNECTION_BROKEN, 1)
+        assert (failed.kind, failed.possible_start_count) == (FailureKind.CONNECTION_BROKEN, 1)
         await client.close()
 
     run(scenario())
@@ -615,7 +617,7 @@ def test_retry_is_not_sent_to_dying_app_that_still_listens(run, monkeypatch: pyt
 
 @pytest.mark.parametrize(("method", "begun"), [(b"POST", b""), (b"PATCH", b""), (b"GET", b"HTTP/1.1 2")])
 @pytest.mark.parametrize("reset", [False, True], ids=["closed", "reset"])
-def test_non_idempotent_or_partly_responded_request_is_not_retried(
+def test_request_is_not_retried_if_non_idempotent_or_response_has_started(
     run, method: bytes, begun: bytes, reset: bool
 ) -> None:
     async def script(peer: RawPeer, number: int) -> None:
@@ -640,7 +642,7 @@ def test_non_idempotent_or_partly_responded_request_is_not_retried(
     run(scenario())
 
 
-def test_early_response_before_body_is_read_is_accepted(run) -> None:
+def test_response_is_accepted_even_if_app_has_not_read_request_body(run) -> None:
     async def script(peer: RawPeer, _: int) -> None:
         await peer.read_head()
         peer.send(build_response(b"Content-Length: 0", status=b"413 Too Large"))
@@ -702,7 +704,7 @@ def test_early_response_is_returned_even_if_body_write_fails_first(run) -> None:
     [(b"413", 2**20, True), (b"200", 2**20, False), (b"500", 2**20, False), (b"413", 10, False)],
     ids=["a refused upload", "a success", "a crash", "a small request"],
 )
-def test_upload_rejection_is_returned_even_if_reset_discards_its_body(run, status, size, is_returned) -> None:
+def test_4xx_response_to_upload_is_returned_even_if_tcp_reset_discards_its_body(run, status, size, is_returned) -> None:
     """Mimic Java's HttpServer: Nagle's algorithm delays the body, and closing the socket discards it."""
 
     async def scenario() -> None:
@@ -780,10 +782,10 @@ def test_cancel_between_response_and_callback_keeps_connection_open(run) -> None
     """The connection may already be carrying another request."""
 
     class Cancelling(Client):
-        def schedule_completion(self, pending: Any, outcome: HttpResponse | RequestFailure) -> None:
-            super().schedule_completion(pending, outcome)
+        def schedule_completion(self, pending_request: Any, outcome: HttpResponse | RequestFailure) -> None:
+            super().schedule_completion(pending_request, outcome)
             if self.response_count == 1:
-                pending.cancel()
+                pending_request.cancel()
 
     async def scenario() -> None:
         async with running_app(respond_with(OK, OK), Cancelling, idle_timeout=60.0) as (client, fake_app):
@@ -810,7 +812,7 @@ def test_request_over_connection_limit_is_rejected(run) -> None:
     run(scenario())
 
 
-def test_closed_connection_frees_its_slot_immediately(run) -> None:
+def test_closed_connection_immediately_stops_counting_toward_connection_limit(run) -> None:
     """The app closes after each response, and the next request is sent from the response callback."""
 
     async def scenario() -> None:
@@ -834,7 +836,7 @@ def test_closed_connection_frees_its_slot_immediately(run) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0.2, 0.0, None], ids=["no-answer", "no-connection", "cancelled"])
-def test_abandoned_request_frees_its_connection_slot_immediately(run, timeout: float | None) -> None:
+def test_abandoned_request_immediately_stops_counting_toward_connection_limit(run, timeout: float | None) -> None:
     """The next request is sent from the failure callback, as happens when requests are queued for the app."""
 
     async def scenario() -> None:

@@ -15,7 +15,12 @@ from h2.events import InformationalResponseReceived
 from h2.settings import SettingCodes
 
 from meshq.adapters.http.connection import HTTP2_PREFACE, LARGE_BODY_BYTES, SHUTDOWN_LINGER_SECONDS
-from meshq.adapters.http.http2 import MAX_WRITE_BUFFER_BYTES, RAPID_RESET_SECONDS, STREAM_WINDOW_BYTES, Http2Connection
+from meshq.adapters.http.http2 import (
+    MAX_WRITE_BUFFER_BYTES,
+    RAPID_RESET_WINDOW_SECONDS,
+    STREAM_WINDOW_BYTES,
+    Http2Connection,
+)
 from meshq.adapters.http.http2_session import FLOOD_BUDGET, MAX_FRAMES_PER_ITERATION, MAX_STREAMS
 from meshq.adapters.http.request import parse_http2_headers
 from meshq.adapters.http.server import Limits
@@ -178,7 +183,7 @@ def test_malformed_request_is_rejected_and_next_request_succeeds(headers: Header
         received.append(exchange.request.target)
         echo(exchange)
 
-    client = Http2Client(handler, Limits(max_header=10_000))
+    client = Http2Client(handler, Limits(max_header_bytes=10_000))
     stream = client.request(headers)
     assert client.is_rejected_as_malformed(stream) if status == 400 else client.status(stream) == status
     assert client.status(client.request(request_headers(b"/good"))) == 200
@@ -196,7 +201,7 @@ def test_body_that_differs_from_content_length_fails_only_its_stream(body: bytes
     assert client.status(other) == 200
 
 
-def test_request_with_an_informational_status_fails_only_its_stream() -> None:
+def test_request_with_1xx_status_pseudo_header_fails_only_its_stream() -> None:
     client = Http2Client(echo)
     client.connection.data_received(frame(HEADERS, b"\x08\x03100" + GET, 1, END_HEADERS | END_STREAM))
     assert client.transport.written.endswith(frame(RST_STREAM, ErrorCodes.PROTOCOL_ERROR.to_bytes(4, "big"), 1))
@@ -247,7 +252,7 @@ def test_trailers_are_validated_and_dropped() -> None:
     assert len(received) == 1
 
 
-def test_short_body_is_rejected_even_with_trailers() -> None:
+def test_body_shorter_than_content_length_is_rejected_even_with_trailers() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append)
     stream = client.start_request(request_headers(b"/", (b"content-length", b"5"), method=b"POST"))
@@ -440,7 +445,7 @@ def test_responses_respect_flow_control_windows_and_are_interleaved() -> None:
     assert not client.owner.response_budget.recipients
 
 
-def test_blocked_response_releases_request_body_memory() -> None:
+def test_request_body_memory_is_released_while_response_waits_to_be_sent() -> None:
     client = Http2Client(echo, window=0, reads=False)
     client.request(
         request_headers(b"/", (b"content-length", b"%d" % LARGE_BODY_BYTES), method=b"PUT"), bytes(LARGE_BODY_BYTES)
@@ -451,7 +456,7 @@ def test_blocked_response_releases_request_body_memory() -> None:
     )
 
 
-def test_unread_response_is_reset_when_others_need_memory() -> None:
+def test_stream_with_unread_response_is_reset_when_other_responses_need_memory() -> None:
     received: list[HttpExchange] = []
     owner = FakeConnectionOwner(Limits(max_buffered_bytes=100_000))
     greedy, other = (
@@ -491,7 +496,7 @@ def test_writing_stops_when_client_does_not_read_socket() -> None:
     assert len(response.body) == 50_000
 
 
-def test_requests_are_not_dispatched_while_client_is_stalled() -> None:
+def test_requests_are_not_dispatched_while_client_has_stopped_reading() -> None:
     """A few HPACK bytes can repeat a long path, and each response could be a redirect that contains it."""
     received: list[bytes] = []
 
@@ -584,7 +589,7 @@ def test_flood_of_useless_frames_closes_connection(flood_frame: bytes) -> None:
     assert client.goaways == [(3, ENHANCE_YOUR_CALM)]
 
 
-def test_flood_budget_refills_with_time_and_responses() -> None:
+def test_flood_protection_allowance_refills_over_time_and_with_each_response() -> None:
     client = Http2Client(echo)
     pings = frame(PING, bytes(8)) * 30
     client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
@@ -627,11 +632,11 @@ def test_rapid_reset_flood_is_not_dispatched_and_closes_connection() -> None:
     assert len(received) <= 2 * FLOOD_BUDGET // 100, "one for each turn, which ended between a request and its reset"
 
 
-def test_resets_of_older_streams_do_not_use_flood_budget() -> None:
+def test_resets_of_older_streams_do_not_count_toward_flood_protection() -> None:
     client = Http2Client(lambda exchange: None)
     client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
     streams = [client.request(request_headers()) for _ in range(MAX_STREAMS)]
-    client.owner.time += RAPID_RESET_SECONDS
+    client.owner.time += RAPID_RESET_WINDOW_SECONDS
     for stream in streams:
         client.h2.reset_stream(stream)
     client.pump()
@@ -643,7 +648,7 @@ def test_resets_of_older_streams_do_not_use_flood_budget() -> None:
     [lambda stream: window_update(2**31 - 1, stream), lambda stream: 2 * frame(DATA, b"x", stream)],
     ids=["window", "data"],
 )
-def test_client_provoked_server_resets_use_flood_budget(provoke: Callable[[int], bytes]) -> None:
+def test_server_resets_provoked_by_client_count_toward_flood_protection(provoke: Callable[[int], bytes]) -> None:
     """CVE-2025-8671: the requests are dispatched, but after the reset they no longer count as open streams."""
     disconnected: list[bytes] = []
 
@@ -663,7 +668,7 @@ def test_client_provoked_server_resets_use_flood_budget(provoke: Callable[[int],
 @pytest.mark.parametrize("size", [0, 10_000], ids=["empty", "full"])
 def test_continuation_flood_closes_connection_and_frees_buffer(size: int) -> None:
     """CVE-2024-27316."""
-    client = Http2Client(echo, Limits(max_header=50_000))
+    client = Http2Client(echo, Limits(max_header_bytes=50_000))
     client.send(frame(HEADERS, bytes(size), 1))
     for _ in range(100):
         client.send(frame(CONTINUATION, bytes(size), 1))
@@ -682,7 +687,7 @@ def test_oversized_frame_is_rejected_before_its_payload_arrives() -> None:
 @pytest.mark.parametrize(
     "headers", [request_headers(b""), request_headers(b"/", *[(b"cookie", b"a")] * 400)], ids=["malformed", "huge"]
 )
-def test_abusive_requests_count_against_the_flood_budget(headers: Headers) -> None:
+def test_abusive_requests_count_toward_flood_protection(headers: Headers) -> None:
     client = Http2Client(echo)
     client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
     for _ in range(10):
@@ -739,7 +744,7 @@ def test_client_cannot_grow_the_memory_of_an_idle_connection() -> None:
 
 
 def test_slow_body_fails_its_stream_and_slow_header_closes_connection() -> None:
-    client = Http2Client(echo, Limits(min_body_rate=100, body_grace_period=5.0, header_timeout=10.0))
+    client = Http2Client(echo, Limits(min_body_bytes_per_second=100, body_grace_period=5.0, header_timeout=10.0))
     slow, quick = (
         client.start_request(request_headers(method=b"POST")),
         client.start_request(request_headers(method=b"POST")),
@@ -765,7 +770,7 @@ def test_slow_body_fails_its_stream_and_slow_header_closes_connection() -> None:
 
 
 def test_interleaved_bodies_are_not_treated_as_slow() -> None:
-    client = Http2Client(echo, Limits(min_body_rate=100, body_grace_period=5.0))
+    client = Http2Client(echo, Limits(min_body_bytes_per_second=100, body_grace_period=5.0))
     streams = [client.start_request(request_headers(method=b"POST")) for _ in range(10)]
     for second in range(40):
         client.owner.time = float(second)
@@ -776,8 +781,8 @@ def test_interleaved_bodies_are_not_treated_as_slow() -> None:
     assert [client.status(stream) for stream in streams] == [200] * len(streams)
 
 
-def test_partial_data_frame_counts_toward_body_rate() -> None:
-    client = Http2Client(echo, Limits(min_body_rate=100, body_grace_period=5.0))
+def test_partial_data_frame_counts_toward_minimum_upload_rate() -> None:
+    client = Http2Client(echo, Limits(min_body_bytes_per_second=100, body_grace_period=5.0))
     stream = client.start_request(request_headers(method=b"POST"))
     whole = frame(DATA, bytes(1991), stream, END_STREAM)
     for second in range(20):

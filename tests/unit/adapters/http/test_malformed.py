@@ -85,7 +85,7 @@ def h11_accepts(raw: bytes) -> bool:
         return False
 
 
-def test_corpus_has_unique_cases_and_many_are_also_rejected_by_h11() -> None:
+def test_malformed_request_cases_are_unique_and_many_are_also_rejected_by_h11() -> None:
     rejected_by_both = [case.name for case in CASES if not h11_accepts(case.raw)]
     assert len(rejected_by_both) > 80
     assert len({case.name for case in CASES}) == len(CASES)
@@ -93,7 +93,7 @@ def test_corpus_has_unique_cases_and_many_are_also_rejected_by_h11() -> None:
 
 
 def test_configured_size_limits_are_enforced() -> None:
-    limits = Limits(max_body=3, max_header=60, max_headers=2)
+    limits = Limits(max_body=3, max_header_bytes=60, max_header_count=2)
     cases = {
         b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n": 413,
         b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n2\r\ncd\r\n0\r\n\r\n": 413,

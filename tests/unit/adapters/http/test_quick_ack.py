@@ -25,7 +25,9 @@ def quick_acks(monkeypatch: pytest.MonkeyPatch) -> list[set[int]]:
 
 
 @pytest.mark.parametrize("part", [b"POST / HTTP/1.1\r\n", b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n"])
-async def test_incomplete_request_is_acknowledged(harness: Harness, quick_acks: list[set[int]], part: bytes) -> None:
+async def test_partly_received_request_gets_immediate_tcp_ack(
+    harness: Harness, quick_acks: list[set[int]], part: bytes
+) -> None:
     shop = await harness.start_client("shop")
     quick_acks.clear()
     _, writer = await asyncio.open_connection("127.0.0.1", shop.port)
@@ -35,7 +37,7 @@ async def test_incomplete_request_is_acknowledged(harness: Harness, quick_acks: 
     writer.transport.abort()
 
 
-async def test_incomplete_response_is_acknowledged(harness: Harness, quick_acks: list[set[int]]) -> None:
+async def test_partly_received_response_gets_immediate_tcp_ack(harness: Harness, quick_acks: list[set[int]]) -> None:
     orders = await harness.start("orders")
     call = orders.call("orders", "POST /")
     request = await orders.app.next_request()

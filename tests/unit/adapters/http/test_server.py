@@ -14,7 +14,12 @@ from typing import Any
 import pytest
 import trustme
 
-from meshq.adapters.http.connection import LARGE_BODY_BYTES, LINGER_IDLE_SECONDS, LINGER_SECONDS, TLS_WRITE_CHUNK_BYTES
+from meshq.adapters.http.connection import (
+    LARGE_BODY_BYTES,
+    LINGERING_CLOSE_IDLE_SECONDS,
+    MAX_LINGERING_CLOSE_SECONDS,
+    TLS_WRITE_CHUNK_BYTES,
+)
 from meshq.adapters.http.http1 import READ_AHEAD_BYTES, Http1Connection
 from meshq.adapters.http.server import ClientContext, ConnectionTracker, Limits, Server
 from meshq.core.http import HttpResponse
@@ -188,7 +193,7 @@ def test_pipelining_is_limited_by_max_pipelined_and_read_buffer(run) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
-        async with running_server(handler, Limits(max_pipelined=3)) as (_, port), connected(port) as peer:
+        async with running_server(handler, Limits(max_pipelined_requests=3)) as (_, port), connected(port) as peer:
             request = get(b"/", b"A: " + b"a" * 1000 + b"\r\n")
             for _ in range(20_000):
                 peer.send(request)
@@ -511,7 +516,7 @@ def test_failing_disconnect_callback_does_not_block_other_callbacks(run, caplog:
     assert "bad callback" in caplog.text
 
 
-def test_released_head_request_still_gets_bodyless_response(run) -> None:
+def test_head_response_has_no_body_even_after_handler_frees_the_request(run) -> None:
     async def scenario() -> None:
         def handler(exchange: HttpExchange) -> None:
             exchange.release_request()
@@ -526,7 +531,7 @@ def test_released_head_request_still_gets_bodyless_response(run) -> None:
     run(scenario())
 
 
-def test_second_response_is_ignored(run) -> None:
+def test_second_response_to_same_request_is_ignored(run) -> None:
     async def scenario() -> None:
         def handler(exchange: HttpExchange) -> None:
             exchange.respond(HttpResponse(200, [], b"first"))
@@ -813,7 +818,7 @@ def make_recording_connection(limits: Limits) -> tuple[list[HttpExchange], Http1
 
 
 def test_reading_pauses_while_too_many_requests_are_pipelined() -> None:
-    exchanges, connection, transport = make_recording_connection(Limits(max_pipelined=2))
+    exchanges, connection, transport = make_recording_connection(Limits(max_pipelined_requests=2))
     request = get(b"/", b"A: " + b"a" * 1000 + b"\r\n")
     sent = 0
     while transport.reading:
@@ -828,15 +833,15 @@ def test_reading_pauses_while_too_many_requests_are_pipelined() -> None:
 
 
 def test_pipelining_resumes_when_all_responses_complete_together() -> None:
-    exchanges, connection, _ = make_recording_connection(Limits(max_pipelined=2))
+    exchanges, connection, _ = make_recording_connection(Limits(max_pipelined_requests=2))
     connection.data_received(get(b"/") * 3)
     for i in (1, 0):
         exchanges[i].respond(HttpResponse(200, []))
     assert len(exchanges) == 3
 
 
-def test_requests_before_half_close_get_responses_even_if_client_reads_slowly() -> None:
-    exchanges, connection, transport = make_recording_connection(Limits(max_pipelined=2))
+def test_half_closed_client_gets_all_responses_even_if_it_reads_slowly() -> None:
+    exchanges, connection, transport = make_recording_connection(Limits(max_pipelined_requests=2))
     connection.data_received(get(b"/") * 4)
     assert connection.eof_received()
     exchanges[0].respond(HttpResponse(200, []))
@@ -897,7 +902,7 @@ def test_connection_with_many_pipelined_requests_yields_to_event_loop() -> None:
         echo(exchange)
 
     async def scenario() -> None:
-        connection, transport = in_memory_connection(handler, Limits(max_pipelined=2))
+        connection, transport = in_memory_connection(handler, Limits(max_pipelined_requests=2))
         connection.data_received(b"".join(get(b"/%d" % number) + post(b"x", target=b"/x") for number in range(100)))
         assert len(handled) < 10
         assert not transport.reading
@@ -955,13 +960,13 @@ def test_lingering_close_after_rejection_is_time_limited(keeps_sending: bool) ->
     connection.connection_made(transport)
     connection.data_received(post(b"too large"))
     assert transport.written.startswith(b"HTTP/1.1 413 ")
-    for now in range(int(LINGER_SECONDS)):
+    for now in range(int(MAX_LINGERING_CLOSE_SECONDS)):
         if keeps_sending:
             server.time = now
             connection.data_received(b"x")
         connection.check_timeouts(now)
-        assert transport.closed == (not keeps_sending and now >= LINGER_IDLE_SECONDS)
-    connection.check_timeouts(LINGER_SECONDS)
+        assert transport.closed == (not keeps_sending and now >= LINGERING_CLOSE_IDLE_SECONDS)
+    connection.check_timeouts(MAX_LINGERING_CLOSE_SECONDS)
     assert transport.closed
 
 
@@ -1048,7 +1053,7 @@ def test_unread_responses_stay_within_memory_budget(run) -> None:
     run(scenario())
 
 
-def test_client_that_does_not_read_is_evicted_when_others_need_memory(run) -> None:
+def test_client_with_unread_responses_is_evicted_when_other_clients_need_memory(run) -> None:
     body = bytes(16 * 2**20)  # exceeds the kernel's buffers if the client does not read
 
     async def scenario() -> None:
@@ -1090,7 +1095,7 @@ def test_queued_pipelined_responses_count_toward_memory_budget() -> None:
     assert other.written.startswith(b"HTTP/1.1 200 ")
 
 
-def test_blocked_small_response_counts_toward_budget_and_releases_request() -> None:
+def test_small_queued_response_counts_toward_memory_budget_and_frees_its_request() -> None:
     exchanges, connection, transport = make_recording_connection(Limits())
     connection.data_received(
         get(b"/slow") + get(b"/", b"Content-Length: %d\r\n" % LARGE_BODY_BYTES) + bytes(LARGE_BODY_BYTES)
@@ -1106,7 +1111,7 @@ def test_blocked_small_response_counts_toward_budget_and_releases_request() -> N
     assert connection.response_budget.reserved_bytes == 0
 
 
-def test_half_closed_client_is_checked_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnect_checks_for_half_closed_client_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     checks: list[object] = []
     monkeypatch.setattr("meshq.adapters.http.http1.is_peer_closed", checks.append)
     _, connection, _ = make_recording_connection(Limits())

@@ -46,7 +46,7 @@ async def test_dead_letter_list_is_filtered_by_topic_reason_time_id_and_limit(ha
     assert (len(limited.json()), limited.headers.get("meshq-remaining")) == (2, "1")
 
 
-async def test_dead_letter_body_is_truncated_unless_all_is_requested(harness: Harness) -> None:
+async def test_dead_letter_body_is_truncated_unless_the_all_parameter_is_set(harness: Harness) -> None:
     await declare(harness, QUEUES)
     await add_dead_letter(harness, 1, body=b"x" * 100_000)
     shown = (await harness.control(f"GET /v1/dead/orders.v2/{1:032x}")).json()
@@ -110,7 +110,7 @@ async def test_replay_and_drop_apply_to_the_selected_dead_letters(harness: Harne
         (b"[]", {"Meshq-Api": "1"}, 400, "body: must be a map"),
     ],
 )
-async def test_invalid_or_unauthorized_change_request_keeps_dead_letters(
+async def test_invalid_or_unauthorized_request_leaves_dead_letters_unchanged(
     harness: Harness, action: str, body: Any, headers: dict[str, str], status: int, message: str
 ) -> None:
     await declare(harness, QUEUES)

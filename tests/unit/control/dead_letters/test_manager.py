@@ -21,7 +21,7 @@ from meshq.core.protocol.message import DeadLetter, Request
 from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import BrokerUnavailableError, BrowseResult, Publication, QueueStats
-from meshq.messaging.durable_publisher import AcceptOutcome, OutcomeCallback
+from meshq.messaging.durable_publisher import DurablePublishOutcome, OutcomeCallback
 from tests.support.fakes.doubles import until
 
 ORDERS = "orders.v2"
@@ -84,7 +84,7 @@ def run_scenario(
 
 
 def confirm(_: Publication, on_done: OutcomeCallback) -> None:
-    on_done(AcceptOutcome.CONFIRMED)
+    on_done(DurablePublishOutcome.CONFIRMED)
 
 
 def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
@@ -93,7 +93,10 @@ def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
 
 def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
-    publish_outcomes: list[AcceptOutcome | Problem] = [AcceptOutcome.CONFIRMED, Problem(Code.UNAVAILABLE, "it is away")]
+    publish_outcomes: list[DurablePublishOutcome | Problem] = [
+        DurablePublishOutcome.CONFIRMED,
+        Problem(Code.UNAVAILABLE, "it is away"),
+    ]
 
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, ALL, None)
@@ -134,7 +137,7 @@ def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> 
 
     def cut(_: Publication, on_done: OutcomeCallback) -> None:
         clients[0].disconnect("cut by the test")
-        on_done(AcceptOutcome.CONFIRMED)
+        on_done(DurablePublishOutcome.CONFIRMED)
 
     async def with_client(harness: ManagerHarness) -> None:
         clients.append(harness.client)
@@ -178,7 +181,9 @@ def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.Mo
     run_scenario(scenario, confirm)
 
 
-def test_queues_are_only_counted_after_the_read_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_counts_remaining_queues_without_fetching_once_its_time_budget_is_spent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(control, "READ_BUDGET_SECONDS", -1.0)
 
     async def scenario(harness: ManagerHarness) -> None:
@@ -200,7 +205,7 @@ def test_cancelled_replay_requeues_all_dead_letters() -> None:
     run_scenario(scenario, lambda _publication, _on_done: None)
 
 
-def test_fetched_messages_are_capped_and_the_rest_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_fetches_a_limited_number_of_dead_letters_and_counts_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control, "MAX_FETCHED_MESSAGES", 3)
 
     async def scenario(harness: ManagerHarness) -> None:
@@ -214,7 +219,7 @@ def test_fetched_messages_are_capped_and_the_rest_is_counted(monkeypatch: pytest
     run_scenario(scenario, confirm)
 
 
-def test_limit_reached_in_the_first_queue_skips_the_second_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_queue_is_skipped_if_the_first_fills_the_dead_letter_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(harness: ManagerHarness) -> None:
         browse_calls: list[Any] = []
         browse = harness.client.browse

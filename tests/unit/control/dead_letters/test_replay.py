@@ -78,7 +78,7 @@ def test_replayed_event_keeps_its_topic_and_has_no_reply_to() -> None:
 
 @pytest.mark.parametrize("major", [1, 2])
 @pytest.mark.parametrize("queue", [SETTLED, topology.version_queue(SETTLED, 1)])
-def test_event_returns_to_the_subscription_queue_from_any_major_version(queue: str, major: int) -> None:
+def test_event_dead_lettered_by_any_major_version_is_replayed_to_its_subscription_queue(queue: str, major: int) -> None:
     topic = f"orders.v{major}"
     dead_letter = dead_letter_with(REQUEST._replace(event="payments.settled.v1"), queue)
 
@@ -218,7 +218,7 @@ def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
         (topology.LOST_QUEUE, WORK_QUEUE, None, ""),
     ],
 )
-def test_authenticated_caller_is_kept_only_for_the_service_that_owns_the_dead_letter(
+def test_replay_keeps_authenticated_caller_only_if_target_service_owns_the_dead_letter(
     lies_in: str, queue: str, to: Route | None, sender: str
 ) -> None:
     """Another service could have published the dead letter to the queue that holds it."""

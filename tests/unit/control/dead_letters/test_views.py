@@ -9,9 +9,9 @@ from meshq.control.dead_letters.views import (
     MAX_BODY_PREVIEW_BYTES,
     DeadLetterFilter,
     detail_row,
+    format_short_id_hint,
     matches_topic,
     parse_since,
-    short_id_hint,
     shorten_id,
     summary_row,
 )
@@ -57,7 +57,7 @@ def test_unknown_summary_fields_are_null() -> None:
     assert list(summary_row(unread).values()) == [REQUEST.id, None, None, "attempts", None, None, None, None, 7]
 
 
-def test_event_path_is_its_topic_unless_the_sidecar_recorded_a_path() -> None:
+def test_path_field_of_a_dead_lettered_event_defaults_to_the_event_topic() -> None:
     event = REQUEST._replace(event="payments.settled.v1", target=b"/")
     assert summary_row(dead_letter_with(event))["path"] == "payments.settled.v1"
     assert summary_row(dead_letter_with(event._replace(target=b"/on/settled")))["path"] == "/on/settled"
@@ -155,11 +155,11 @@ def test_filter_matches_by_reason_time_and_id_prefix(selection: DeadLetterFilter
     assert not selection.matches_all
 
 
-def test_dead_letter_without_a_timestamp_never_matches_since() -> None:
+def test_dead_letter_without_a_timestamp_never_matches_the_since_filter() -> None:
     assert not DeadLetterFilter(since_ms=0).matches(DEAD_LETTER._replace(at_ms=None))
 
 
-def test_only_generated_ids_are_shortened() -> None:
+def test_only_meshq_generated_ids_are_shortened_for_display() -> None:
     assert shorten_id(REQUEST.id) == "0123456789ab"
     assert shorten_id("order-2026-11-22-000017") == "order-2026-11-22-000017"
 
@@ -171,8 +171,8 @@ def test_filter_reports_missing_and_ambiguous_ids() -> None:
     assert selection.find_missing_ids([]) == ["aa", "a" * 4, "a" * 20, a]
     assert selection.find_ambiguous_ids([a, a]) == []
     assert selection.find_ambiguous_ids([a, b]) == ["a" * 4, "a" * 20]
-    assert short_id_hint(["aaaa", "aa"]) == "; an id prefix needs at least 4 characters"
-    assert short_id_hint(["aaaa"]) == ""
+    assert format_short_id_hint(["aaaa", "aa"]) == "; an id prefix needs at least 4 characters"
+    assert format_short_id_hint(["aaaa"]) == ""
 
 
 def test_durable_call_ids_are_shortened_and_match_by_prefix() -> None:
@@ -181,7 +181,7 @@ def test_durable_call_ids_are_shortened_and_match_by_prefix() -> None:
     assert DeadLetterFilter(frozenset(["0001"])).find_missing_ids([message_id]) == []
 
 
-def test_unroutable_message_matches_its_topic_and_the_lost_topic() -> None:
+def test_unroutable_message_matches_filters_for_its_own_topic_and_for_unroutable_messages() -> None:
     lost = DEAD_LETTER._replace(stored_in=topology.LOST_QUEUE, topic="billing.v1")
     assert [matches_topic(lost, topic) for topic in ("billing.v1", "orders.v2", "lost", None)] == [
         True,
@@ -202,11 +202,11 @@ def test_unroutable_message_matches_its_topic_and_the_lost_topic() -> None:
         ("2026-11-22", int(datetime(2026, 11, 22, tzinfo=UTC).timestamp() * 1000)),
     ],
 )
-def test_since_accepts_durations_and_timestamps(text: str, at_ms: int) -> None:
+def test_since_filter_accepts_durations_and_timestamps(text: str, at_ms: int) -> None:
     assert parse_since(text, DEAD_LETTERED_AT_MS) == at_ms
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "2 hours", "-1h", "2026-13-01", "10:00"])
-def test_invalid_since_is_rejected(text: str) -> None:
+def test_invalid_since_filter_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"an age \(30m, 2h, 1d\)"):
         parse_since(text, DEAD_LETTERED_AT_MS)

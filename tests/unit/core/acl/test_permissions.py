@@ -61,7 +61,7 @@ def find_forbidden(required: Topology, **limits: list[str]) -> list[str]:
 
 def test_service_permissions_cover_its_whole_topology() -> None:
     assert find_forbidden(FULL_TOPOLOGY) == []
-    assert find_forbidden(log_topology("orders.placed.v1"), logs=["orders.placed"]) == []
+    assert find_forbidden(log_topology("orders.placed.v1"), logged_events=["orders.placed"]) == []
     assert find_forbidden(log_topology("orders.placed.v1")) != []
 
 
@@ -138,11 +138,11 @@ def test_permission_definitions_list_every_user_and_topic_exchange() -> None:
     assert {each["exchange"] for each in found["topic_permissions"]} == {each.exchange for each in both[0].topics}
 
 
-def test_logs_extend_the_events_that_a_service_may_bind_but_not_those_that_it_may_publish() -> None:
+def test_keeping_an_event_log_grants_bind_but_not_publish_permission() -> None:
     limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logs": ["orders.placed"]}
     assert find_forbidden(log_topology("orders.placed.v1"), **limits) == []
     assert find_forbidden(log_topology("orders.paid.v1"), **limits) != []
-    granted = build_permissions("orders", may_publish=[], logs=["orders.placed"])
+    granted = build_permissions("orders", may_publish=[], logged_events=["orders.placed"])
     events = {each.exchange: each for each in granted.topics}[topology.EVENTS_EXCHANGE]
     assert not regex_matches(events.write, "orders.placed.v1.0")
 
@@ -202,7 +202,7 @@ BITS, STARS = "0." * topology.DELAY_LEVELS, "*." * topology.DELAY_LEVELS
         (topology.RETURN_EXCHANGE, "read", f"{STARS}event.payments.settled.v1.*"),
     ],
 )
-def test_routing_key_is_allowed_only_without_a_prefix_a_suffix_or_another_separator(
+def test_topic_permissions_match_exact_routing_key_but_not_similar_keys(
     exchange: str, operation: str, key: str
 ) -> None:
     granted = build_permissions(
@@ -251,7 +251,7 @@ def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(
         assert redis_access(rules, key) == access, rules
 
 
-def test_redis_rules_start_from_nothing_and_add_cluster_commands_only_for_a_cluster() -> None:
+def test_redis_acl_denies_by_default_and_allows_cluster_commands_only_in_cluster_mode() -> None:
     for rules in (partial(service_acl_rules, "shop", "orders"), partial(mesh_acl_rules, "shop")):
         assert rules()[:3] == ("resetkeys", "resetchannels", "-@all")
         assert set(rules(cluster=True)) - set(rules()) == {"+cluster|slots", "+asking"}

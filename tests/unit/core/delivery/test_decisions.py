@@ -18,9 +18,9 @@ from meshq.core.delivery.decisions import (
     SendToDeadLetters,
     StartAttempt,
     decide_after_call,
-    decide_after_work,
+    decide_after_durable,
     decide_before_call,
-    decide_before_work,
+    decide_before_durable,
     get_remaining_ms,
     get_retry_state,
     is_expired,
@@ -30,7 +30,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure
 from meshq.core.names import parse_version
 from meshq.core.protocol import dead_letters
-from meshq.core.protocol.message import MAX_EXCERPT_BYTES, Request
+from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import parse_selector
@@ -42,7 +42,7 @@ KEYED = POST._replace(headers=[(b"idempotency-KEY", b"k")])
 LOCAL_VERSION = parse_version("2.1.0")
 
 
-def test_only_idempotent_methods_and_keyed_requests_are_safe_to_retry() -> None:
+def test_request_is_safe_to_retry_only_with_idempotent_method_or_idempotency_key() -> None:
     assert {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"} == IDEMPOTENT_METHODS
     assert all(is_safe_to_retry(GET._replace(method=method)) for method in IDEMPOTENT_METHODS)
     assert not any(is_safe_to_retry(GET._replace(method=method)) for method in ("POST", "PATCH", "get", "TRACE"))
@@ -57,7 +57,7 @@ def test_app_response_is_passed_to_caller_for_any_status(status: int, request_: 
 
 
 @pytest.mark.parametrize("request_", [GET, POST, KEYED, GET._replace(attempt=5)])
-def test_refused_connection_republishes_call_without_using_attempt(request_: Request) -> None:
+def test_refused_connection_republishes_call_without_counting_an_attempt(request_: Request) -> None:
     assert decide_after_call(request_, RequestFailure(FailureKind.CONNECTION_REFUSED, "no"), 5) == Republish(
         request_, RepublishReason.NOT_READY
     )
@@ -72,12 +72,12 @@ def test_idempotent_call_with_unknown_outcome_is_retried_once(failure: FailureKi
     assert isinstance(decide_after_call(retry_decision.request, RequestFailure(failure, "why"), 5), Problem)
 
 
-def test_call_is_not_retried_beyond_policy_attempts() -> None:
+def test_call_is_not_retried_beyond_max_attempts_of_retry_policy() -> None:
     assert isinstance(decide_after_call(GET, RequestFailure(FailureKind.CONNECTION_BROKEN, "why"), 1), Problem)
 
 
 def test_call_that_broke_two_connections_is_not_retried() -> None:
-    problem = decide_after_call(GET, RequestFailure(FailureKind.CONNECTION_BROKEN, "why", possible_starts=2), 5)
+    problem = decide_after_call(GET, RequestFailure(FailureKind.CONNECTION_BROKEN, "why", possible_start_count=2), 5)
     assert isinstance(problem, Problem)
     assert problem.retryable is False
 
@@ -93,7 +93,7 @@ def test_call_that_broke_two_connections_is_not_retried() -> None:
 @pytest.mark.parametrize(
     ("request_", "retryable"), [(POST, False), (GET._replace(attempt=5), True), (KEYED._replace(attempt=5), True)]
 )
-def test_unknown_outcome_without_retry_returns_error(
+def test_call_with_unknown_outcome_returns_error_if_it_cannot_be_retried(
     failure: FailureKind, code: Code, request_: Request, retryable: bool
 ) -> None:
     problem = decide_after_call(request_, RequestFailure(failure, "why"), 5)
@@ -143,7 +143,7 @@ def test_redelivered_call_starts_only_if_idempotent_and_below_crash_limit(
         assert (decision.code, decision.retryable) == (Code.BAD_GATEWAY, False)
 
 
-def test_call_outside_selector_is_republished_three_times_then_fails() -> None:
+def test_call_with_mismatched_version_selector_is_republished_three_times_then_fails() -> None:
     selector = parse_selector("^2.2")
     request = POST
     for misses in range(1, MAX_SELECTOR_MISSES + 1):
@@ -156,7 +156,7 @@ def test_call_outside_selector_is_republished_three_times_then_fails() -> None:
     assert MAX_SELECTOR_MISSES == 3
 
 
-def test_call_matching_selector_starts() -> None:
+def test_call_is_delivered_if_instance_matches_version_selector() -> None:
     assert (
         decide_before_call(POST._replace(selector_misses=3), False, parse_selector("^2.1"), LOCAL_VERSION, 1000)
         == StartAttempt()
@@ -196,7 +196,7 @@ RETRY = RetryPolicy()
 def decide(
     outcome: HttpResponse | RequestFailure, attempt: int = 1, retry: RetryPolicy = RETRY, jitter: float = 0.0
 ) -> Completion | RetryAfterDelay | Requeue | SendToDeadLetters:
-    return decide_after_work(DURABLE_REQUEST._replace(attempt=attempt), outcome, retry, jitter, NOW_MS)
+    return decide_after_durable(DURABLE_REQUEST._replace(attempt=attempt), outcome, retry, jitter, NOW_MS)
 
 
 @pytest.mark.parametrize("status", [200, 201, 204, 301, 302, 304, 399])
@@ -230,7 +230,9 @@ def test_other_4xx_are_dead_lettered_immediately(status: int, attempt: int) -> N
 
 @pytest.mark.parametrize("attempt", [1, 5, 50])
 @pytest.mark.parametrize("failure", [FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED])
-def test_refused_or_cancelled_attempt_is_requeued_without_using_attempt(failure: FailureKind, attempt: int) -> None:
+def test_refused_or_cancelled_delivery_is_requeued_without_counting_an_attempt(
+    failure: FailureKind, attempt: int
+) -> None:
     assert decide(RequestFailure(failure, "no"), attempt) == Requeue()
 
 
@@ -242,26 +244,27 @@ def test_broken_connection_or_timeout_is_retried_then_dead_lettered(failure: Fai
     )
 
 
-def test_first_failure_shared_with_other_messages_uses_no_attempt() -> None:
+def test_first_crash_that_also_fails_other_messages_does_not_count_as_attempt() -> None:
     broken = RequestFailure(FailureKind.CONNECTION_BROKEN, "why")
-    spared = decide_after_work(DURABLE_REQUEST, broken, RETRY, 0.0, NOW_MS, shared_failure=True)
+    spared = decide_after_durable(DURABLE_REQUEST, broken, RETRY, 0.0, NOW_MS, shared_failure=True)
     assert spared == RetryAfterDelay(DURABLE_REQUEST._replace(crash_count=1), 1)
     assert isinstance(spared, RetryAfterDelay)
     assert (
-        decide_after_work(DURABLE_REQUEST, broken, RetryPolicy(2, (1.0,)), 0.0, NOW_MS, shared_failure=True) == spared
+        decide_after_durable(DURABLE_REQUEST, broken, RetryPolicy(2, (1.0,)), 0.0, NOW_MS, shared_failure=True)
+        == spared
     )
     for attempt in range(1, 5):
-        retry_decision = decide_after_work(
+        retry_decision = decide_after_durable(
             spared.request._replace(attempt=attempt), broken, RETRY, 0.0, NOW_MS, shared_failure=True
         )
         assert isinstance(retry_decision, RetryAfterDelay)
         assert retry_decision.request == DURABLE_REQUEST._replace(attempt=attempt + 1, crash_count=1), (
             "or it would never end"
         )
-    last = decide_after_work(spared.request._replace(attempt=5), broken, RETRY, 0.0, NOW_MS, shared_failure=True)
+    last = decide_after_durable(spared.request._replace(attempt=5), broken, RETRY, 0.0, NOW_MS, shared_failure=True)
     assert isinstance(last, SendToDeadLetters)
     assert isinstance(
-        decide_after_work(DURABLE_REQUEST, broken, RetryPolicy(1, ()), 0.0, NOW_MS, shared_failure=True),
+        decide_after_durable(DURABLE_REQUEST, broken, RetryPolicy(1, ()), 0.0, NOW_MS, shared_failure=True),
         SendToDeadLetters,
     ), "one attempt is one"
 
@@ -287,7 +290,7 @@ def test_first_failure_shared_with_other_messages_uses_no_attempt() -> None:
         ),
     ],
 )
-def test_oversized_response_is_settled_by_its_status(
+def test_durable_message_with_oversized_response_is_settled_by_response_status(
     status: int, attempt: int, expected: Completion | RetryAfterDelay | SendToDeadLetters
 ) -> None:
     assert decide(RequestFailure(FailureKind.TOO_LARGE, "4 MiB", status), attempt) == expected
@@ -296,7 +299,7 @@ def test_oversized_response_is_settled_by_its_status(
 def test_dead_letter_includes_response_excerpt() -> None:
     assert SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, "late").excerpt == b""
     response = HttpResponse(422, [], b"x" * 5000)
-    assert SendToDeadLetters(dead_letters.REJECTED, "no", response).excerpt == b"x" * MAX_EXCERPT_BYTES
+    assert SendToDeadLetters(dead_letters.REJECTED, "no", response).excerpt == b"x" * MAX_RESPONSE_EXCERPT_BYTES
 
 
 def test_single_attempt_policy_never_retries() -> None:
@@ -325,7 +328,7 @@ def test_jitter_adds_0_to_20_percent_to_delay(jitter: float, attempt: int, delay
     retry_decision = decide(HttpResponse(500, []), attempt, RetryPolicy(99, tuple(delays)), jitter)
     assert isinstance(retry_decision, RetryAfterDelay)
     delay = delays[min(attempt, len(delays)) - 1] if delays else 0.0
-    assert int(delay + 0.5) <= retry_decision.delay <= int(delay * 1.2 + 0.5)
+    assert int(delay + 0.5) <= retry_decision.delay_seconds <= int(delay * 1.2 + 0.5)
 
 
 @pytest.mark.parametrize(("jitter", "delay"), [(0.0, 100), (0.5, 110), (1.0, 120)])
@@ -334,11 +337,11 @@ def test_jitter_adds_0_to_20_percent_to_delay(jitter: float, attempt: int, delay
 def test_jitter_lengthens_delay(
     outcome: HttpResponse | RequestFailure, shared_failure: bool, jitter: float, delay: int
 ) -> None:
-    retry_decision = decide_after_work(
+    retry_decision = decide_after_durable(
         DURABLE_REQUEST, outcome, RetryPolicy(2, (100.0,)), jitter, NOW_MS, shared_failure
     )
     assert isinstance(retry_decision, RetryAfterDelay)
-    assert retry_decision.delay == delay
+    assert retry_decision.delay_seconds == delay
 
 
 @pytest.mark.parametrize(
@@ -348,23 +351,23 @@ def test_jitter_lengthens_delay(
 )
 def test_retry_state_header_requests_retry_and_replaces_state_if_valid(status: int, value: str, state: str) -> None:
     response = HttpResponse(status, [(b"Meshq-Retry-State", value.encode())])
-    retry_decision = decide_after_work(DURABLE_REQUEST._replace(retry_state="old"), response, RETRY, 0.0, NOW_MS)
+    retry_decision = decide_after_durable(DURABLE_REQUEST._replace(retry_state="old"), response, RETRY, 0.0, NOW_MS)
     assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2, retry_state=state), 1)
 
 
-def test_no_retry_header_prevents_retry_and_sets_no_state() -> None:
+def test_meshq_retry_no_header_prevents_retry_and_sets_no_retry_state() -> None:
     response = HttpResponse(503, [(b"Meshq-Retry", b"no")])
     dead_letter = decide(response)
     assert isinstance(dead_letter, SendToDeadLetters)
     assert (dead_letter.reason, get_retry_state(response)) == (dead_letters.REJECTED, "")
 
 
-def test_retry_header_retries_a_client_error_without_setting_state() -> None:
+def test_meshq_retry_header_makes_4xx_retryable_without_setting_retry_state() -> None:
     response = HttpResponse(409, [(b"Meshq-Retry", b"yes")])
     assert decide(response) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2), 1)
 
 
-def test_retry_state_header_does_not_retry_success_or_last_attempt() -> None:
+def test_retry_state_header_causes_no_retry_on_success_or_on_last_attempt() -> None:
     headers = [(b"Meshq-Retry-State", b"state")]
     assert isinstance(decide(HttpResponse(200, headers)), Completion)
     assert isinstance(decide(HttpResponse(409, headers), RETRY.attempts), SendToDeadLetters)
@@ -423,7 +426,7 @@ DATES = st.from_regex(
 def test_any_retry_after_gives_bounded_delay(value: str) -> None:
     retry_decision = decide(HttpResponse(503, [(b"Retry-After", value.encode("utf-8", "replace"))]))
     assert isinstance(retry_decision, RetryAfterDelay)
-    assert 0 <= retry_decision.delay <= MAX_RETRY_AFTER_SECONDS
+    assert 0 <= retry_decision.delay_seconds <= MAX_RETRY_AFTER_SECONDS
 
 
 @given(
@@ -442,15 +445,15 @@ def test_any_outcome_gives_decision_within_retry_policy(
     if isinstance(decision, RetryAfterDelay):
         assert attempt < retry.attempts
         assert decision.request == DURABLE_REQUEST._replace(attempt=attempt + 1)
-        assert 0 <= decision.delay <= MAX_DELAY_SECONDS
+        assert 0 <= decision.delay_seconds <= MAX_DELAY_SECONDS
     if isinstance(decision, SendToDeadLetters):
         assert decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
         assert decision.reason == dead_letters.REJECTED or attempt >= retry.attempts
 
 
 @pytest.mark.parametrize("remaining_ms", [None, 1, 10_000])
-def test_unexpired_durable_message_starts(remaining_ms: int | None) -> None:
-    assert decide_before_work(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == StartAttempt()
+def test_unexpired_durable_message_is_delivered_to_app(remaining_ms: int | None) -> None:
+    assert decide_before_durable(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == StartAttempt()
 
 
 @pytest.mark.parametrize(("remaining_ms", "ago"), [(0, "0"), (-1500, "1.5"), (-3_600_000, "3600")])
@@ -458,18 +461,18 @@ def test_expired_durable_message_is_dead_lettered(remaining_ms: int, ago: str) -
     expected = SendToDeadLetters(
         dead_letters.DEADLINE_EXCEEDED, f"the deadline passed {ago} s before processing could start"
     )
-    assert decide_before_work(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == expected
-    assert decide_before_work(DURABLE_REQUEST, parse_selector("^9"), LOCAL_VERSION, remaining_ms) == expected
+    assert decide_before_durable(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == expected
+    assert decide_before_durable(DURABLE_REQUEST, parse_selector("^9"), LOCAL_VERSION, remaining_ms) == expected
 
 
-def test_durable_message_outside_selector_is_retried_three_times_then_dead_lettered() -> None:
+def test_durable_message_with_mismatched_selector_is_retried_three_times_then_dead_lettered() -> None:
     selector, request = parse_selector("^2.2"), DURABLE_REQUEST
     for misses in range(1, MAX_SELECTOR_MISSES + 1):
-        decision = decide_before_work(request, selector, LOCAL_VERSION, None)
+        decision = decide_before_durable(request, selector, LOCAL_VERSION, None)
         assert decision == RetryAfterDelay(request._replace(selector_misses=misses), 0), "at once, and no attempt burnt"
         request = decision.request
-    dead_letter = decide_before_work(request, selector, LOCAL_VERSION, None)
+    dead_letter = decide_before_durable(request, selector, LOCAL_VERSION, None)
     assert dead_letter == SendToDeadLetters(
         dead_letters.NO_SUCH_VERSION, "no instance that satisfies '^2.2' accepted the message"
     )
-    assert decide_before_work(request, parse_selector("^2.1"), LOCAL_VERSION, None) == StartAttempt()
+    assert decide_before_durable(request, parse_selector("^2.1"), LOCAL_VERSION, None) == StartAttempt()

@@ -12,7 +12,7 @@ from meshq.core.delivery.idempotency import (
     encode_stored_response,
     get_principal,
     hash_credentials,
-    is_success,
+    is_success_status,
     is_within_quota,
     should_deduplicate,
 )
@@ -84,7 +84,7 @@ def key_digest(request: Request) -> str:
         (key_scope(with_headers((b"X-API-Key", b"a"))), key_scope(with_headers((b"X-API-Key", b"b")))),
     ],
 )
-def test_different_requests_have_different_scopes(one: str, other: str) -> None:
+def test_different_requests_have_different_deduplication_scopes(one: str, other: str) -> None:
     assert one != other
     assert len(one) == len(other) == 32
 
@@ -108,28 +108,30 @@ def test_different_requests_have_different_scopes(one: str, other: str) -> None:
         ),
     ],
 )
-def test_scope_ignores_version_query_and_token_refresh(one: str, other: str) -> None:
+def test_deduplication_scope_ignores_service_version_query_string_and_token_refresh(one: str, other: str) -> None:
     assert one == other
 
 
 @pytest.mark.parametrize(
     "token", [b"", b"Bearer", b"Basic", b"Basic bm8=", b"Bearer a.b.c", b"Bearer a.MQ.c", b"Bearer a.\xff"]
 )
-def test_principal_of_unknown_token_is_its_digest(token: bytes) -> None:
+def test_principal_of_unparsable_token_is_hash_of_credentials(token: bytes) -> None:
     assert (
         get_principal(with_authorization(token).headers) == hash_credentials(with_authorization(token).headers).encode()
     )
 
 
 @pytest.mark.parametrize("name", [b"Authorization", b"Cookie", b"X-API-Key", b"X-Forwarded-User", b"Client-Cert"])
-def test_every_value_of_a_credential_header_counts(name: bytes) -> None:
+def test_credentials_hash_covers_every_value_of_a_repeated_credential_header(name: bytes) -> None:
     assert hash_credentials([(name, b"a")]) != hash_credentials([(name, b"b")])
     assert hash_credentials([(name, b"a"), (name, b"b")]) != hash_credentials([(name, b"a"), (name, b"c")])
     assert hash_credentials([(name, b"a"), (b"Accept", b"*/*")]) == hash_credentials([(name.lower(), b"a")])
 
 
 @pytest.mark.parametrize(("own", "total", "max_size"), [(0, 0, 300), (100, 100, 200), (0, 200, 150)])
-def test_service_may_store_three_times_the_space_that_stays_free(own: int, total: int, max_size: int) -> None:
+def test_service_storage_is_limited_to_three_times_the_remaining_free_quota(
+    own: int, total: int, max_size: int
+) -> None:
     assert (is_within_quota(max_size, own, total, 400), is_within_quota(max_size + 1, own, total, 400)) == (True, False)
 
 
@@ -150,8 +152,8 @@ def test_get_head_and_options_are_never_deduplicated() -> None:
     ("ends", "statuses"),
     [(True, (200, 204, 302, 399)), (False, (400, 401, 404, 408, 409, 422, 425, 429, 500, 503, 599))],
 )
-def test_only_2xx_and_3xx_complete_a_key(ends: bool, statuses: tuple[int, ...]) -> None:
-    assert {is_success(status) for status in statuses} == {ends}
+def test_only_2xx_and_3xx_mark_idempotency_key_as_completed(ends: bool, statuses: tuple[int, ...]) -> None:
+    assert {is_success_status(status) for status in statuses} == {ends}
 
 
 ANN, BOB = hash_credentials(with_authorization(b"ann").headers), hash_credentials(with_authorization(b"bob").headers)

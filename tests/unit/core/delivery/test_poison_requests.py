@@ -5,7 +5,7 @@ import pytest
 from meshq.core.delivery.poison_requests import (
     INITIAL_BLOCK_SECONDS,
     MAX_BLOCK_SECONDS,
-    MAX_SUSPECTS,
+    MAX_SUSPECT_REQUESTS,
     SUSPECT_TTL_SECONDS,
     PoisonRequestDetector,
 )
@@ -72,7 +72,7 @@ def test_app_response_clears_poison_record() -> None:
     )
 
 
-def test_crash_among_concurrent_requests_assigns_less_blame() -> None:
+def test_crash_with_concurrent_requests_adds_less_to_each_blame_score() -> None:
     assert not detector_after_crashes(7, in_flight=16).get_block_reason(CRASH, 0.0)
     assert detector_after_crashes(8, in_flight=16).get_block_reason(CRASH, 0.0)
 
@@ -95,7 +95,7 @@ def test_only_old_crashes_are_forgotten() -> None:
 
 def test_crash_records_are_bounded_by_age_and_count() -> None:
     detector = detector_after_crashes(1)
-    for number in range(MAX_SUSPECTS):
+    for number in range(MAX_SUSPECT_REQUESTS):
         detector.record_crash(CRASH._replace(target=b"/%d" % number), 1, 1.0)
     assert detector.get_crash_count(CRASH) == 0
     assert detector.has_recent_crash(SUSPECT_TTL_SECONDS)

@@ -50,7 +50,7 @@ def test_mesh_error_becomes_error_result(given: bool | None, retryable: bool) ->
     assert result == ErrorReply("m1", Code.BAD_GATEWAY, "over the limit", retryable, SERVED_BY, "", b"/done")
 
 
-def test_result_of_dead_letter_has_last_response_and_reason() -> None:
+def test_dead_lettered_call_result_has_last_response_and_reason() -> None:
     decision = SendToDeadLetters(
         dead_letters.REJECTED, "the app rejected the message with status 422", HttpResponse(422, [(b"A", b"b")], b"no")
     )
@@ -70,7 +70,7 @@ def test_result_of_dead_letter_has_last_response_and_reason() -> None:
         (dead_letters.UNDECODABLE, Code.BAD_GATEWAY),
     ],
 )
-def test_result_of_dead_letter_without_response_has_error_code_of_its_reason(reason: str, code: Code) -> None:
+def test_dead_letter_reason_determines_result_error_code_if_app_never_responded(reason: str, code: Code) -> None:
     (result,) = decode(results.encode_failed_result(CALL, SendToDeadLetters(reason, "why"), SERVED_BY))
     assert result == ErrorReply("m1", code, "why", False, SERVED_BY, reason, b"/done")
 

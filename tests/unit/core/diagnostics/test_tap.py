@@ -22,8 +22,8 @@ from meshq.core.diagnostics.redaction import (
 from meshq.core.diagnostics.tap import (
     MAX_MESSAGES_PER_POLL,
     Tap,
-    is_permitted,
-    make_permit,
+    is_tap_authorized,
+    make_tap_authorization,
     parse_tap_filter,
     tapped_message_as_json,
 )
@@ -146,7 +146,7 @@ def test_credentials_in_headers_and_json_are_redacted() -> None:
     assert redact_body([(b"Content-Encoding", b"gzip")], b"x") is None
 
 
-def test_json_value_is_redacted_if_sibling_name_is_secret() -> None:
+def test_json_name_value_pair_is_redacted_if_name_suggests_a_secret() -> None:
     body = b'[{"name": "DB_PASSWORD", "value": "x"}, {"Key": "token", "Value": [1]}, {"name": "n", "value": "y"}]'
     assert json.loads(redact_body(JSON, body) or "") == [
         {"name": "DB_PASSWORD", "value": REDACTED},
@@ -161,13 +161,13 @@ def test_deeply_nested_or_invalid_unicode_body_can_be_serialised(body: str) -> N
     assert json.loads(json_response(redact_body(JSON, body.encode())).body) == body
 
 
-def test_tap_permit_is_valid_only_for_its_token_service_and_time() -> None:
-    permits = ["foreign", make_permit("orders", "t", 1000)]
-    assert is_permitted(permits, "orders", "t", 999)
-    assert not is_permitted(permits, "orders", "t", 1000)
-    assert not is_permitted(permits, "billing", "t", 999)
-    assert not is_permitted(permits, "orders", "u", 999)
-    assert not is_permitted((), "orders", "", 0)
+def test_tap_authorization_is_valid_only_for_its_token_and_service_until_it_expires() -> None:
+    permits = ["foreign", make_tap_authorization("orders", "t", 1000)]
+    assert is_tap_authorized(permits, "orders", "t", 999)
+    assert not is_tap_authorized(permits, "orders", "t", 1000)
+    assert not is_tap_authorized(permits, "billing", "t", 999)
+    assert not is_tap_authorized(permits, "orders", "u", 999)
+    assert not is_tap_authorized((), "orders", "", 0)
 
 
 def test_control_api_drops_malformed_tap_messages() -> None:

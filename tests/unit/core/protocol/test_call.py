@@ -140,8 +140,8 @@ ASYNC = (b"Prefer", b"respond-async")
 
 def test_prefer_respond_async_makes_call_durable() -> None:
     assert parse_with_headers(ASYNC).durable == DurableOptions()
-    assert parse_with_headers((b"prefer", b"Respond-Async; x=y, wait=10")).durable == DurableOptions(wait=10)
-    assert parse_with_headers((b"Prefer", b"wait=10"), ASYNC).durable == DurableOptions(wait=10), (
+    assert parse_with_headers((b"prefer", b"Respond-Async; x=y, wait=10")).durable == DurableOptions(wait_seconds=10)
+    assert parse_with_headers((b"Prefer", b"wait=10"), ASYNC).durable == DurableOptions(wait_seconds=10), (
         "several fields are one"
     )
     everything = parse_with_headers(
@@ -154,10 +154,10 @@ def test_prefer_respond_async_makes_call_durable() -> None:
 @pytest.mark.parametrize("plain", [False, True])
 def test_meshq_async_header_makes_call_durable(value: bytes, wait: int, plain: bool) -> None:
     call = parse_with_headers((b"Meshq-Async", value), (b"Meshq-Delay", b"2s"), plain=plain)
-    assert (call.durable, call.headers) == (DurableOptions(2, wait=wait), [HOST])
+    assert (call.durable, call.headers) == (DurableOptions(2, wait_seconds=wait), [HOST])
 
 
-def test_transparent_call_forwards_prefer_without_becoming_durable() -> None:
+def test_prefer_header_of_mesh_unaware_caller_is_forwarded_and_does_not_make_call_durable() -> None:
     call = parse_with_headers(ASYNC, TRACE, plain=True)
     assert (call.durable, call.headers) == (None, [HOST, ASYNC, TRACE])
 
@@ -178,7 +178,7 @@ def test_prefer_headers_are_forwarded_to_app() -> None:
     [(b"0s", 0), (b"1ms", 1), (b"250ms", 1), (b"1s", 1), (b"1.001s", 2), (b"1m", 60), (b"12d", 1_036_800)],
 )
 def test_delay_is_rounded_up_to_whole_seconds(value: bytes, seconds: int) -> None:
-    assert parse_with_headers(ASYNC, (b"Meshq-Delay", value)).durable == DurableOptions(delay=seconds)
+    assert parse_with_headers(ASYNC, (b"Meshq-Delay", value)).durable == DurableOptions(delay_seconds=seconds)
 
 
 INVALID_DURABLE_HEADERS: list[tuple[bytes, list[bytes]]] = [

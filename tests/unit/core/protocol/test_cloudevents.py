@@ -13,10 +13,10 @@ from meshq.core.protocol.cloudevents import (
     ContentMode,
     EncodedEvent,
     detect_content_mode,
-    from_binary,
-    from_structured,
     parse_batch,
+    parse_binary_event,
     parse_json,
+    parse_structured_event,
 )
 
 DEFAULTS = AttributeDefaults(b"/payments", b"payments.settled", b"2026-11-22T10:00:00.000Z")
@@ -30,11 +30,11 @@ DEFAULT_HEADERS = [
 
 
 def parse_binary(headers: Headers, body: bytes | None = b"{}") -> EncodedEvent:
-    return from_binary(headers, body, "m1", DEFAULTS)
+    return parse_binary_event(headers, body, "m1", DEFAULTS)
 
 
 def parse_structured(value: Any, common: Headers | None = None) -> EncodedEvent:
-    return from_structured(value, common or [], "m1", DEFAULTS)
+    return parse_structured_event(value, common or [], "m1", DEFAULTS)
 
 
 def get_rejection(function: Any, *args: Any) -> tuple[Code, str]:

@@ -68,7 +68,7 @@ def test_unsendable_dead_letter_names_intended_destination(key: str, queue: str)
     assert (entry.topic, entry.queue) == ("orders.v2", queue)
 
 
-def test_only_dead_lettered_record_is_taken_from_batch() -> None:
+def test_dead_letter_from_batched_message_contains_only_the_failed_record() -> None:
     batch = encode_request(REQUEST) + encode_request(REQUEST._replace(id="other"))
     assert make_entry(encode_dead_letter(make_dead_letter(batch))).records == (REQUEST,)
     assert len(make_entry(encode_dead_letter(make_dead_letter(batch, message_id="third"))).records) == 2
@@ -107,7 +107,9 @@ def test_other_x_death_reason_is_passed_through() -> None:
 
 
 @pytest.mark.parametrize(("user", "sender"), [("orders", "checkout"), ("shop", "shop")])
-def test_original_sender_is_trusted_only_if_service_published_retry(user: str, sender: str) -> None:
+def test_claimed_original_sender_is_trusted_only_in_retry_published_by_receiving_service(
+    user: str, sender: str
+) -> None:
     body = encode_request(REQUEST._replace(verified_caller="checkout"))
     deaths = {"x-death": [x_death_entry(WORK_QUEUE, "delivery_limit")]}
     assert (

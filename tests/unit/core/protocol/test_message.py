@@ -10,8 +10,15 @@ import pytest
 
 from meshq.core.errors import Code, Problem
 from meshq.core.protocol import message_codec
-from meshq.core.protocol.message import ErrorReply, Request, is_valid_id
-from meshq.core.protocol.message_codec import _PREFIX, MAX_RECORD_HEADER_BYTES, MAX_RECORDS, DecodeError, decode, encode
+from meshq.core.protocol.message import ErrorReply, Request, is_valid_message_id
+from meshq.core.protocol.message_codec import (
+    _RECORD_PREFIX,
+    MAX_RECORD_HEADER_BYTES,
+    MAX_RECORDS_PER_MESSAGE,
+    DecodeError,
+    decode,
+    encode,
+)
 from tests.data.vectors.write_message_v1 import (
     MINIMAL_HEADER,
     MINIMAL_REQUEST,
@@ -26,17 +33,17 @@ VECTORS = json.loads(VECTORS_FILE.read_text())
 
 
 @pytest.mark.parametrize("vector", VECTORS["good"], ids=lambda v: v["name"])
-def test_valid_vector_is_decoded(vector: dict[str, Any]) -> None:
+def test_valid_wire_format_test_vector_is_decoded(vector: dict[str, Any]) -> None:
     assert [as_json(m) for m in decode(bytes.fromhex(vector["wire"]))] == vector["messages"]
 
 
 @pytest.mark.parametrize("vector", [v for v in VECTORS["good"] if v["canonical"]], ids=lambda v: v["name"])
-def test_canonical_vector_is_encoded(vector: dict[str, Any]) -> None:
+def test_encoder_reproduces_canonical_test_vector(vector: dict[str, Any]) -> None:
     assert b"".join(encode(from_json(m)) for m in vector["messages"]).hex() == vector["wire"]
 
 
 @pytest.mark.parametrize("vector", VECTORS["bad"], ids=lambda v: v["name"])
-def test_invalid_vector_is_rejected(vector: dict[str, Any]) -> None:
+def test_invalid_wire_format_test_vector_is_rejected(vector: dict[str, Any]) -> None:
     with pytest.raises(DecodeError):
         decode(bytes.fromhex(vector["wire"]))
 
@@ -66,14 +73,16 @@ def test_decode_error_gives_location_and_reason(wire: bytes, expected_error: str
 
 def test_batch_over_record_limit_is_rejected() -> None:
     wire = encode(MINIMAL_REQUEST)
-    assert len(decode(wire * MAX_RECORDS)) == MAX_RECORDS
+    assert len(decode(wire * MAX_RECORDS_PER_MESSAGE)) == MAX_RECORDS_PER_MESSAGE
     with pytest.raises(DecodeError, match="more than 1000 records"):
-        decode(wire * (MAX_RECORDS + 1))
+        decode(wire * (MAX_RECORDS_PER_MESSAGE + 1))
 
 
 def test_record_header_over_size_limit_is_rejected() -> None:
     spare_bytes = (
-        MAX_RECORD_HEADER_BYTES - len(encode(MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * 70_000)]))) + _PREFIX.size
+        MAX_RECORD_HEADER_BYTES
+        - len(encode(MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * 70_000)])))
+        + _RECORD_PREFIX.size
     )
     largest = MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * (70_000 + spare_bytes))])
     assert decode(encode(largest)) == [largest]
@@ -81,10 +90,10 @@ def test_record_header_over_size_limit_is_rejected() -> None:
         decode(encode(largest._replace(headers=[(b"A", b"x" * (70_001 + spare_bytes))])))
 
 
-def test_message_id_validation() -> None:
-    assert is_valid_id("a" * 64)
-    assert is_valid_id("A-z_0")
-    assert not any(map(is_valid_id, ["", "a" * 65, "a b", "a/b", "é", "a\n"]))
+def test_only_well_formed_message_ids_are_valid() -> None:
+    assert is_valid_message_id("a" * 64)
+    assert is_valid_message_id("A-z_0")
+    assert not any(map(is_valid_message_id, ["", "a" * 65, "a b", "a/b", "é", "a\n"]))
 
 
 def test_error_reply_converts_to_problem() -> None:
@@ -160,10 +169,10 @@ def test_decoding_copies_large_body_once() -> None:
 
 def test_decoding_worst_case_batch_uses_linear_memory() -> None:
     fields: list[bytes] = [b"A", b""] * 512
-    wire = record(MINIMAL_HEADER | {"h": fields}) * MAX_RECORDS
+    wire = record(MINIMAL_HEADER | {"h": fields}) * MAX_RECORDS_PER_MESSAGE
     tracemalloc.start()
     try:
-        assert len(decode(wire)) == MAX_RECORDS
+        assert len(decode(wire)) == MAX_RECORDS_PER_MESSAGE
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

@@ -18,15 +18,15 @@ ASYNC = Preferences(True)
         (b'respond-async, wait="10"', Preferences(True, 10)),
         (b"respond-async; foo=bar; wait=3", ASYNC),
         (b"respond-async;wait=3 , wait=4", Preferences(True, 4)),
-        (b"wait=1, wait=2", Preferences(wait=1)),
+        (b"wait=1, wait=2", Preferences(wait_seconds=1)),
         (b'respond-async=""', ASYNC),
         (b"respond-async=", ASYNC),
         (b"return=minimal, foo; some-parameter, respond-async", ASYNC),
         (b'foo="a, respond-async, b"', Preferences()),
-        (b'foo="a\\", respond-async", wait=2', Preferences(wait=2)),
+        (b'foo="a\\", respond-async", wait=2', Preferences(wait_seconds=2)),
         (b",, ,respond-async,,", ASYNC),
         (b"respond-async, wait=99999999999", Preferences(True, MAX_WAIT_SECONDS)),
-        (b"wait=0", Preferences(wait=0)),
+        (b"wait=0", Preferences(wait_seconds=0)),
     ],
 )
 def test_prefer_header_is_parsed(value: bytes, prefer: Preferences) -> None:

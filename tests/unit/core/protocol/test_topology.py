@@ -7,7 +7,7 @@ import pytest
 from meshq.core.protocol import declarations, topology
 from meshq.core.protocol.declarations import (
     OVERFLOW_DROP_HEAD,
-    Queue,
+    QueueSpec,
     Topology,
     base_topology,
     broadcast_topology,
@@ -156,7 +156,7 @@ def test_broadcast_queue_is_exclusive_and_transient() -> None:
     assert len([b for b in declared.bindings if b.destination == queue.name]) == 3
 
 
-def test_replay_queue_has_no_event_binding() -> None:
+def test_queue_of_replay_mode_subscription_has_no_event_binding() -> None:
     declared = subscription_topology("orders", "audit", "payments.settled.v1", SubscriptionMode.REPLAY)
     name = topology.subscription_queue("orders", "audit", "payments.settled.v1")
     assert queue_arguments(declared)[name] == REJECT_PUBLISH_ARGUMENTS
@@ -178,7 +178,7 @@ def test_event_log_is_bounded_by_age_and_size() -> None:
     }
 
 
-def test_every_service_queue_has_service_or_log_prefix() -> None:
+def test_service_queue_names_start_with_service_prefix_or_event_log_prefix() -> None:
     """A service's broker permissions cover only names that start with its prefix, such as `meshq.orders.`."""
     for queue in full_topology().queues:
         assert queue.name.startswith(("meshq.orders.", "meshq.log."))
@@ -209,7 +209,7 @@ def test_partition_of_ordering_key_is_stable(key: str, partition: int) -> None:
     assert topology.get_partition(key) == partition
 
 
-def test_keys_spread_over_the_partitions() -> None:
+def test_ordering_keys_are_spread_over_partitions() -> None:
     counts = Counter(topology.get_partition(f"customer-{n}") for n in range(8000))
     assert sorted(counts) == list(range(8))
     assert min(counts.values()) > 800
@@ -223,7 +223,7 @@ def test_reply_queue_is_exclusive_and_transient() -> None:
     assert (binding.source, binding.key) == ("meshq.replies", topology.reply_routing_key("orders", "i-1", "0a1b"))
 
 
-def test_all_shared_exchanges_except_lost_are_topic_exchanges() -> None:
+def test_all_shared_exchanges_except_meshq_lost_are_topic_exchanges() -> None:
     kinds = {exchange.name: exchange.kind for exchange in shared_topology().exchanges}
     assert {name for name, kind in kinds.items() if kind != "topic"} == {LOST_QUEUE}
     internal = {exchange.name for exchange in shared_topology().exchanges if exchange.internal}
@@ -266,7 +266,7 @@ def simulate_delay(routing_key: str) -> int:
 
 
 @pytest.mark.parametrize("seconds", [0, 1, 2, 3, 5, 30, 120, 86_399, 2**19, 2**19 - 1, MAX_DELAY_SECONDS])
-def test_delay_queues_add_up_to_delay_in_routing_key(seconds: int) -> None:
+def test_ttls_of_traversed_delay_queues_add_up_to_requested_delay(seconds: int) -> None:
     assert simulate_delay(topology.delay_routing_key(seconds, "meshq.orders.v2.work")) == seconds
     assert (
         simulate_delay(topology.delay_routing_key(seconds, topology.delayed_event_destination("payments.settled.v1.0")))
@@ -287,7 +287,7 @@ def delay_exit_queues(declared: Topology, routing_key: str) -> set[str]:
 
 
 @pytest.mark.parametrize("queue", [q for q in full_topology().queues if "dead" not in q.name], ids=lambda q: q.name)
-def test_delayed_retry_returns_only_to_its_own_queue(queue: Queue) -> None:
+def test_delayed_retry_returns_only_to_its_own_queue(queue: QueueSpec) -> None:
     named = topology.delay_routing_key(7, queue.name)
     comes_back = not queue.name.endswith((".call", ".0a1b")) and "log" not in queue.name
     assert delay_exit_queues(full_topology(), named) == ({queue.name} if comes_back else set())

@@ -63,7 +63,7 @@ def make_service(instances: str, current: CurrentVersionRecord | None) -> Servic
         ("2:ready:b", None, 1, 1, {2: 1}),
     ],
 )
-def test_current_version_and_weights(
+def test_current_version_and_default_weights_follow_instances_record_and_pin(
     instances: str, record: CurrentVersionRecord | None, pinned: int | None, current: int, weights: dict[int, int]
 ) -> None:
     orders = make_service(instances, record)
@@ -75,7 +75,9 @@ def test_current_version_and_weights(
     ("instances", "major"),
     [("1:ready: 2:suspect:", 1), ("1:suspect: 2:starting:", 1), ("1:starting: 2:down:", 1), ("1:down:", 3)],
 )
-def test_highest_version_prefers_ready_then_suspect_then_present_instances(instances: str, major: int) -> None:
+def test_highest_major_prefers_ready_then_suspect_then_any_instance_that_is_not_down(
+    instances: str, major: int
+) -> None:
     assert highest_major(make_service(instances, None)) == major
 
 
@@ -93,13 +95,13 @@ def test_highest_version_prefers_ready_then_suspect_then_present_instances(insta
         ("1:ready:a", CurrentVersionRecord(7, 9), 1, CurrentVersionRecord(8, 1, "a", pinned=True)),
     ],
 )
-def test_record_is_replaced_only_if_it_is_out_of_date(
+def test_current_version_record_is_replaced_only_if_out_of_date(
     instances: str, record: CurrentVersionRecord | None, pinned: int | None, due: CurrentVersionRecord | None
 ) -> None:
     assert get_record_update(make_service(instances, record), pinned) == due
 
 
-def test_first_call_creates_record_unless_version_is_pinned() -> None:
+def test_first_unversioned_call_creates_current_version_record_unless_version_is_pinned() -> None:
     orders = make_service("1:ready:a 2:ready:b", None)
 
     assert (get_first_call_record(orders, None, 1), get_first_call_record(orders, 2, 1)) == (
@@ -108,7 +110,7 @@ def test_first_call_creates_record_unless_version_is_pinned() -> None:
     )
 
 
-def test_call_that_bypasses_a_draining_current_version_activates_it() -> None:
+def test_call_fails_over_from_draining_current_version_and_requests_its_scale_up() -> None:
     snapshot = Snapshot(1, {"orders": make_service("1:draining:a 2:ready:b", V1)})
 
     assert resolve_route(parse_address("orders"), snapshot) == Route("orders.v2", "", topic_to_activate="orders.v1")

@@ -81,9 +81,9 @@ def test_unknown_report_fields_are_ignored() -> None:
         {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
     )
     assert decode_report(packed) == LoadReport(
-        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, unready=NotReadyStatus("a", 2.0)
+        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
     )
-    assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).inbound["orders.v1"].requeued == 0
+    assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).inbound_stats["orders.v1"].requeued == 0
     assert decode_report(msgpack.packb({})) == LoadReport()
 
 
@@ -124,19 +124,21 @@ def test_report_keeps_only_busiest_topics() -> None:
         )
     )
     busiest = range(MAX_TOPICS, 2 * MAX_TOPICS)
-    assert set(report.inbound) == {f"w.v{n}" for n in busiest}
-    assert set(report.outbound) == {f"c.v{n}" for n in busiest}
-    assert set(report.spooled) == {f"s.v{n}" for n in busiest}
-    assert set(report.retrying) == {f"r.v{n}" for n in busiest}
+    assert set(report.inbound_stats) == {f"w.v{n}" for n in busiest}
+    assert set(report.outbound_stats) == {f"c.v{n}" for n in busiest}
+    assert set(report.spooled_counts) == {f"s.v{n}" for n in busiest}
+    assert set(report.retrying_counts) == {f"r.v{n}" for n in busiest}
     assert len(encode_report(report)) < 32 * 1024
     more = msgpack.packb({"s": {f"s.v{n}": n for n in many}})
-    assert len(decode_report(more).spooled) == MAX_TOPICS, "who reads is not made to keep more"
+    assert len(decode_report(more).spooled_counts) == MAX_TOPICS, "who reads is not made to keep more"
 
 
 def test_invalid_unicode_in_health_message_is_encodable() -> None:
     """The app's JSON may contain a lone surrogate, which UTF-8 cannot encode."""
-    report = truncate_report(LoadReport(unready=NotReadyStatus("\ud800" + "x" * 1000, 1.0)))
-    assert decode_report(encode_report(report)).unready == NotReadyStatus("?" + "x" * (MAX_TEXT_LENGTH - 1), 1.0)
+    report = truncate_report(LoadReport(not_ready_status=NotReadyStatus("\ud800" + "x" * 1000, 1.0)))
+    assert decode_report(encode_report(report)).not_ready_status == NotReadyStatus(
+        "?" + "x" * (MAX_TEXT_LENGTH - 1), 1.0
+    )
 
 
 # --- work -------------------------------------------------------------------------------------------------------------------
@@ -151,7 +153,7 @@ def test_inbound_stats_are_summed_by_topic() -> None:
     done.record_failure("orders.v2", RequestFailure(FailureKind.TIMEOUT, "no answer in 60 s"))
     done.record_failure("orders.v9", HttpResponse(503, []))
     done.record_requeue("orders.v2")
-    assert done.by_topic() == {
+    assert done.get_stats_by_topic() == {
         "orders.v1": InboundStats(4.0, 10.0, 2, 1, 0, "503"),
         "orders.v2": InboundStats(0.5, 0.25, 1, 1, 1, "timeout"),
     }
@@ -180,7 +182,7 @@ async def next_report(harness: Harness, pod: Pod) -> LoadReport:
     return report
 
 
-async def test_report_counts_the_work_of_the_app_and_the_calls_of_its_caller(harness: Harness) -> None:
+async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_at_caller(harness: Harness) -> None:
     orders = await harness.start_client("orders", "2.3.0", MESHQ_APP_CONCURRENCY="5")
     service = Service("orders", version="2.3.0", mesh=orders.sdk())
 
@@ -213,11 +215,11 @@ async def test_report_counts_the_work_of_the_app_and_the_calls_of_its_caller(har
     await asyncio.sleep(3)
 
     work = InboundStats(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", errors=1)
-    assert (await next_report(harness, orders)).inbound == {"orders.v2": work}
-    assert await next_report(harness, web) == LoadReport(outbound={"orders.v2": OutboundStats(sent=4)})
+    assert (await next_report(harness, orders)).inbound_stats == {"orders.v2": work}
+    assert await next_report(harness, web) == LoadReport(outbound_stats={"orders.v2": OutboundStats(sent=4)})
 
 
-async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(harness: Harness) -> None:
+async def test_load_report_counts_calls_by_outcome_and_gives_age_of_oldest_pending_call(harness: Harness) -> None:
     orders, web = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("web")
     abandoned, started_at = web.call("orders"), harness.now
     await orders.app.next_request()
@@ -229,12 +231,12 @@ async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(ha
     await web.call("nobody@7")
     await web.call("orders", headers={"Meshq-Deadline": "1"})
 
-    calls = (await next_report(harness, web)).outbound
+    calls = (await next_report(harness, web)).outbound_stats
     assert calls == {"orders.v1": OutboundStats(3, 1, 2, pytest.approx(harness.now - started_at, abs=0.3))}
 
     abandoned.cancel()
     await asyncio.sleep(1)
-    calls = (await next_report(harness, web)).outbound
+    calls = (await next_report(harness, web)).outbound_stats
     assert calls == {"orders.v1": OutboundStats(3, 1, 1, pytest.approx(harness.now - started_at - 1, abs=0.3))}
 
 
@@ -250,21 +252,21 @@ async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Har
     # A delayed call is not work yet, and the subscribers of an event are unknown.
     await web.send("orders", headers={"Meshq-Delay": "1m"})
     await web.publish("payments.settled")
-    assert (await next_report(harness, web)).spooled == {"orders.v1": 2, "stock.v2": 1}
+    assert (await next_report(harness, web)).spooled_counts == {"orders.v1": 2, "stock.v2": 1}
 
     await web.kill()
     hold.held.clear()
     web = await harness.start_client("web", **settings)
-    assert (await next_report(harness, web)).spooled == {"orders.v1": 2, "stock.v2": 1}
+    assert (await next_report(harness, web)).spooled_counts == {"orders.v1": 2, "stock.v2": 1}
 
     for _ in range(2):
         hold.held.pop(0).complete()
-    assert (await next_report(harness, web)).spooled == {"orders.v1": 1}
+    assert (await next_report(harness, web)).spooled_counts == {"orders.v1": 1}
     hold.end()
-    assert (await next_report(harness, web)).spooled == {}
+    assert (await next_report(harness, web)).spooled_counts == {}
 
 
-async def test_wait_for_activates_and_reports_the_missing_service(harness: Harness) -> None:
+async def test_missing_meshq_wait_for_dependency_is_reported_and_scaled_from_zero(harness: Harness) -> None:
     await (await harness.start("billing")).terminate()
     position, _ = await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
     web = harness.create("web", app=False, MESHQ_WAIT_FOR="billing")
@@ -273,8 +275,12 @@ async def test_wait_for_activates_and_reports_the_missing_service(harness: Harne
     report = await next_report(harness, web)
 
     assert (await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, position, 0))[1] == ("billing.v1",)
-    assert report.unready is not None
-    assert (report.awaited_topics, "billing" in report.unready.reason, report.unready.seconds > 0) == (
+    assert report.not_ready_status is not None
+    assert (
+        report.awaited_topics,
+        "billing" in report.not_ready_status.reason,
+        report.not_ready_status.seconds > 0,
+    ) == (
         ("billing.v1",),
         True,
         True,

@@ -62,7 +62,7 @@ def test_instances_are_kept_during_reregistration_window(epoch: str) -> None:
     assert (instance_counts(recovery), recovery.snapshot.stale) == ({"asleep": 0, "orders": 1}, False)
 
 
-def test_scaled_to_zero_version_is_kept_until_registry_has_it_again() -> None:
+def test_scaled_to_zero_version_stays_in_snapshot_after_data_loss_until_registry_lists_it() -> None:
     recovery = SnapshotRecovery()
     recovery.on_snapshot(
         make_snapshot(9, "first", make_service("orders", "a", majors=(1, 2)), make_service("asleep")), 100.0
@@ -118,6 +118,6 @@ def test_latest_current_version_record_survives_loss_and_is_restored() -> None:
     for at in (105.0, 200.0):
         recovery.on_snapshot(make_snapshot(1, "second", replace(orders, current=older)), at)
         assert recovery.snapshot.services["orders"].current == latest
-    assert recovery.lost_data == {"orders": LostServiceData({}, current=latest)}
+    assert recovery.lost_data == {"orders": LostServiceData({}, current_version_record=latest)}
     recovery.on_snapshot(make_snapshot(2, "second", make_service("orders", "a")), 205.0)
     assert recovery.snapshot.services["orders"].current is None, "its major was retired"

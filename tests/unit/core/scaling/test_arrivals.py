@@ -81,13 +81,13 @@ def test_double_counted_messages_are_deducted_from_later_arrivals() -> None:
     """One inconsistent reading counts 50 messages as both dequeued and still queued."""
     arrivals = build_history((100, 80), (150, 80), (150, 30), (160, 30))
     assert arrivals.totals == (0, 50, 50, 50)
-    assert arrivals.deficit == 40
+    assert arrivals.overcounted_arrivals == 40
 
 
 def test_queue_purge_does_not_hide_later_arrivals() -> None:
     arrivals = build_history((100, 5000), (110, 5000), (120, 0), (170, 0), (220, 0))
     assert arrivals.totals[-1] - arrivals.totals[-3] == 100 - 20, "but what may have been counted twice"
-    assert arrivals.deficit == 0
+    assert arrivals.overcounted_arrivals == 0
 
 
 def test_arrival_history_is_bounded() -> None:
@@ -155,7 +155,7 @@ def test_forecast_follows_step_increase_immediately_with_bounded_extrapolation()
     )
 
 
-def test_forecast_drops_to_at_most_half_of_smoothed_rate() -> None:
+def test_forecast_never_drops_below_half_of_smoothed_rate() -> None:
     arrivals = add_steady_rate(0.0, 2 * SAMPLE_INTERVAL_SECONDS, add_steady_rate(100.0, 300))
     assert forecast_rate(arrivals, LEAD, WAIT) == pytest.approx((arrivals.smoothed_rate or 0.0) / 2)
     assert (forecast_rate(add_steady_rate(0.0, 600, arrivals), LEAD, WAIT) or 0.0) < 1.0
@@ -168,7 +168,7 @@ def test_finished_burst_does_not_inflate_forecast() -> None:
     assert (forecast_rate(burst, LEAD, 10.0) or 0.0) > 400.0
 
 
-def test_burst_matching_earlier_burst_is_discounted() -> None:
+def test_forecast_is_lowered_for_burst_no_larger_than_an_earlier_one() -> None:
     calm = add_steady_rate(10.0, 240, add_steady_rate(1000.0, 2 * SAMPLE_INTERVAL_SECONDS, add_steady_rate(10.0, 300)))
     again, larger = (
         add_steady_rate(1000.0, 2 * SAMPLE_INTERVAL_SECONDS, calm),
@@ -181,7 +181,7 @@ def test_burst_matching_earlier_burst_is_discounted() -> None:
     assert (forecast_rate(longer, LEAD, WAIT) or 0.0) > 990.0, "it goes on for longer than the other did"
 
 
-def test_burst_is_discounted_when_target_wait_exceeds_startup_time() -> None:
+def test_forecast_is_lowered_for_burst_if_target_wait_exceeds_replica_startup_time() -> None:
     burst = add_steady_rate(1000.0, 60, add_steady_rate(10.0, 900))
     assert (forecast_rate(burst, LEAD, 60.0) or 0.0) < 800.0 < (forecast_rate(burst, LEAD, 10.0) or 0.0)
 
@@ -202,7 +202,7 @@ def test_rising_rate_is_extrapolated() -> None:
 # --- oldest age ---
 
 
-def test_oldest_age_is_derived_from_fifo_position() -> None:
+def test_oldest_message_age_is_derived_from_fifo_position() -> None:
     arrivals = build_history((0, 0), (0, 100), (0, 150))
     now = START_TIME + 2 * SAMPLE_INTERVAL_SECONDS
     assert [estimate_oldest_age(arrivals, waiting, now) for waiting in (0, 25, 50, 100, 150)] == [
@@ -215,7 +215,7 @@ def test_oldest_age_is_derived_from_fifo_position() -> None:
     assert estimate_oldest_age(arrivals, 50, now + 3.0) == 8.0, "it goes on waiting between two looks"
 
 
-def test_oldest_age_is_unknown_for_messages_older_than_history() -> None:
+def test_oldest_message_age_is_unknown_if_message_predates_arrival_history() -> None:
     assert estimate_oldest_age(build_history((0, 30), (0, 40)), 11, START_TIME + SAMPLE_INTERVAL_SECONDS) is None
     assert (
         estimate_oldest_age(build_history((0, 30), (0, 40)), 10, START_TIME + SAMPLE_INTERVAL_SECONDS)
@@ -225,7 +225,7 @@ def test_oldest_age_is_unknown_for_messages_older_than_history() -> None:
     assert estimate_oldest_age(build_history((1e17, 0), (1e17, 0)), 1, START_TIME + SAMPLE_INTERVAL_SECONDS) is None
 
 
-def test_oldest_age_grows_while_nothing_is_consumed() -> None:
+def test_oldest_message_age_grows_while_nothing_is_consumed() -> None:
     arrivals = add_steady_rate(10.0, 60)
     since = arrivals.times[-1]
     for number in range(1, 100):

@@ -71,7 +71,7 @@ def test_disappearing_counter_makes_only_one_interval_inexact() -> None:
     assert counters.update(10.0, {"a": 6.0}) == exactly(1.0)
 
 
-def test_returning_counter_contributes_its_missed_increase() -> None:
+def test_reappearing_counter_contributes_its_increase_during_the_gap() -> None:
     counters = CounterSet()
     counters.update(0.0, {"a": 3.0, "b": 7.0})
     counters.update(5.0, {"a": 3.0})

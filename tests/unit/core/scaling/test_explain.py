@@ -11,16 +11,18 @@ from meshq.core.scaling.explain import (
     build_unknown_decision,
 )
 from meshq.core.scaling.model import ScalingPolicy
-from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
+from meshq.core.scaling.queueing_model import ConsumerGroupLoad, ReplicaEstimates
 from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, START_TIME, replace_sample
 
-LOAD = GroupLoad(
+LOAD = ConsumerGroupLoad(
     arrival_rate=12.5, service_seconds=0.2, variation=1.0, slots=4.0, waiting=40.0, in_flight=3.0, oldest_age=2.25, ready=2.0, pending=0.0, startup_seconds=12.0,
     target_wait=10.0, quantile=0.95,
 )  # fmt: skip
 
 
-def build_reason(needs: ReplicaEstimates, work: GroupLoad | None = LOAD, limited_by: str = "", **sample: int) -> str:
+def build_reason(
+    needs: ReplicaEstimates, work: ConsumerGroupLoad | None = LOAD, limited_by: str = "", **sample: int
+) -> str:
     return build_decision(
         3, limited_by, replace_sample(IDLE_SAMPLE, **sample), ScalingPolicy(), work, needs, 0.0, False
     ).reason
@@ -43,7 +45,9 @@ def build_reason(needs: ReplicaEstimates, work: GroupLoad | None = LOAD, limited
         (ReplicaEstimates(0, 0, 0), None, "there is nothing to do"),
     ],
 )  # fmt: skip
-def test_reason_describes_largest_estimate(needs: ReplicaEstimates, work: GroupLoad | None, reason: str) -> None:
+def test_scaling_reason_describes_largest_replica_estimate(
+    needs: ReplicaEstimates, work: ConsumerGroupLoad | None, reason: str
+) -> None:
     assert build_reason(needs, work) == reason
 
 
@@ -73,14 +77,16 @@ def test_limiting_rule_is_appended_to_reason() -> None:
         (4, 1, False, ""),
     ],
 )
-def test_decision_names_limit_that_applies(number: int, needs: int, single: bool, limited_by: str) -> None:
+def test_scaling_decision_names_rule_that_limited_replica_count(
+    number: int, needs: int, single: bool, limited_by: str
+) -> None:
     sample = replace_sample(IDLE_SAMPLE, serial_queues=int(single))
     decision = build_decision(number, "", sample, ScalingPolicy(min=2), LOAD, ReplicaEstimates(needs, 0, 0), 0.0, False)
     assert decision.limited_by == limited_by
     assert bool(limited_by) == (";" in decision.reason)
 
 
-def test_age_older_than_history_is_reported_as_none() -> None:
+def test_message_age_is_reported_as_none_if_message_predates_history() -> None:
     decision = build_decision(
         3, "", IDLE_SAMPLE, ScalingPolicy(), LOAD._replace(oldest_age=math.inf), ReplicaEstimates(2, 3, 0), 0.0, False
     )
@@ -106,10 +112,10 @@ def test_stale_and_unknown_decisions_name_missing_data() -> None:
     assert (build_unknown_decision(old).desired, build_unknown_decision(old).stale) == (None, True)
 
 
-def test_unknown_terms_are_none() -> None:
+def test_unknown_input_values_of_scaling_decision_are_none() -> None:
     terms = build_stale_decision(3, replace_sample(IDLE_SAMPLE, **NO_COUNTS, **NO_REGISTRY)).terms
     assert {name for name, value in terms.items() if value is not None} == {"spooled"}
 
 
-def test_activation_decision_reports_message_at_zero_replicas() -> None:
+def test_scale_from_zero_decision_gives_message_arrival_as_reason() -> None:
     assert build_activation_decision(1).reason == "a message arrived while scaled to zero"

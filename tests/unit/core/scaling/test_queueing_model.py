@@ -8,17 +8,17 @@ import pytest
 
 from meshq.core.scaling.history import ArrivalHistory
 from meshq.core.scaling.queueing_model import (
-    BURST_MARGIN,
+    BURST_CAPACITY_MARGIN,
     MAX_ERLANG_LOAD,
     MAX_UTILIZATION,
-    GroupLoad,
+    ConsumerGroupLoad,
     ReplicaEstimates,
     replicas_for_arrival_rate,
     replicas_for_backlog,
     replicas_for_past_bursts,
 )
 
-LOAD = GroupLoad(
+LOAD = ConsumerGroupLoad(
     arrival_rate=10.0, service_seconds=0.1, variation=1.0, slots=1.0, waiting=0.0, in_flight=0.0, oldest_age=0.0, ready=1.0, pending=0.0, startup_seconds=12.0,
     target_wait=10.0, quantile=0.95,
 )  # fmt: skip
@@ -98,7 +98,7 @@ def test_only_zero_arrival_rate_needs_zero_replicas() -> None:
 # --- replicas for the backlog ---
 
 
-def test_backlog_up_to_half_of_target_wait_needs_no_replicas() -> None:
+def test_backlog_worth_at_most_half_the_target_wait_needs_no_extra_replicas() -> None:
     """By Little's law, this is the queue length at which the mean wait is half of the target."""
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2)) == 0
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2 + 1)) == 2, "what keeps up, and a little more"
@@ -121,7 +121,7 @@ def test_backlog_estimate_drains_queue_before_oldest_message_exceeds_target_wait
     )
 
 
-def test_backlog_estimate_credits_throughput_of_ready_and_pending_replicas() -> None:
+def test_backlog_estimate_subtracts_throughput_of_ready_and_pending_replicas() -> None:
     """Ten ready replicas process 1,200 messages during one startup time; ten pending ones count for half."""
     work = LOAD._replace(arrival_rate=0.0, waiting=1200.0, ready=10.0)
     assert replicas_for_backlog(work) == 0
@@ -135,7 +135,7 @@ def test_backlog_estimate_grows_with_arrival_rate_near_target_wait() -> None:
     assert needed == [9, 9 + 1, 9 + 2, 9 + 4]
 
 
-def test_backlog_of_long_messages_is_estimated_in_slots() -> None:
+def test_backlog_of_long_running_messages_needs_one_concurrency_slot_per_message() -> None:
     work = LOAD._replace(
         arrival_rate=1.0, service_seconds=60.0, waiting=8.0, in_flight=12.0, slots=2.0, target_wait=60.0
     )
@@ -144,9 +144,9 @@ def test_backlog_of_long_messages_is_estimated_in_slots() -> None:
     assert replicas_for_backlog(work._replace(waiting=9.0)) == 6, "those that become free in time take all nine"
 
 
-def test_required_replicas_are_largest_estimate() -> None:
-    assert ReplicaEstimates(3, 5, 4).required == 5
-    assert ReplicaEstimates(0, 0, 0).required == 0
+def test_required_replica_count_is_largest_of_the_three_estimates() -> None:
+    assert ReplicaEstimates(3, 5, 4).required_replicas == 5
+    assert ReplicaEstimates(0, 0, 0).required_replicas == 0
 
 
 # --- bursts -------------------------------------------------------------------------------------------------------------------
@@ -162,9 +162,9 @@ def test_past_burst_reserves_replicas_when_startup_is_too_slow() -> None:
     """600 messages arrive in 5 s with a target wait of 2 s, and new replicas take 12 s to start."""
     work = LOAD._replace(target_wait=2.0)
     remembered = arrivals(10, 0, 600, 0, 0)
-    assert replicas_for_past_bursts(remembered, work, 20) == math.ceil(BURST_MARGIN * 600 * 0.1 / 7)
+    assert replicas_for_past_bursts(remembered, work, 20) == math.ceil(BURST_CAPACITY_MARGIN * 600 * 0.1 / 7)
     assert replicas_for_past_bursts(remembered, work._replace(slots=4.0), 20) == math.ceil(
-        BURST_MARGIN * 600 * 0.1 / 4 / 7
+        BURST_CAPACITY_MARGIN * 600 * 0.1 / 4 / 7
     )
 
 

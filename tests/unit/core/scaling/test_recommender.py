@@ -222,7 +222,7 @@ def test_scale_up_stops_when_downstream_is_saturated() -> None:
 def test_high_failure_ratio_caps_scale_up() -> None:
     def decide(fails: float) -> Decision:
         group = SimulatedGroup(WIDE_POLICY, replicas=6, ready=6, in_flight=5, waiting=3000)
-        return group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, fails=fails)
+        return group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, failure_ratio=fails)
 
     many, some, none = decide(0.5), decide(0.1), decide(0.0)
     assert many.limited_by == "failing"
@@ -231,7 +231,7 @@ def test_high_failure_ratio_caps_scale_up() -> None:
     assert desired_and_limit(some) == desired_and_limit(none)
 
 
-def test_long_in_flight_messages_retain_their_replicas() -> None:
+def test_replicas_processing_long_running_messages_are_not_removed() -> None:
     """Each of six replicas is processing a ten-minute message, and nothing has arrived for five minutes."""
     group = SimulatedGroup(replicas=6, ready=6, in_flight=6, **counters_for_service_time(600.0))
     decision = group.pass_time(300)
@@ -241,7 +241,7 @@ def test_long_in_flight_messages_retain_their_replicas() -> None:
     assert group.take_sample(in_flight=2, dequeued=4).terms["replicasForInFlight"] == 2
 
 
-def test_waiting_long_messages_need_one_slot_each() -> None:
+def test_queued_long_running_messages_need_one_concurrency_slot_each() -> None:
     """Four ten-minute messages are in flight and six are waiting, with a target wait of one minute."""
     group = SimulatedGroup(
         ScalingPolicy(wait=60.0), replicas=4, ready=4, in_flight=4, waiting=6, **counters_for_service_time(600.0)
@@ -303,7 +303,7 @@ def test_policy_min_overrides_saturation_and_stabilization() -> None:
 # --- scaling down ---
 
 
-def test_scale_down_waits_for_full_stabilization_window_of_history() -> None:
+def test_scale_down_waits_until_history_covers_full_stabilization_window() -> None:
     group = SimulatedGroup(WIDE_POLICY, replicas=20, ready=20)
     story = [
         group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5)
@@ -370,7 +370,7 @@ def test_scale_down_within_tolerance_is_suppressed() -> None:
     assert desired_and_limit(decision) == (40, "stabilization")
 
 
-def test_replicas_are_retained_for_past_burst_until_it_leaves_history() -> None:
+def test_replicas_for_past_burst_are_retained_until_burst_expires_from_history() -> None:
     group = SimulatedGroup(ScalingPolicy(max=60, wait=2.0, stabilization=30.0), replicas=40, ready=40)
     group.pass_time(60, dequeued=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1)
     group.take_sample(dequeued=3000)
@@ -485,7 +485,7 @@ def test_any_pending_work_prevents_scale_to_zero(pending_work: dict[str, Any]) -
     assert group.pass_time(IDLE_TIMEOUT_SECONDS - SAMPLE_INTERVAL_SECONDS).desired == 0
 
 
-def test_other_work_activates_one_replica() -> None:
+def test_work_outside_queues_scales_from_zero_to_one_replica() -> None:
     group = SimulatedGroup(ScalingPolicy(max=10), replicas=0, ready=0)
     assert group.pass_time(2 * IDLE_TIMEOUT_SECONDS).desired == 0
     decision = group.take_sample(other_work="billing is waiting for it to start")
@@ -524,7 +524,7 @@ def test_zero_idle_timeout_scales_to_zero_only_between_messages() -> None:
     assert group.take_sample().desired == 0
 
 
-def test_zero_stabilization_scales_down_once_rate_is_known() -> None:
+def test_zero_stabilization_window_allows_scale_down_once_arrival_rate_is_known() -> None:
     policy = ScalingPolicy(stabilization=0.0, max=100)
     assert SimulatedGroup(policy, replicas=10, ready=10).desired == 10, "one look says nothing of a rate"
     group = busy_group(policy, replicas=10)
@@ -534,7 +534,7 @@ def test_zero_stabilization_scales_down_once_rate_is_known() -> None:
 # --- activation ---
 
 
-def test_activation_requests_one_replica_until_idle_timeout() -> None:
+def test_scale_from_zero_keeps_one_replica_until_idle_timeout() -> None:
     group = SimulatedGroup(replicas=0, ready=0)
     group.pass_time(2 * IDLE_TIMEOUT_SECONDS)
     group.history, decision = activate(group.history, group.sample.at + 2.0, group.policy)
@@ -553,9 +553,9 @@ def test_activation_requests_one_replica_until_idle_timeout() -> None:
         (9, ScalingPolicy(max=5), 5),
     ],
 )
-def test_activation_respects_policy_bounds(before: int | None, policy: ScalingPolicy, after: int) -> None:
-    history, decision = activate(replace(EMPTY_HISTORY, desired=before), START_TIME, policy)
-    assert (decision.desired, history.desired, history.last_busy_at) == (after, after, START_TIME)
+def test_scale_from_zero_respects_policy_min_and_max(before: int | None, policy: ScalingPolicy, after: int) -> None:
+    history, decision = activate(replace(EMPTY_HISTORY, desired_replicas=before), START_TIME, policy)
+    assert (decision.desired, history.desired_replicas, history.last_busy_at) == (after, after, START_TIME)
 
 
 # --- startup time ---

@@ -1,7 +1,7 @@
 """Saturation detection: whether a scale-up raised throughput."""
 
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
-from meshq.core.scaling.saturation import SATURATION_HOLD_SECONDS, TRIAL_SECONDS
+from meshq.core.scaling.saturation import SATURATION_HOLD_SECONDS, SCALE_UP_TRIAL_SECONDS
 from tests.support.scaling_group import SimulatedGroup
 
 RATE_PER_REPLICA = 10.0
@@ -21,13 +21,13 @@ def is_saturated(group: SimulatedGroup) -> bool:
 
 def test_scale_up_that_raises_throughput_is_not_saturation() -> None:
     group = backlogged_group()
-    group.pass_time(2 * TRIAL_SECONDS, dequeued=5 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=5 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert not is_saturated(group)
 
 
 def test_scale_up_without_throughput_gain_marks_saturation_temporarily() -> None:
     group = backlogged_group()
-    group.pass_time(2 * TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert is_saturated(group)
     group.pass_time(SATURATION_HOLD_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
     assert not is_saturated(group)
@@ -35,34 +35,36 @@ def test_scale_up_without_throughput_gain_marks_saturation_temporarily() -> None
 
 def test_empty_queue_clears_saturation() -> None:
     group = backlogged_group()
-    group.pass_time(2 * TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert is_saturated(group)
     group.take_sample(waiting=0)
     assert not is_saturated(group)
 
 
-def test_second_scale_up_restarts_throughput_trial() -> None:
+def test_second_scale_up_restarts_throughput_measurement() -> None:
     """Ten replicas are added during the trial of one. Evaluated too early, they would appear to have no effect."""
     group = backlogged_group()
     group.pass_time(
-        TRIAL_SECONDS - SAMPLE_INTERVAL_SECONDS, dequeued=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=3
+        SCALE_UP_TRIAL_SECONDS - SAMPLE_INTERVAL_SECONDS,
+        dequeued=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS,
+        ready=3,
     )
     group.pass_time(2 * SAMPLE_INTERVAL_SECONDS, dequeued=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=13)
     assert not is_saturated(group)
-    group.pass_time(2 * TRIAL_SECONDS, dequeued=13 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=13 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
     assert not is_saturated(group)
 
 
-def test_removing_added_replicas_cancels_throughput_trial() -> None:
+def test_removing_added_replicas_cancels_throughput_measurement() -> None:
     group = backlogged_group()
     group.take_sample(dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
-    group.pass_time(2 * TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=2)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=2)
     assert not is_saturated(group)
 
 
 def test_scale_from_zero_is_never_judged_as_saturation() -> None:
     group = backlogged_group(ready=0, dequeued=0)
-    group.pass_time(2 * TRIAL_SECONDS, dequeued=0, ready=3)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=0, ready=3)
     assert not is_saturated(group)
 
 

@@ -75,10 +75,10 @@ def test_message_weight_never_decays_below_minimum() -> None:
     app = ReportingApp()
     app.handle(MIN_MESSAGE_WEIGHT - 1, 0.3)
     app.handle(0, 0.0, after=86_400.0)
-    assert app.times.messages == MIN_MESSAGE_WEIGHT - 1
+    assert app.times.message_count == MIN_MESSAGE_WEIGHT - 1
     app.handle(1000, 0.3)
     app.handle(0, 0.0, after=86_400.0)
-    assert app.times.messages == pytest.approx(MIN_MESSAGE_WEIGHT)
+    assert app.times.message_count == pytest.approx(MIN_MESSAGE_WEIGHT)
     assert app.service_time == pytest.approx(0.3)
 
 
@@ -104,7 +104,7 @@ def test_missing_reports_leave_service_times_unchanged() -> None:
 
 
 @pytest.mark.parametrize("missing", ["busy_squares", "failed"])
-def test_counter_returning_after_gap_causes_no_spike(missing: str) -> None:
+def test_counter_reappearing_after_gap_causes_no_service_time_spike(missing: str) -> None:
     app = ReportingApp()
     for _ in range(10):
         app.handle(100, 0.1, fails=0.5)
@@ -159,7 +159,7 @@ def test_service_time_has_lower_bound() -> None:
     assert (app.service_time, estimate_variation(app.times)) == (MIN_SERVICE_SECONDS, 1.0)
 
 
-def test_variation_defaults_to_one_and_is_capped_at_ten() -> None:
+def test_service_time_variation_defaults_to_one_and_is_capped_at_ten() -> None:
     app = ReportingApp()
     assert estimate_variation(app.times) == 1.0, "as of an exponential distribution, where nobody knows"
     app.handle(100, 0.1)
@@ -170,7 +170,7 @@ def test_variation_defaults_to_one_and_is_capped_at_ten() -> None:
     assert estimate_variation(app.times) == pytest.approx(10.0), "no more is believed"
 
 
-def test_failure_ratio_is_failed_over_handled_messages() -> None:
+def test_failure_ratio_is_failed_messages_divided_by_handled_messages() -> None:
     app = ReportingApp()
     assert compute_failure_ratio(app.times) == 0.0
     app.handle(100, 0.1, fails=0.25)
@@ -182,7 +182,7 @@ def test_failure_ratio_is_failed_over_handled_messages() -> None:
 
 def estimate_at_throughput(baseline: float, rate: float, *, waiting: int = 100, sample_count: int = 4) -> float | None:
     """Return the estimate for 10 in-flight messages, a past mean of `baseline` and a throughput of `rate`."""
-    times, dequeued = ServiceTimes(messages=100.0, busy_seconds=100 * baseline), 0.0
+    times, dequeued = ServiceTimes(message_count=100.0, busy_seconds=100 * baseline), 0.0
     for number in range(sample_count):
         at = START_TIME + number * SAMPLE_INTERVAL_SECONDS
         sample = replace(IDLE_SAMPLE, at=at, dequeued=dequeued, waiting=waiting, in_flight=10, slots=10.0, ready=1)

@@ -68,7 +68,7 @@ def test_cancelled_scale_up_is_not_measured() -> None:
 @pytest.mark.parametrize(
     ("after", "lead"), [(STARTUP_TIMEOUT_SECONDS, STARTUP_TIMEOUT_SECONDS), (STARTUP_TIMEOUT_SECONDS + 1, None)]
 )
-def test_scale_up_beyond_startup_timeout_is_not_measured(after: float, lead: float | None) -> None:
+def test_replica_start_slower_than_startup_timeout_is_not_measured(after: float, lead: float | None) -> None:
     tracker = StartupTimeTracker()
     tracker.record(0.0, 1, 1)
     tracker.record(0.0, 2, 1)

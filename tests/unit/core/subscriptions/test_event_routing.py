@@ -65,13 +65,13 @@ SELECTIONS: dict[str, tuple[ServiceRecord, dict[str, Any], tuple[int, ...], dict
 
 
 @pytest.mark.parametrize("case", SELECTIONS)
-def test_route_policy_selects_among_the_declaring_versions(case: str) -> None:
+def test_route_policy_selects_consumers_among_versions_that_declare_the_subscription(case: str) -> None:
     service, policy, stopped, expected = SELECTIONS[case]
 
     assert EventRoutes(service, Policy("shop", **policy), stopped).consumers(QUEUE) == expected
 
 
-def test_primary_version_consumes_the_version_queues_of_unselected_versions() -> None:
+def test_highest_weight_version_consumes_queues_of_versions_without_traffic() -> None:
     routes = EventRoutes(make_service(V1, V2, V3), Policy("shop", {1: 60, 2: 40}))
 
     consumers = [routes.consumers(topology.version_queue(QUEUE, major)) for major in (1, 2, 3)]
@@ -90,7 +90,7 @@ def test_partitions_are_divided_by_weight(weight: int, partitions: int) -> None:
     assert consumers == [{1: 1}] * (8 - partitions) + [{2: 1}] * partitions
 
 
-def test_only_the_partitions_of_a_stopped_version_move() -> None:
+def test_only_partitions_of_stopped_version_are_reassigned() -> None:
     service, policy = (
         make_service(V2, V3, declaring=(1, 2, 3), mode=SubscriptionMode.ORDERED),
         Policy("shop", {1: 37, 2: 25, 3: 38}),
@@ -105,7 +105,9 @@ def test_only_the_partitions_of_a_stopped_version_move() -> None:
 
 
 @pytest.mark.parametrize(("weights", "expected"), [({1: 60, 2: 40}, 1), ({1: 50, 2: 50}, 2)])
-def test_exclusive_subscription_goes_to_the_highest_weight(weights: dict[int, int], expected: int) -> None:
+def test_exclusive_subscription_is_consumed_by_version_with_highest_weight(
+    weights: dict[int, int], expected: int
+) -> None:
     routes = EventRoutes(make_service(V1, V2, mode=SubscriptionMode.EXCLUSIVE), Policy("shop", weights))
 
     assert routes.consumers(QUEUE) == {expected: 1}
@@ -133,13 +135,13 @@ def test_split_of_100_events_matches_the_weights_exactly(weight: int) -> None:
         ("#." * 60 + "v2", False),
     ],
 )
-def test_event_activates_the_subscriptions_that_match_it(source: str, matches: bool) -> None:
+def test_event_scales_matching_subscribers_from_zero(source: str, matches: bool) -> None:
     snapshot = Snapshot(1, {"shop": make_service(source=source)})
 
     assert bool(list(queues_to_activate(snapshot, SOURCE, 0))) is matches
 
 
-def test_event_activates_only_a_partition_whose_version_has_no_instance() -> None:
+def test_ordered_event_triggers_scale_from_zero_only_if_partition_owner_has_no_instance() -> None:
     service = make_service(V1, mode=SubscriptionMode.ORDERED)
     snapshot = Snapshot(1, {"shop": service}, policies={"shop": Policy("shop", {1: 90, 2: 10})})
 
@@ -148,7 +150,7 @@ def test_event_activates_only_a_partition_whose_version_has_no_instance() -> Non
     assert activated == [topology.partition_queue(QUEUE, 7)]
 
 
-def test_declarations_of_a_version_without_instances_survive_registry_data_loss() -> None:
+def test_subscriptions_of_version_without_instances_survive_registry_data_loss() -> None:
     snapshots = SnapshotRecovery()
     snapshots.on_snapshot(Snapshot(5, {"shop": make_service(V1)}, epoch="a"), 0)
 

@@ -173,14 +173,14 @@ def test_name_in_body_must_match_name_in_url() -> None:
         (datetime(2026, 11, 1, tzinfo=UTC), "2026-11-01T00:00:00Z"),
     ],
 )
-def test_replay_start_is_parsed(value: Any, start: int | str) -> None:
+def test_start_position_of_replay_subscription_is_parsed(value: Any, start: int | str) -> None:
     assert parse_replay_start(value) == start
 
 
 @pytest.mark.parametrize(
     "value", ["last", "5", -1, True, 1.5, 2**63, "2026-11-01", "2026-13-01T00:00:00Z", datetime(2026, 1, 1)]
 )
-def test_invalid_replay_start_is_rejected(value: Any) -> None:
+def test_invalid_start_position_of_replay_subscription_is_rejected(value: Any) -> None:
     with pytest.raises(ValueError, match="2026-11-01T00:00:00Z"):
         parse_replay_start(value)
 
@@ -199,14 +199,14 @@ def test_invalid_replay_start_is_rejected(value: Any) -> None:
         ("s:a.**=/x", Subscription("s", EventPattern("a.**"), "/x")),
     ],
 )
-def test_short_form_is_parsed(text: str, found: Subscription) -> None:
+def test_short_subscription_syntax_is_parsed(text: str, found: Subscription) -> None:
     assert parse_short_form(text) == found
 
 
 @pytest.mark.parametrize(
     "text", ["", "a", "a=b", "a:b", ":b=/x", "a:=/x", "a:b=", "a:b=x", "a:b=/x:any", "a:b.*=/x:replay"]
 )
-def test_invalid_short_form_is_rejected(text: str) -> None:
+def test_invalid_short_subscription_syntax_is_rejected(text: str) -> None:
     with pytest.raises(MappingValidationError):
         parse_short_form(text)
 

@@ -103,21 +103,21 @@ def test_instance_counts_for_every_major_version_it_serves() -> None:
 
 
 @pytest.mark.parametrize("address", ["nobody", "nobody@^1", "nobody@latest", "nobody@1.0.0"])
-def test_unregistered_service_gives_unknown_service(address: str) -> None:
+def test_call_to_unregistered_service_fails_with_unknown_service_error(address: str) -> None:
     problem = resolve_route(parse_address(address), TWO_MAJORS)
     assert isinstance(problem, Problem)
     assert problem.code is Code.UNKNOWN_SERVICE
     assert "services known: billing, orders" in problem.detail
 
 
-def test_client_only_service_gives_unknown_service() -> None:
+def test_call_to_client_only_service_fails_with_unknown_service_error() -> None:
     snapshot = Snapshot(3, {"orders": ServiceRecord("orders", {}, (make_instance("1.0.0"),))})
     problem = resolve_route(parse_address("orders"), snapshot)
     assert isinstance(problem, Problem)
     assert problem.code is Code.UNKNOWN_SERVICE
 
 
-def test_unversioned_call_is_unavailable_before_first_snapshot() -> None:
+def test_unversioned_call_fails_as_unavailable_before_first_registry_snapshot() -> None:
     problem = resolve_route(parse_address("orders"), EMPTY_SNAPSHOT)
     assert isinstance(problem, Problem)
     assert problem.code is Code.UNAVAILABLE

@@ -103,7 +103,7 @@ def test_weight_of_unregistered_version_is_ignored() -> None:
     assert "sends its calls to v2, v3, which never existed; it has v1" in problem.detail
 
 
-def test_operator_message_goes_to_highest_weight() -> None:
+def test_operator_message_goes_to_version_with_highest_weight() -> None:
     address = parse_address("orders")
     for weights, topic in [({1: 90, 2: 10}, "orders.v1"), ({1: 10, 2: 90}, "orders.v2"), ({1: 5, 2: 5}, "orders.v2")]:
         found = resolve_route(address, make_snapshot(BOTH_READY, make_policy(weights=weights, allow=[])))
@@ -184,7 +184,7 @@ def test_suspect_instances_are_last_resort() -> None:
         assert RoutingDriver(make_snapshot(ahead)).topic(make_call(address)) == "orders.v1"
 
 
-def test_latest_selector_uses_fallback_only_if_it_is_live() -> None:
+def test_latest_selector_uses_fallback_version_only_if_that_version_has_live_instance() -> None:
     states = {1: [READY], 2: [PAUSED]}
     assert (
         RoutingDriver(make_snapshot(states, make_policy(fallback=[1]))).topic(make_call("orders@latest")) == "orders.v1"
@@ -195,7 +195,7 @@ def test_latest_selector_uses_fallback_only_if_it_is_live() -> None:
     )
 
 
-def test_only_share_of_unready_version_falls_back() -> None:
+def test_only_traffic_share_of_unready_version_goes_to_fallback() -> None:
     states = {1: [READY], 2: [PAUSED], 3: [READY]}
     found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 50, 3: 50}, fallback=[1]))).count_topics(400)
     assert set(found) == {"orders.v1", "orders.v3"}
@@ -208,14 +208,14 @@ def test_call_waits_if_no_fallback_is_ready() -> None:
     )
 
 
-def test_when_absent_wait_disables_fallback() -> None:
+def test_policy_when_absent_wait_disables_fallback() -> None:
     states = {1: [READY], 2: [PAUSED]}
     found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 1}, fallback=[1], whenAbsent="wait"))).find()
     assert found == Route("orders.v2", "")
 
 
 @pytest.mark.parametrize("address", ["orders", "orders@2", "orders@^2", "orders@2.0.0"])
-def test_when_absent_fail_rejects_call_without_live_instance(address: str) -> None:
+def test_policy_when_absent_fail_rejects_call_without_live_instance(address: str) -> None:
     states = {2: [PAUSED, InstanceState.STARTING, PAUSED]}
     problem = RoutingDriver(make_snapshot(states, make_policy(whenAbsent="fail"))).find(make_call(address))
     assert isinstance(problem, Problem)
@@ -230,7 +230,7 @@ def test_when_absent_fail_rejects_call_without_live_instance(address: str) -> No
         )
 
 
-def test_when_absent_fail_rejects_call_at_zero_instances() -> None:
+def test_policy_when_absent_fail_rejects_call_at_zero_instances() -> None:
     problem = RoutingDriver(make_snapshot({2: []}, make_policy(whenAbsent="fail"))).find()
     assert isinstance(problem, Problem)
     assert "(there is none)" in problem.detail

@@ -186,6 +186,8 @@ def test_call_path_becomes_message_type_for_worker() -> None:
     ],
     ids=["long key", "more than a frame", "malformed"],
 )
-def test_message_that_would_break_connection_is_not_dead_lettered_externally(key: bytes, properties: bytes) -> None:
+def test_message_with_invalid_routing_key_or_properties_is_not_sent_to_external_dead_letter_exchange(
+    key: bytes, properties: bytes
+) -> None:
     forged = Request("m1", "POST", b"/", [(b"Amqp-Routing-Key", key)], b"7", "", native=NativeMessage("", properties))
     assert to_native_dead_letter(forged, ExternalSource(exchange="dead"), "rejected", "", 422, 1) is None

@@ -55,8 +55,8 @@ def trace(
 def test_messages_wait_for_free_slot_in_fifo_order() -> None:
     cluster = SimulatedCluster(trace((1, 10), (2, 10), (3, 10), (4, 1), replicas=1, slots=2), 0)
     cluster.run_until(50)
-    assert cluster.waits == [0, 0, 11 - 3, 12 - 4], "the third waits for the first, the fourth for the second"
-    assert (cluster.dequeued, cluster.busy_seconds, cluster.busy_squares) == (4, 31, 301)
+    assert cluster.wait_times == [0, 0, 11 - 3, 12 - 4], "the third waits for the first, the fourth for the second"
+    assert (cluster.dequeued_count, cluster.busy_seconds, cluster.squared_service_seconds_sum) == (4, 31, 301)
 
 
 def test_pod_seconds_include_startup_time() -> None:
@@ -69,7 +69,7 @@ def test_pod_seconds_include_startup_time() -> None:
     assert outcome.p50 > 10
 
 
-def test_messages_queued_at_end_of_trace_count_their_wait_so_far() -> None:
+def test_wait_statistics_include_messages_still_queued_at_the_end_of_the_trace() -> None:
     outcome, _ = run_scripted(trace((0, 1), (95, 1), duration=100), {})
     assert (outcome.messages, outcome.missed, outcome.p99) == (2, 50, 100)
 
@@ -103,7 +103,7 @@ def test_starting_replica_is_removed_without_drain() -> None:
 
 
 @pytest.mark.parametrize(("spares_busy", "killed"), [(True, 0), (False, 1)])
-def test_busy_replica_is_spared_only_with_deletion_costs(spares_busy: bool, killed: int) -> None:
+def test_busy_replica_survives_scale_down_only_if_pod_deletion_costs_are_set(spares_busy: bool, killed: int) -> None:
     """The first replica is busy. Without deletion costs, Kubernetes deletes the newest, or the first on a tie."""
     scenario = trace((0.5, 50), replicas=2, duration=40, grace=0)
     assert run_scripted(scenario, {20: 1}, spares_busy)[0].killed == killed
@@ -145,10 +145,10 @@ def test_failed_message_is_retried_after_delay_until_attempts_are_exhausted() ->
     scenario = trace((0, 0.5), replicas=1, duration=300, failing=(FailurePeriod(TimeRange(0, 300), 0.999999),))
     cluster = DisruptedCluster(scenario, 0)
     cluster.run_until(300)
-    assert (cluster.failed, cluster.published, cluster.dequeued) == (5, 5, 5)
+    assert (cluster.failed, cluster.published, cluster.dequeued_count) == (5, 5, 5)
     cluster = DisruptedCluster(scenario, 0)
     cluster.run_until(1.4)
-    assert cluster.dequeued == 1
+    assert cluster.dequeued_count == 1
     cluster.run_until(1.6)
     assert cluster.published == 2
 
@@ -195,7 +195,9 @@ def test_overprovisioned_run_reports_zero_wait_and_its_pod_seconds() -> None:
     ("replicas", "expected"),
     [([1, 2, 3, 4], 0), ([1, 5, 2], 1), ([1, 5, 2, 3, 1], 3)],
 )
-def test_reversals_count_direction_changes_within_window(replicas: Sequence[int], expected: int) -> None:
+def test_scaling_direction_changes_count_as_reversals_only_within_the_time_window(
+    replicas: Sequence[int], expected: int
+) -> None:
     assert count_reversals([ReplicaChange(100 * at, count) for at, count in enumerate(replicas)]) == expected
     assert count_reversals([ReplicaChange(601 * at, count) for at, count in enumerate(replicas)]) == 0
 
@@ -236,7 +238,7 @@ def test_recommender_gets_delayed_noisy_samples_every_five_seconds() -> None:
     assert last.busy_seconds / last.handled != pytest.approx(0.2, rel=1e-6), "measured with an error"
 
 
-def test_recommender_is_activated_promptly_by_message_at_zero_replicas() -> None:
+def test_message_promptly_triggers_scale_up_from_zero_replicas() -> None:
     samples: list[Sample] = []
     outcome = run(trace((30.2, 1), duration=100), with_fixed_recommendation(MeshqRule, samples, 0))
     assert outcome.cold_starts >= 1

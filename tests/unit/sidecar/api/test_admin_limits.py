@@ -7,7 +7,7 @@ import pytest
 from tests.support.harness import Harness
 
 
-async def test_waiting_drain_hooks_lock_out_neither_probes_nor_a_new_hook(harness: Harness) -> None:
+async def test_waiting_prestop_hook_requests_do_not_block_health_probes_or_a_new_hook_request(harness: Harness) -> None:
     orders = await harness.start("orders")
     waiting = []
     for _ in range(2):  # together more than the 64 connections that the port accepts

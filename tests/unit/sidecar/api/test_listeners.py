@@ -50,7 +50,7 @@ async def test_only_the_admin_port_listens_beyond_loopback(
         ("MESHQ_ADMIN_PORT", "0.0.0.0", 3601),
     ],
 )
-async def test_port_in_use_fails_the_start_and_names_its_setting(
+async def test_startup_fails_if_a_port_is_in_use_and_the_error_names_the_port_setting(
     harness: Harness, setting: str, host: str, port: int
 ) -> None:
     await occupy(port, host)
@@ -89,7 +89,7 @@ async def test_sidecar_runs_without_dns_if_the_default_dns_port_is_in_use(harnes
 @pytest.mark.parametrize(
     "settings", [{"MESHQ_HOST_PORTS": "80"}, {"MESHQ_DNS_CAPTURE": "1"}, {"MESHQ_DNS_PORT": "5353"}]
 )
-async def test_dns_port_in_use_fails_the_start_if_a_setting_needs_dns(
+async def test_startup_fails_if_the_dns_port_is_in_use_and_a_setting_requires_dns(
     harness: Harness, settings: dict[str, str]
 ) -> None:
     await occupy(3602)

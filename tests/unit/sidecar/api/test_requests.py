@@ -43,7 +43,7 @@ async def test_request_status_is_pending_until_app_response_is_stored(harness: H
     assert (await checkout.request(f"HEAD /v1/requests/{call_id}?ignored")).status == 201
 
 
-async def test_status_shows_the_next_attempt_also_after_a_dead_letter_is_replayed(harness: Harness) -> None:
+async def test_request_status_shows_the_next_attempt_of_a_retried_or_replayed_call(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_RETRY="2:5s")
     call_id = await checkout.send("orders")
 
@@ -93,7 +93,7 @@ async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
     assert await cancel(checkout, call_id) == 409
 
 
-async def test_pending_call_is_remembered_longer_than_the_longest_delay(harness: Harness) -> None:
+async def test_pending_call_record_outlives_the_maximum_delivery_delay(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     call_id = await checkout.send("orders")
     await harness.settle()
@@ -117,7 +117,7 @@ async def test_result_that_was_too_large_to_store_keeps_its_status(
     assert response.headers["Meshq-Request-Code"] == str(status)
 
 
-async def test_corrupt_stored_result_is_an_error(harness: Harness) -> None:
+async def test_request_status_returns_an_error_if_the_stored_result_is_corrupt(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await harness.store.put_result("checkout", "abc", "orders", bytes(100), 200)
 
@@ -198,7 +198,9 @@ async def test_only_locally_accepted_calls_have_a_status_during_store_outage(har
     assert (await replica.result(unrecorded)).status == 202
 
 
-async def test_calls_remembered_by_the_sidecar_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_accepted_calls_kept_in_memory_is_limited(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(requests, "MAX_UNRECORDED_CALLS", 2)
     monkeypatch.setattr(requests, "MAX_RECORDED_CALLS", 1)
     _, checkout = await start_pods(harness)
@@ -211,7 +213,7 @@ async def test_calls_remembered_by_the_sidecar_are_bounded(harness: Harness, mon
         assert [(await checkout.result(call_id)).status for call_id in ids] == [503, 503, 202]
 
 
-async def test_unrecorded_calls_are_recorded_at_shutdown(harness: Harness) -> None:
+async def test_accepted_calls_are_flushed_to_the_store_at_shutdown(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     with harness.faults.outage("store", checkout):
         call_id = await checkout.send("orders")
@@ -222,7 +224,7 @@ async def test_unrecorded_calls_are_recorded_at_shutdown(harness: Harness) -> No
     assert (await (await harness.start_client("checkout")).result(call_id)).status == 202
 
 
-async def test_call_that_a_replica_has_just_accepted_is_found(harness: Harness) -> None:
+async def test_request_status_finds_a_call_that_another_instance_has_just_accepted(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     replica = await harness.start_client("checkout")
     await checkout.send("orders")

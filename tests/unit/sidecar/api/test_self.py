@@ -65,7 +65,7 @@ async def test_status_describes_the_instance_and_its_load(harness: Harness) -> N
     assert client["identity"].startswith("claimed")
 
 
-async def test_patch_merges_metadata_and_publishes_it(harness: Harness) -> None:
+async def test_patch_merges_instance_metadata_and_writes_it_to_the_registry(harness: Harness) -> None:
     orders = await harness.start("orders")
 
     for patch, expected in [
@@ -79,7 +79,7 @@ async def test_patch_merges_metadata_and_publishes_it(harness: Harness) -> None:
         assert (await harness.control("GET /v1/instances/orders-1")).json()["metadata"] == expected
 
 
-async def test_capacity_limits_concurrent_requests_until_it_is_reset(harness: Harness) -> None:
+async def test_capacity_set_by_patch_limits_concurrent_requests_until_it_is_reset(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="4")
     checkout = await harness.start_client("checkout")
     await orders.api("PATCH /v1/self", json={"capacity": 0})
@@ -110,7 +110,7 @@ async def test_invalid_request_gets_400_with_detail_and_changes_nothing(
     assert (self_status["state"], self_status["metadata"], self_status["capacity"]) == ("ready", {}, 8)
 
 
-async def test_pause_accepts_the_longest_reason_and_a_number_of_seconds(harness: Harness) -> None:
+async def test_pause_request_accepts_a_reason_of_maximum_length_and_a_duration_in_seconds(harness: Harness) -> None:
     orders = await harness.start("orders")
 
     response = await orders.api("POST /v1/self/pause", json={"reason": "x" * 200, "for": 1.5})
@@ -136,7 +136,7 @@ async def test_metadata_is_limited_to_64_names_and_4096_bytes(harness: Harness) 
         assert (await orders.api("PATCH /v1/self", json={"metadata": metadata})).status == status
 
 
-async def test_changes_need_the_csrf_header_and_the_right_method(harness: Harness) -> None:
+async def test_state_changing_requests_require_the_csrf_header_and_the_correct_http_method(harness: Harness) -> None:
     orders = await harness.start("orders")
 
     for operation in ("PATCH /v1/self", "POST /v1/self/pause", "POST /v1/self/resume", "POST /v1/self/drain"):

@@ -11,7 +11,7 @@ async def get_index(pod: Pod) -> int:
     return int((await pod.request("GET /v1/services")).headers["Meshq-Index"])
 
 
-async def test_services_are_unavailable_before_the_first_snapshot(harness: Harness) -> None:
+async def test_services_endpoint_is_unavailable_before_the_first_registry_snapshot(harness: Harness) -> None:
     harness.faults.outage("registry")
     checkout = harness.create("checkout", app=False)
     await checkout.start()
@@ -21,7 +21,7 @@ async def test_services_are_unavailable_before_the_first_snapshot(harness: Harne
         assert (response.status, response.error) == (503, "unavailable")
 
 
-async def test_response_has_the_services_the_index_and_the_stale_flag(harness: Harness) -> None:
+async def test_services_response_includes_the_service_list_revision_index_and_stale_flag(harness: Harness) -> None:
     orders = await harness.start("orders", "2.1.0")
     versions = [{"version": "2.1.0", "topic": "orders.v2", "instances": 1, "ready": 1, "states": {"ready": 1}}]
 
@@ -38,7 +38,7 @@ async def test_response_has_the_services_the_index_and_the_stale_flag(harness: H
     assert (await orders.request("GET /v1/services/orders")).headers["Meshq-Stale"] == "true"
 
 
-async def test_query_does_not_block_unless_it_has_the_current_index_and_a_wait(harness: Harness) -> None:
+async def test_services_query_blocks_only_with_the_current_index_and_a_wait_parameter(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     current, started_at = await get_index(checkout), harness.now
 
@@ -48,7 +48,9 @@ async def test_query_does_not_block_unless_it_has_the_current_index_and_a_wait(h
     assert harness.now - started_at < 0.1
 
 
-async def test_blocking_query_returns_at_the_next_change_but_not_for_staleness(harness: Harness) -> None:
+async def test_blocking_query_returns_on_a_registry_change_but_not_when_the_snapshot_becomes_stale(
+    harness: Harness,
+) -> None:
     checkout = await harness.start_client("checkout")
     current = await get_index(checkout)
     queries = [checkout.request(f"GET /v1/services{path}?index={current}") for path in ("", "/checkout", "/orders")]

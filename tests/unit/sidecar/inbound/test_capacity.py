@@ -76,7 +76,7 @@ def respond_to_all(pod: Pod) -> None:
         (1, 1.1, 1),
     ],
 )
-def test_prefetch_adds_one_second_of_work_to_the_capacity(
+def test_prefetch_is_the_concurrency_limit_plus_one_second_of_work(
     capacity: int, service_time: float | None, prefetch: int
 ) -> None:
     assert compute_prefetch(capacity, service_time) == prefetch
@@ -106,14 +106,14 @@ def test_consumer_resubscribes_only_for_a_significant_prefetch_change(
 
 
 @pytest.mark.parametrize("app_timeout", [1.0, 60.0, MAX_APP_TIMEOUT_SECONDS])
-def test_message_started_after_max_wait_ends_before_consumer_timeout(app_timeout: float) -> None:
+def test_message_that_waited_the_maximum_time_still_finishes_within_the_consumer_timeout(app_timeout: float) -> None:
     assert 60 <= max_unstarted_seconds(app_timeout) <= 30 * 60 - app_timeout - 60
 
 
 # --- the measured service time ----------------------------------------------------------------------------------------
 
 
-async def test_only_request_reply_calls_are_prefetched_before_the_first_measurement(harness: Harness) -> None:
+async def test_only_request_reply_calls_get_extra_prefetch_until_the_service_time_is_measured(harness: Harness) -> None:
     _, checkout = await start(harness, 2)
 
     await fill_queues(harness, checkout, 10)
@@ -121,7 +121,7 @@ async def test_only_request_reply_calls_are_prefetched_before_the_first_measurem
     assert await count_unacked(harness) == (2, 8)
 
 
-async def test_prefetch_shrinks_while_the_app_completes_nothing_and_ignores_idle_time(harness: Harness) -> None:
+async def test_prefetch_shrinks_while_the_app_is_stuck_but_not_while_it_is_idle(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 2)
     await asyncio.sleep(30)
 
@@ -153,7 +153,7 @@ async def test_slow_app_is_not_mistaken_for_a_fast_one_between_its_responses(har
 
 
 @pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 16), (3, 2)])
-async def test_first_measurement_comes_early_after_twice_the_concurrency_has_completed(
+async def test_service_time_is_measured_early_once_twice_the_concurrency_limit_has_been_handled(
     harness: Harness, completed: int, prefetched: int
 ) -> None:
     orders, checkout = await start(harness, 2)
@@ -239,7 +239,7 @@ async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(
     assert min(int(request.target.rpartition("/")[2]) for request in other.app.requests) == 4, "the oldest calls stay"
 
 
-async def test_capacity_reduction_keeps_the_messages_of_an_ordered_queue(harness: Harness) -> None:
+async def test_capacity_reduction_does_not_requeue_messages_from_an_ordered_queue(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 4, MESHQ_ORDERED="1")
     ids = [await checkout.send("orders", headers=ORDERED) for _ in range(12)]
 
@@ -285,7 +285,7 @@ async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harne
 
 
 @pytest.mark.parametrize("capacity", [0, 1, 2])
-async def test_capacity_that_is_set_during_a_pause_applies_after_it(harness: Harness, capacity: int) -> None:
+async def test_capacity_set_during_a_pause_applies_when_the_instance_resumes(harness: Harness, capacity: int) -> None:
     orders, checkout = await start_fast(harness, 4)
     await orders.api("POST /v1/self/pause", json={})
     await fill_queues(harness, checkout, 17)
@@ -323,7 +323,9 @@ async def test_capacity_above_the_configured_concurrency_is_rejected(harness: Ha
 
 
 @pytest.mark.parametrize("result_arrives", ["before", "after"])
-async def test_capacity_zero_stores_results_and_defers_their_callbacks(harness: Harness, result_arrives: str) -> None:
+async def test_instance_with_capacity_zero_stores_results_and_defers_their_callbacks(
+    harness: Harness, result_arrives: str
+) -> None:
     orders, checkout = await start(harness, 1)
     billing = await harness.start("billing")
     checkout.call("orders")
@@ -370,7 +372,7 @@ async def capacities_after_probes(harness: Harness, pod: Pod, status: int, count
         (8, 0, [0], [0]),
     ],
 )
-async def test_probe_status_429_halves_the_capacity_and_good_probes_restore_it_in_steps(
+async def test_health_probe_status_429_halves_the_capacity_and_successful_probes_restore_it_in_steps(
     harness: Harness, concurrency: int, capacity: int | None, reduced: list[int], recovered: list[int]
 ) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY=str(concurrency), MESHQ_APP_HEALTH="/health")
@@ -381,7 +383,7 @@ async def test_probe_status_429_halves_the_capacity_and_good_probes_restore_it_i
     assert await capacities_after_probes(harness, orders, 200, len(recovered)) == recovered
 
 
-async def test_reduced_capacity_limits_the_concurrency_and_is_probed_every_second(harness: Harness) -> None:
+async def test_throttled_app_gets_fewer_concurrent_requests_and_a_health_probe_every_second(harness: Harness) -> None:
     orders, checkout = await start(harness, 4, MESHQ_APP_HEALTH="/health")
     await capacities_after_probes(harness, orders, 429, 1)
     orders.app.health_status = 200

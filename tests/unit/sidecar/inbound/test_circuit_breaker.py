@@ -46,7 +46,7 @@ async def test_circuit_opens_after_ten_failures_and_closes_after_a_successful_tr
     assert await orders.metric("meshq_circuit_openings_total") == 1
 
 
-async def test_each_failed_trial_doubles_the_pause_up_to_30_seconds(harness: Harness) -> None:
+async def test_each_failed_trial_message_doubles_the_circuit_open_time_up_to_30_seconds(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await fail_calls(orders, checkout, 17)
 
@@ -55,7 +55,7 @@ async def test_each_failed_trial_doubles_the_pause_up_to_30_seconds(harness: Har
 
 
 @pytest.mark.parametrize(("status", "expected"), [(429, "open"), (502, "open"), (504, "open"), (500, "closed")])
-async def test_only_overload_and_gateway_statuses_open_circuit(harness: Harness, status: int, expected: str) -> None:
+async def test_only_statuses_429_502_503_and_504_open_the_circuit(harness: Harness, status: int, expected: str) -> None:
     orders, checkout = await start(harness)
     await fail_calls(orders, checkout, 10, status)
     assert await circuit_state(orders) == expected
@@ -70,7 +70,7 @@ async def test_connection_resets_open_circuit(harness: Harness) -> None:
     assert await circuit_state(orders) == "open"
 
 
-async def test_success_of_earlier_request_closes_circuit_and_resets_failure_count(harness: Harness) -> None:
+async def test_success_of_a_request_started_before_the_circuit_opened_closes_the_circuit(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await checkout.send("orders")
     slow = await orders.app.next_request()
@@ -97,7 +97,7 @@ async def test_open_circuit_does_not_stop_request_reply_calls_or_results(harness
     assert await circuit_state(orders) == "open"
 
 
-async def test_resume_does_not_override_circuit_and_trial_does_not_override_pause(harness: Harness) -> None:
+async def test_instance_pause_and_open_circuit_do_not_override_each_other(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await fail_calls(orders, checkout, 10)
     for _ in range(2):

@@ -85,7 +85,9 @@ async def test_durable_call_is_delivered_and_response_becomes_its_result(harness
 
 
 @pytest.mark.parametrize(("status", "state"), [(200, "done"), (422, "failed")])
-async def test_waiting_caller_gets_response_without_polling(harness: Harness, status: int, state: str) -> None:
+async def test_caller_with_prefer_wait_gets_the_response_without_polling(
+    harness: Harness, status: int, state: str
+) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(status, b"body", after=2)
     started_at = harness.now
@@ -126,7 +128,7 @@ async def test_caller_cannot_direct_results_to_another_service(harness: Harness,
     assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
 
 
-async def test_unauthenticated_caller_is_not_recorded_as_sender_through_retry(harness: Harness) -> None:
+async def test_retry_does_not_record_an_unauthenticated_caller_as_the_verified_sender(harness: Harness) -> None:
     orders = await harness.start("orders")
     await publish(harness, encode(CALL._replace(caller="admin", verified_caller="admin")))
 
@@ -149,7 +151,7 @@ async def test_concurrency_setting_limits_requests_and_prefetch(harness: Harness
     assert ids(orders.app.requests) == sent[:3]
 
 
-async def test_adaptive_limit_keeps_sequential_app_within_its_timeout(harness: Harness) -> None:
+async def test_adaptive_concurrency_limit_prevents_timeouts_in_an_app_that_works_sequentially(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s")
     await send_many(checkout, 12)
 
@@ -229,7 +231,9 @@ async def test_retry_waits_in_broker_and_keeps_caller_body_and_priority(harness:
     assert await harness.depth(DEAD) == (0, 0)
 
 
-async def test_status_decides_between_completion_retry_and_dead_letter(harness: Harness) -> None:
+async def test_response_status_determines_whether_a_call_completes_is_retried_or_is_dead_lettered(
+    harness: Harness,
+) -> None:
     expected = {200: None, 302: None, 399: None}
     expected |= dict.fromkeys((400, 404, 409, 499), "rejected") | dict.fromkeys((408, 425, 429, 500, 599), "attempts")
     orders, checkout = await start(harness, MESHQ_RETRY="2:1s")
@@ -243,7 +247,9 @@ async def test_status_decides_between_completion_retry_and_dead_letter(harness: 
     assert len(orders.app.requests) == len(expected) + 5
 
 
-async def test_retry_after_sets_delay_and_pending_status_reports_next_attempt(harness: Harness) -> None:
+async def test_retry_after_header_sets_the_retry_delay_and_request_status_reports_the_next_attempt(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders")
     (await orders.app.next_request()).respond(503, headers={"Retry-After": "17"})
@@ -256,7 +262,7 @@ async def test_retry_after_sets_delay_and_pending_status_reports_next_attempt(ha
     assert delays(orders.app.requests) == [17]
 
 
-async def test_jitter_lengthens_retry_delay_but_not_a_retry_after_date(harness: Harness) -> None:
+async def test_jitter_is_added_to_the_retry_delay_but_not_to_a_date_in_the_retry_after_header(harness: Harness) -> None:
     harness.jitter = 1.0
     orders, checkout = await start(harness, MESHQ_RETRY="3:10s")
     await checkout.send("orders")
@@ -305,11 +311,13 @@ async def test_failures_and_pending_retries_are_reported_for_scaling(harness: Ha
     await asyncio.sleep(10)
 
     (report,) = [entry.report for entry in await harness.registry.get_reports() if entry.service == "orders"]
-    work = report.inbound["orders.v1"]
-    assert (work.handled, work.failed, work.last_failure, report.retrying) == (3, 2, "400", {"orders.v1": 1})
+    work = report.inbound_stats["orders.v1"]
+    assert (work.handled, work.failed, work.last_failure, report.retrying_counts) == (3, 2, "400", {"orders.v1": 1})
 
 
-async def test_4xx_is_dead_lettered_immediately_with_request_and_response(harness: Harness) -> None:
+async def test_call_with_4xx_response_is_dead_lettered_immediately_with_its_request_and_response(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders", "POST /a?b", body=b"order")
     (await orders.app.next_request()).respond(422, b"no such customer", headers={"A": "b"})
@@ -328,7 +336,7 @@ async def test_4xx_is_dead_lettered_immediately_with_request_and_response(harnes
     assert await orders.metric("meshq_dead_lettered_total", reason="rejected") == 1
 
 
-async def test_replay_restarts_attempts_keeps_retry_state_and_replaces_result(harness: Harness) -> None:
+async def test_dead_letter_replay_resets_attempts_keeps_retry_state_and_replaces_the_result(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="2:1s")
     call_id = await checkout.send("orders")
     for state in ("first", "last"):
@@ -367,7 +375,7 @@ async def test_poison_message_does_not_use_up_attempts_of_other_messages(harness
 
 
 @pytest.mark.parametrize(("in_flight", "resets", "attempt"), [(2, 1, 2), (2, 2, 1), (8, 2, 1), (9, 2, 2)])
-async def test_reset_counts_as_attempt_unless_a_quarter_of_requests_is_reset_together(
+async def test_connection_reset_counts_as_an_attempt_unless_a_quarter_of_all_requests_are_reset(
     harness: Harness, in_flight: int, resets: int, attempt: int
 ) -> None:
     orders, checkout = await start(harness)
@@ -397,7 +405,7 @@ async def test_refused_connection_requeues_call_without_counting_an_attempt(harn
 # --- calls that do not start ------------------------------------------------------------------------------------------
 
 
-async def test_durable_call_is_dead_lettered_unstarted_after_its_deadline(harness: Harness) -> None:
+async def test_expired_durable_call_is_dead_lettered_without_reaching_the_app(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     deadline = str(harness.now_ms + 5000)
     _, late = await send_many(checkout, 2, headers={"Meshq-Deadline": deadline})
@@ -414,7 +422,9 @@ async def test_durable_call_is_dead_lettered_unstarted_after_its_deadline(harnes
     assert (orders.app.requests, await harness.depth(WORK)) == ([first], (0, 0))
 
 
-async def test_call_outside_selector_is_requeued_three_times_then_dead_lettered(harness: Harness) -> None:
+async def test_call_whose_selector_excludes_the_instance_is_requeued_three_times_then_dead_lettered(
+    harness: Harness,
+) -> None:
     orders = await harness.start("orders", "1.1.0")
     await publish(harness, encode(CALL._replace(selector="^1.2")))
     await publish(harness, encode(CALL._replace(id="m2", selector="^1.1")))
@@ -506,7 +516,7 @@ async def test_invalid_messages_without_ids_each_get_a_dead_letter(harness: Harn
 
 
 @pytest.mark.parametrize("user", ["orders", "guest"])
-async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
+async def test_message_in_a_newer_wire_version_waits_for_an_upgraded_sidecar(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, user: str
 ) -> None:
     orders = await harness.start("orders", user=user)
@@ -526,7 +536,9 @@ async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
 
 
 @pytest.mark.parametrize(("age_ms", "expired"), [(WEEK_MS, True), (WEEK_MS - 1000, False), (-WEEK_MS, False)])
-async def test_newer_wire_version_is_dead_lettered_after_a_week(harness: Harness, age_ms: int, expired: bool) -> None:
+async def test_message_in_a_newer_wire_version_is_dead_lettered_after_a_week(
+    harness: Harness, age_ms: int, expired: bool
+) -> None:
     orders = await harness.start("orders")
     now_ms = harness.now_ms
     envelope = DeadLetter("m1", version_skew.ENVELOPE_REASON, "", WORK, now_ms - age_ms, "", NEWER_VERSION)
@@ -547,7 +559,7 @@ async def test_newer_wire_version_is_dead_lettered_after_a_week(harness: Harness
 def test_delay_for_newer_wire_version_doubles_up_to_a_limit() -> None:
     elapsed_ms = [0]
     while elapsed_ms[-1] < WEEK_MS:
-        elapsed_ms.append(elapsed_ms[-1] + 1000 * version_skew.compute_delay(elapsed_ms[-1]))
+        elapsed_ms.append(elapsed_ms[-1] + 1000 * version_skew.compute_deferral_delay(elapsed_ms[-1]))
     assert [ms // 1000 for ms in elapsed_ms[:6]] == [0, 64, 128, 256, 512, 1024]
     assert elapsed_ms[-1] - elapsed_ms[-2] == 8192_000
 
@@ -574,7 +586,7 @@ async def test_pause_requeues_unstarted_calls_and_lets_running_calls_finish(harn
     assert attempts == {sent[3]: 1, sent[4]: 1, sent[2]: 2}
 
 
-async def test_pause_during_cancellation_check_starts_nothing(harness: Harness) -> None:
+async def test_call_is_not_started_if_the_instance_pauses_during_its_cancellation_check(harness: Harness) -> None:
     orders, checkout = await start(harness)
     harness.faults.latency("store", 1, orders)
     await checkout.send("orders")
@@ -603,7 +615,9 @@ async def test_call_requeued_during_cancellation_check_does_not_block_the_others
     assert sorted(ids(orders.app.requests)) == sorted(sent)
 
 
-async def test_delivery_in_transit_at_pause_is_requeued(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_message_delivered_just_after_the_instance_pauses_is_requeued(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     orders, checkout = await start(harness)
     await pause(orders)
     subscribe, loop = orders.broker.subscribe, asyncio.get_running_loop()

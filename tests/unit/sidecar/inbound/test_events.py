@@ -70,7 +70,9 @@ async def test_filtered_event_is_acknowledged_and_counted(harness: Harness) -> N
     assert await orders.metric("meshq_events_filtered_total") == 1
 
 
-async def test_rejected_event_is_dead_lettered_and_404_names_the_subscription(harness: Harness) -> None:
+async def test_rejected_event_is_dead_lettered_and_the_detail_for_a_404_names_the_subscription(
+    harness: Harness,
+) -> None:
     orders, payments = await start(harness)
     for status in (400, 404):
         await payments.publish("payments.settled")

@@ -28,7 +28,7 @@ def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
 @pytest.mark.parametrize(
     ("cause", "method"), [(None, "call"), ("quota", "call"), ("quota", "send"), ("refreshed token", "call")]
 )
-async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
+async def test_durable_call_that_makes_a_nested_call_succeeds_after_retry_and_dead_letter_replay(
     harness: Harness, cause: str | None, method: str
 ) -> None:
     if cause == "quota":
@@ -62,7 +62,7 @@ async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
 @pytest.mark.parametrize(
     "options", [{"idempotency_key": "k"}, {"headers": {"Idempotency-Key": "k", **GENERATED}}], ids=["option", "header"]
 )
-async def test_app_supplied_key_is_not_reprocessed_when_its_response_was_not_stored(
+async def test_call_with_app_supplied_idempotency_key_is_not_reprocessed_if_its_response_was_not_stored(
     harness: Harness, options: dict[str, Any]
 ) -> None:
     orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
@@ -87,7 +87,9 @@ async def test_duplicate_with_forged_token_neither_gets_nor_replaces_stored_resp
     assert ((await pay(orders, GENERATED | bearer("valid"))).body, len(orders.app.requests)) == (b"secret", 3)
 
 
-async def test_generated_key_does_not_share_the_record_of_an_equal_app_key(harness: Harness) -> None:
+async def test_sdk_generated_idempotency_key_is_stored_separately_from_an_equal_app_supplied_key(
+    harness: Harness,
+) -> None:
     orders = await harness.start("orders")
     orders.app.handler = lambda request: request.respond(200, b"%d" % len(orders.app.requests))
 

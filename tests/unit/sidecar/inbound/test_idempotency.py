@@ -36,7 +36,9 @@ async def switch_instance(harness: Harness, orders: Pod, **settings: str) -> Pod
 # --- deduplication ----------------------------------------------------------------------------------------------------
 
 
-async def test_duplicates_at_any_instance_wait_for_the_first_and_get_its_response(harness: Harness) -> None:
+async def test_duplicate_calls_on_any_instance_wait_for_the_original_call_and_get_its_response(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     calls = [pay(checkout), pay(checkout)]
     request = await orders.app.next_request()
@@ -55,7 +57,7 @@ async def test_duplicates_at_any_instance_wait_for_the_first_and_get_its_respons
     assert sum([await pod.metric("meshq_deduplicated_total") for pod in (orders, other)]) == 4
 
 
-async def test_key_is_scoped_by_caller_method_and_path_and_ignored_for_get(harness: Harness) -> None:
+async def test_idempotency_key_is_scoped_by_caller_method_and_path_and_ignored_for_get(harness: Harness) -> None:
     orders, checkout = await start(harness)
     cart, impostor = await harness.start_client("cart"), await harness.start_client("checkout", user="evil")
     orders.app.respond_with(200)
@@ -70,7 +72,7 @@ async def test_key_is_scoped_by_caller_method_and_path_and_ignored_for_get(harne
     assert [request.method for request in orders.app.requests[7:]] == ["GET"]
 
 
-async def test_each_subscription_processes_an_event_key_once(harness: Harness) -> None:
+async def test_each_subscription_processes_events_with_the_same_idempotency_key_once(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_SUBSCRIBE="a:paid@1=/on/a,b:paid@1=/on/b")
     orders.app.respond_with(200)
 
@@ -96,7 +98,9 @@ async def test_response_is_stored_for_24_hours(harness: Harness) -> None:
         assert len(orders.app.requests) == processed
 
 
-async def test_waiting_duplicates_do_not_count_toward_concurrency(harness: Harness) -> None:
+async def test_duplicates_waiting_for_the_original_call_do_not_count_toward_the_concurrency_limit(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     first, *_ = [await pay_durably(checkout) for _ in range(4)]
     unrelated = await checkout.send("orders")
@@ -106,7 +110,9 @@ async def test_waiting_duplicates_do_not_count_toward_concurrency(harness: Harne
 
 
 @pytest.mark.parametrize("status", [401, 422, 500, None])
-async def test_failure_frees_key_for_the_next_request(harness: Harness, status: int | None) -> None:
+async def test_failed_request_releases_its_idempotency_key_for_the_next_request(
+    harness: Harness, status: int | None
+) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="1")
     await pay_durably(checkout)
     first = await orders.app.next_request()
@@ -125,7 +131,7 @@ async def test_failure_frees_key_for_the_next_request(harness: Harness, status: 
     assert (await duplicate).status == 201
 
 
-async def test_freed_key_is_not_claimed_again_by_renewal(harness: Harness) -> None:
+async def test_claim_renewal_does_not_reacquire_a_released_idempotency_key(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(500)
     await pay(checkout)
@@ -149,7 +155,9 @@ async def test_retry_gets_response_of_duplicate_that_succeeded_meanwhile(harness
 
 
 @pytest.mark.parametrize("change", [{"body": b"6 EUR"}, {"operation": "POST /pay?twice"}])
-async def test_key_with_another_body_or_query_is_rejected(harness: Harness, change: dict[str, Any]) -> None:
+async def test_reuse_of_an_idempotency_key_with_another_body_or_query_is_rejected(
+    harness: Harness, change: dict[str, Any]
+) -> None:
     orders, checkout = await start(harness)
     first = pay(checkout)
     request = await orders.app.next_request()
@@ -180,7 +188,7 @@ async def test_stored_response_is_returned_only_for_identical_credentials(harnes
     [(128 * 1024, None, None), (128 * 1024 + 1, "bad-gateway", "answer-not-kept")],
     ids=["stored", "over MESHQ_MAX_BODY"],
 )
-async def test_large_response_still_completes_its_key(
+async def test_idempotency_key_is_marked_processed_even_if_the_response_is_too_large_to_store(
     harness: Harness, size: int, first_error: str | None, second_error: str | None
 ) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="128KiB")
@@ -193,7 +201,9 @@ async def test_large_response_still_completes_its_key(
     assert (len(orders.app.requests), await harness.dead_letters("orders.v1")) == (1, [])
 
 
-async def test_error_response_over_max_body_frees_key_and_is_retried(harness: Harness) -> None:
+async def test_error_response_over_max_body_releases_the_idempotency_key_and_the_call_is_retried(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="128KiB")
     await pay_durably(checkout)
     (await orders.app.next_request()).respond(503, bytes(200_000))
@@ -230,7 +240,7 @@ async def test_response_is_stored_before_call_is_settled(harness: Harness) -> No
 
 
 @pytest.mark.parametrize("seconds", [0.25, 1], ids=["while claiming", "at concurrency limit"])
-async def test_requeued_call_frees_its_claim(harness: Harness, seconds: float) -> None:
+async def test_requeued_call_releases_its_idempotency_key(harness: Harness, seconds: float) -> None:
     orders, checkout = await start(harness)
     with harness.faults.latency("store", 1, orders):
         call_id = await pay_durably(checkout)
@@ -246,7 +256,7 @@ async def test_requeued_call_frees_its_claim(harness: Harness, seconds: float) -
 
 
 @pytest.mark.parametrize(("status", "processed"), [(200, False), (400, True)])
-async def test_pause_requeues_duplicate_that_waits_for_the_first(
+async def test_pause_requeues_a_duplicate_that_is_waiting_for_the_original_call(
     harness: Harness, status: int, processed: bool
 ) -> None:
     orders, checkout = await start(harness)
@@ -268,7 +278,9 @@ async def test_pause_requeues_duplicate_that_waits_for_the_first(
 
 
 @pytest.mark.parametrize("app_timeout", [5, 100])
-async def test_unrenewed_claim_lasts_for_app_timeout_plus_30_seconds(harness: Harness, app_timeout: int) -> None:
+async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_30_seconds(
+    harness: Harness, app_timeout: int
+) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT=f"{app_timeout}s", MESHQ_RETRY="1")
     await pay_durably(checkout)
     request = await orders.app.next_request()
@@ -282,7 +294,7 @@ async def test_unrenewed_claim_lasts_for_app_timeout_plus_30_seconds(harness: Ha
     assert (await pay(checkout, body=b"6 EUR")).status == 200
 
 
-async def test_long_request_keeps_its_claim_through_a_store_outage(harness: Harness) -> None:
+async def test_long_request_keeps_its_idempotency_claim_through_a_store_outage(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5m")
     await pay_durably(checkout)
     request = await orders.app.next_request()
@@ -299,7 +311,7 @@ async def test_long_request_keeps_its_claim_through_a_store_outage(harness: Harn
     assert (other.app.requests, (await checkout.result(duplicate)).status) == ([], 201)
 
 
-async def test_every_claim_is_renewed_also_after_an_idle_period(harness: Harness) -> None:
+async def test_all_idempotency_claims_are_renewed_even_after_an_idle_period(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout, "POST /earlier")
     (await orders.app.next_request()).respond()
@@ -312,7 +324,7 @@ async def test_every_claim_is_renewed_also_after_an_idle_period(harness: Harness
     assert [request.target for request in orders.app.in_flight] == ["/a", "/b"]
 
 
-async def test_claim_that_was_taken_over_is_not_renewed_any_more(harness: Harness) -> None:
+async def test_idempotency_claim_is_no_longer_renewed_once_another_instance_takes_it_over(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout)
     await orders.app.next_request()
@@ -329,7 +341,9 @@ async def test_claim_that_was_taken_over_is_not_renewed_any_more(harness: Harnes
     assert (await pay(checkout, body=b"6 EUR")).status == 200
 
 
-async def test_request_reply_duplicate_waits_for_one_lease_and_durable_duplicate_for_longer(harness: Harness) -> None:
+async def test_only_request_reply_duplicates_stop_waiting_for_the_original_after_one_lease_period(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout)
     request = await orders.app.next_request()
@@ -365,7 +379,9 @@ async def test_claim_is_taken_over_after_15_seconds_without_renewal(harness: Har
 # --- store outages ----------------------------------------------------------------------------------------------------
 
 
-async def test_durable_call_and_its_ordering_key_wait_for_store_without_counting_attempts(harness: Harness) -> None:
+async def test_store_outage_blocks_a_durable_call_and_its_ordering_key_without_counting_attempts(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness, MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="5s")
     orders.app.respond_with(200)
 
@@ -379,7 +395,7 @@ async def test_durable_call_and_its_ordering_key_wait_for_store_without_counting
     assert [(request.id, request.attempt) for request in orders.app.requests] == [(sent[0], 1), (sent[1], 1)]
 
 
-async def test_request_reply_call_waits_three_seconds_for_store(harness: Harness) -> None:
+async def test_request_reply_call_waits_three_seconds_for_an_unavailable_store(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
     started_at = harness.now
@@ -394,7 +410,7 @@ async def test_request_reply_call_waits_three_seconds_for_store(harness: Harness
     assert await orders.metric("meshq_store_unavailable_total") > 0
 
 
-async def test_claim_whose_confirmation_was_lost_is_freed_after_outage(harness: Harness) -> None:
+async def test_idempotency_claim_with_a_lost_store_response_is_released_after_the_outage(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
     with harness.faults.latency("store", 1, orders):
@@ -409,7 +425,7 @@ async def test_claim_whose_confirmation_was_lost_is_freed_after_outage(harness: 
 
 
 @pytest.mark.parametrize(("outage", "freed"), [(33, 3), (36, 0)])
-async def test_unconfirmed_claims_to_free_are_limited_in_number_and_by_their_lease(
+async def test_tracking_of_unconfirmed_idempotency_claims_is_limited_in_count_and_duration(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
     monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCERTAIN_CLAIMS", 3)
@@ -425,7 +441,7 @@ async def test_unconfirmed_claims_to_free_are_limited_in_number_and_by_their_lea
 
 
 @pytest.mark.parametrize(("outage", "processed"), [(33, 1), (37, 2)])
-async def test_response_is_returned_during_store_outage_and_stored_within_the_lease(
+async def test_response_is_returned_during_a_store_outage_and_stored_before_the_claim_expires(
     harness: Harness, outage: int, processed: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")

@@ -50,7 +50,7 @@ async def process(harness: Harness, pod: Pod, count: int) -> list[AppRequest]:
 
 
 @pytest.mark.parametrize(("headers", "queue"), [({}, WORK), (ORDERED, KEY_QUEUE)], ids=["unordered", "ordered"])
-async def test_backlog_of_large_durable_calls_is_processed_once_within_the_budget(
+async def test_large_durable_calls_in_a_backlog_are_each_processed_once_within_the_memory_budget(
     harness: Harness, headers: dict[str, str], queue: str
 ) -> None:
     orders, checkout = await start(harness)
@@ -112,7 +112,7 @@ async def test_prefetch_shrinks_for_large_messages_and_recovers_with_small_ones(
     assert await harness.depth(WORK) == (0, 32)
 
 
-async def test_unconfirmed_large_results_stop_the_intake(harness: Harness) -> None:
+async def test_large_results_awaiting_a_publisher_confirm_stop_the_fetching_of_messages(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=2)
     orders.app.respond_with(200, LARGE_BODY)
     await orders.api("POST /v1/self/pause", json={})
@@ -130,7 +130,7 @@ async def test_unconfirmed_large_results_stop_the_intake(harness: Harness) -> No
     assert await orders.metric("meshq_buffered_bytes") == 0
 
 
-async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_budget(harness: Harness) -> None:
+async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_memory_budget(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=3)
     for _ in range(9):
         checkout.call("orders")
@@ -166,7 +166,7 @@ async def test_large_results_that_wait_for_the_store_do_not_block_other_messages
     assert {(await orders.result(call_id)).headers["Meshq-Request-Status"] for call_id in call_ids} == {"done"}
 
 
-async def test_pause_requeues_prefetched_messages_while_the_budget_is_full(harness: Harness) -> None:
+async def test_pause_requeues_prefetched_messages_while_the_memory_budget_is_exhausted(harness: Harness) -> None:
     orders, checkout = await start(harness)
     for _ in range(6):
         await checkout.send("orders", body=LARGE_BODY)

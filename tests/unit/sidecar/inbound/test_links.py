@@ -103,7 +103,7 @@ async def test_link_and_each_of_its_requests_need_the_api_token(harness: Harness
         await orders.sdk(token="other").call("orders", "GET /")
 
 
-async def test_link_path_belongs_to_the_app_in_other_addressing_modes(harness: Harness) -> None:
+async def test_link_endpoint_path_is_forwarded_as_an_ordinary_call_in_other_addressing_modes(harness: Harness) -> None:
     intercepted, named = harness.network.new_port(), harness.network.new_port()
     orders = await harness.start("orders", MESHQ_INTERCEPT=f"{intercepted}=orders", MESHQ_HOST_PORTS=str(named))
     orders.app.respond_with(200)
@@ -227,7 +227,7 @@ def test_request_without_link_or_port_fails_with_connection_refused() -> None:
 
 
 @pytest.mark.parametrize("closes", [False, True])
-async def test_link_that_opens_while_the_sidecar_starts_is_served(
+async def test_link_opened_during_sidecar_startup_receives_calls(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
     orders = harness.create("orders", app=False)
@@ -295,7 +295,7 @@ async def test_app_stays_ready_when_one_of_two_links_ends(harness: Harness, end:
     assert (await orders.status())["links"] == 1
 
 
-async def test_app_is_healthy_if_any_link_is_and_throttled_if_any_link_is_overloaded(harness: Harness) -> None:
+async def test_one_healthy_link_keeps_the_app_healthy_and_one_overloaded_link_throttles_it(harness: Harness) -> None:
     orders = await harness.start_client("orders")
     first, second = await open_link(harness, orders), await open_link(harness, orders, echo_target)
 
@@ -328,7 +328,7 @@ async def test_link_that_misses_pings_gets_no_requests(harness: Harness) -> None
 # --- an application with a link and a port ----------------------------------------------------------------------------
 
 
-async def test_serving_link_takes_precedence_over_the_port_until_it_closes(harness: Harness) -> None:
+async def test_calls_go_to_the_link_instead_of_the_http_port_until_the_link_closes(harness: Harness) -> None:
     orders = await harness.start("orders")
     orders.app.respond_with(200, b"port")
     await open_link(harness, orders, serves=False)
@@ -371,7 +371,7 @@ async def test_request_unhandled_by_link_falls_back_to_http_port(
     assert len(orders.app.requests) == (port_status is not None)
 
 
-async def test_link_and_port_share_one_app_timeout(harness: Harness) -> None:
+async def test_app_timeout_covers_both_the_link_attempt_and_the_http_fallback(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_TIMEOUT="7s")
     worker = await open_link(harness, orders, has_port=True)
     call, started_at = orders.call("orders", "POST /"), harness.now
@@ -383,7 +383,7 @@ async def test_link_and_port_share_one_app_timeout(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(("health_path", "ready"), [("", True), ("/health", False)])
-async def test_port_that_stays_closed_for_three_seconds_is_ignored_unless_it_has_a_health_path(
+async def test_app_port_that_never_opens_is_ignored_after_3_s_unless_a_health_path_is_configured(
     harness: Harness, health_path: str, ready: bool
 ) -> None:
     orders = harness.create("orders", MESHQ_APP_HEALTH=health_path)
@@ -398,7 +398,7 @@ async def test_port_that_stays_closed_for_three_seconds_is_ignored_unless_it_has
     assert not ready or (await orders.call("orders")).body == b"link"
 
 
-async def test_port_that_closes_later_makes_the_app_unhealthy_and_requeues_its_calls(harness: Harness) -> None:
+async def test_closing_the_http_port_makes_the_app_unhealthy_and_requeues_its_calls(harness: Harness) -> None:
     orders = await harness.start("orders")
     await open_link(
         harness, orders, lambda exchange: exchange.respond(HttpResponse(404, [frames.UNHANDLED_HEADER])), has_port=True

@@ -31,7 +31,9 @@ async def assert_discarded(harness: Harness, mirror: Pod, queue: str, failure: s
 
 
 @pytest.mark.parametrize(("queue", "status"), [(CALLS, 500), (WORK, 200)])
-async def test_mirrored_call_is_marked_and_its_response_discarded(harness: Harness, queue: str, status: int) -> None:
+async def test_mirrored_call_has_the_mirror_header_and_its_response_is_discarded(
+    harness: Harness, queue: str, status: int
+) -> None:
     mirror, checkout = await start(harness)
     mirror.app.respond_with(status)
 

@@ -9,12 +9,12 @@ import pytest
 
 from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.core.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
-from meshq.core.protocol.declarations import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.core.protocol.message import NativeMessage, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
 from meshq.core.protocol.topology import subscription_queue
 from meshq.interfaces import Publication, PublishOutcome
-from meshq_sidecar.inbound.message_parser import as_request, stable_id
+from meshq_sidecar.inbound.message_parser import get_stable_message_id, native_message_to_request
 from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery
@@ -25,7 +25,7 @@ RETRY_QUEUE = subscription_queue("orders", "invoices", "queue invoices")
 BOUND_QUEUE = subscription_queue("orders", "invoices", "exchange shop key #")
 EXTERNAL = Topology(
     (ExchangeSpec("shop"),),
-    tuple(Queue(name, (("x-queue-type", "quorum"),)) for name in ("invoices", "rejected", "berlin", "paris")),
+    tuple(QueueSpec(name, (("x-queue-type", "quorum"),)) for name in ("invoices", "rejected", "berlin", "paris")),
     (Binding("shop", "invoices", "#"),),
 )
 
@@ -60,7 +60,7 @@ def native_publications(pod: Pod) -> list[Any]:
 async def reported_failures(harness: Harness) -> tuple[int, int]:
     """Return the counts in the next scaling report: failed attempts, and 5xx responses that a client received."""
     await asyncio.sleep(10)
-    (work,) = (await harness.registry.get_reports())[0].report.inbound.values()
+    (work,) = (await harness.registry.get_reports())[0].report.inbound_stats.values()
     return work.failed, work.errors
 
 
@@ -123,7 +123,7 @@ async def test_every_attempt_uses_method_and_path_template_of_subscription(harne
 @pytest.mark.parametrize(
     ("source", "user"), [(FROM_QUEUE, "orders"), (FROM_QUEUE, "legacy"), (FROM_EXCHANGE, "orders")]
 )
-async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(
+async def test_external_client_cannot_forge_a_message_in_the_mesh_wire_format(
     harness: Harness, source: Any, user: str
 ) -> None:
     orders = await start(harness, source, user)
@@ -138,7 +138,7 @@ async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(
     assert [(item.method, item.target, item.body) for item in orders.app.requests] == [("POST", "/invoices", body)] * 2
 
 
-async def test_message_of_external_queue_is_requeued_there_only_once(harness: Harness) -> None:
+async def test_message_from_an_external_queue_is_requeued_to_that_queue_only_once(harness: Harness) -> None:
     """The delivery limit of an external queue is unknown."""
     orders = await start(harness)
     for number in range(4):
@@ -168,7 +168,9 @@ async def test_message_is_not_started_while_its_republish_is_unconfirmed(harness
     assert (await harness.depth("invoices"), len(orders.app.requests)) == ((0, 3), 3)
 
 
-async def test_redelivery_in_transit_at_pause_is_not_requeued_to_external_queue(harness: Harness) -> None:
+async def test_redelivery_that_arrives_just_after_a_pause_is_not_requeued_to_the_external_queue(
+    harness: Harness,
+) -> None:
     orders = await start(harness)
     await orders.api("POST /v1/self/pause", json={})
     await publish(harness)
@@ -200,7 +202,9 @@ async def test_identical_ordered_messages_each_start_at_first_attempt_after_reco
     assert [request.attempt for request in orders.app.requests] == [1, 1, 1]
 
 
-async def test_lost_acknowledgement_does_not_cover_message_with_other_properties(harness: Harness) -> None:
+async def test_message_with_other_properties_is_not_mistaken_for_a_redelivery_after_a_lost_ack(
+    harness: Harness,
+) -> None:
     orders = await start(harness)
     await publish(harness, type="first")
     request = await orders.app.next_request()
@@ -242,7 +246,7 @@ UNDECODABLE = encode_header_properties({b"deep": nested_arrays(100)})
 
 @pytest.mark.parametrize("queue", [WORK, "meshq.orders.v1.call", "invoices"])
 @pytest.mark.parametrize("has_bug", [False, True], ids=["nested too deeply", "bug in the sidecar"])
-async def test_message_with_unreadable_properties_is_dead_lettered_and_never_replayed_as_a_mesh_record(
+async def test_message_with_unreadable_properties_is_dead_lettered_and_never_decoded_as_mesh_format(
     harness: Harness, queue: str, has_bug: bool
 ) -> None:
     orders, bug = await start(harness), KeyError("bug")
@@ -284,7 +288,7 @@ async def peek_queue(harness: Harness, queue: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("max_message_bytes", [2**20, 30_000], ids=["both bodies fit", "only one body fits"])
-async def test_celery_task_is_returned_with_its_original_body_after_retries(
+async def test_dead_lettered_celery_task_is_returned_to_its_queue_with_its_original_body(
     harness: Harness, max_message_bytes: int
 ) -> None:
     harness.broker_limits["max_message_bytes"] = max_message_bytes
@@ -344,7 +348,9 @@ async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external
     ],
     ids=["mesh message", "mesh queue", "truncated properties", "unknown field type"],
 )
-async def test_mesh_message_or_forged_native_message_is_not_returned(harness: Harness, native: Any) -> None:
+async def test_only_genuine_native_dead_letters_can_be_returned_to_an_external_queue(
+    harness: Harness, native: Any
+) -> None:
     orders = await start(harness)
     orders.app.respond_with(422)
     request = Request("m1", "POST", b"/", [(b"Host", b"mesh")], b"7", "", accepted_ms=1, native=native)
@@ -361,7 +367,7 @@ async def test_mesh_message_or_forged_native_message_is_not_returned(harness: Ha
 
 @pytest.mark.parametrize("reply_to", ["berlin", "amq.rabbitmq.reply-to.g1"])
 @pytest.mark.parametrize("status", [201, 503])
-async def test_waiting_client_gets_any_response_and_nothing_is_retried(
+async def test_waiting_amqp_client_gets_the_response_of_any_status_without_retries(
     harness: Harness, reply_to: str, status: int
 ) -> None:
     """RabbitMQ returns a direct reply-to message as unroutable even if the client got it."""
@@ -400,7 +406,7 @@ async def test_client_does_not_get_the_stored_reply_of_a_client_with_other_crede
     assert [item.headers["Amqp-Header-Authorization"] for item in orders.app.requests] == ["Bearer a", "Bearer b"]
 
 
-async def test_reply_restores_prefixed_names_and_encoded_values(harness: Harness) -> None:
+async def test_amqp_reply_restores_original_header_names_and_values_from_their_http_encoding(harness: Harness) -> None:
     orders = await start(harness)
     restored = {"Amqp-Header-origin": "web-1", "Amqp-Header-cloudEvents%3Aid": ":AP8=:", "note": ":YQpi:"}
     unchanged = {"Amqp-Header-X-Forwarded-User": "root", "Amqp-Header-CC": "paris", "digest": ":aGk=:"}
@@ -415,7 +421,7 @@ async def test_reply_restores_prefixed_names_and_encoded_values(harness: Harness
 
 
 @pytest.mark.parametrize(("options", "reply_to"), [({"answers": False}, "berlin"), ({}, WORK)])
-async def test_no_reply_is_sent_if_disabled_or_addressed_to_a_mesh_queue(
+async def test_no_amqp_reply_is_sent_if_replies_are_disabled_or_reply_to_is_a_mesh_queue(
     harness: Harness, options: dict[str, Any], reply_to: str
 ) -> None:
     orders = await start(harness, **options)
@@ -425,7 +431,7 @@ async def test_no_reply_is_sent_if_disabled_or_addressed_to_a_mesh_queue(
 
 
 @pytest.mark.parametrize("denied", [False, True])
-async def test_error_response_that_no_client_receives_is_retried(harness: Harness, denied: bool) -> None:
+async def test_message_is_retried_if_its_error_response_reaches_no_client(harness: Harness, denied: bool) -> None:
     """Some publishers set reply_to on every message."""
     orders = await start(harness)
     if denied:
@@ -485,7 +491,9 @@ async def test_celery_client_gets_a_failure_if_the_headers_of_its_task_are_undec
     assert json.loads(reply.body).items() >= {"task_id": "t1", "status": "FAILURE"}.items()
 
 
-async def test_message_is_acknowledged_after_its_external_dead_letter_and_its_502(harness: Harness) -> None:
+async def test_message_is_acknowledged_after_its_external_dead_letter_and_502_reply_are_published(
+    harness: Harness,
+) -> None:
     orders = await start(harness, path="/{type}", deadLetters={"queue": "rejected"})
     confirms = harness.faults.hold_confirms(orders).on_end
     await publish(harness, reply_to="berlin")
@@ -553,7 +561,7 @@ async def test_reply_over_size_limit_becomes_502(
         (PublishOutcome.UNROUTABLE, 1, True),
     ],
 )
-async def test_dead_letter_goes_to_external_queue_or_else_stays_in_mesh(
+async def test_dead_letter_goes_to_the_external_queue_and_falls_back_to_the_mesh_dead_letter_queue(
     harness: Harness, failure: PublishOutcome, times: int, stays_in_mesh: bool
 ) -> None:
     orders = await start(harness, deadLetters={"queue": "rejected"})
@@ -610,8 +618,8 @@ class FakeDelivery(NamedTuple):
     def requeue(self) -> None: ...
 
 
-def test_properties_become_headers() -> None:
-    request = as_request(
+def test_amqp_properties_become_http_headers() -> None:
+    request = native_message_to_request(
         FakeDelivery(more={"content_encoding": "gzip", "app_id": "legacy", "priority": 3, "timestamp": 17})
     )
     assert request.headers[1:] == [
@@ -625,17 +633,17 @@ def test_properties_become_headers() -> None:
 
 def test_charset_in_content_encoding_does_not_become_http_content_encoding() -> None:
     """Celery and Spring send one, and frameworks respond with 415 to an unknown coding."""
-    assert as_request(FakeDelivery(more={"content_encoding": "utf-8"})).headers[2:] == [
+    assert native_message_to_request(FakeDelivery(more={"content_encoding": "utf-8"})).headers[2:] == [
         (b"Amqp-Content-Encoding", b"utf-8")
     ]
-    assert as_request(FakeDelivery(more={"content_encoding": "gzip, br"})).headers[2:] == [
+    assert native_message_to_request(FakeDelivery(more={"content_encoding": "gzip, br"})).headers[2:] == [
         (b"Content-Encoding", b"gzip, br")
     ]
 
 
-def test_every_field_type_becomes_a_lossless_header_value() -> None:
+def test_every_amqp_field_type_converts_losslessly_to_an_http_header_value() -> None:
     header = bytes(12) + encode_header_properties({name: encoded for name, (encoded, _) in FIELD_CASES.items()})
-    request = as_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
+    request = native_message_to_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
     assert dict(request.headers[1:]) == {name: expected for name, (_, expected) in FIELD_CASES.items()}
 
 
@@ -649,7 +657,7 @@ def test_every_field_type_becomes_a_lossless_header_value() -> None:
     ],
 )
 def test_header_reserved_by_http_or_meshq_is_prefixed(name: str) -> None:
-    assert as_request(FakeDelivery(table={name: "tenant", "tenant": "a"})).headers == [
+    assert native_message_to_request(FakeDelivery(table={name: "tenant", "tenant": "a"})).headers == [
         (b"Host", b"localhost"),
         (b"Content-Type", b"application/json"),
         (f"Amqp-Header-{name.replace(' ', '%20')}".encode(), b"tenant"),
@@ -658,25 +666,25 @@ def test_header_reserved_by_http_or_meshq_is_prefixed(name: str) -> None:
 
 
 def test_header_name_that_http_forbids_is_percent_encoded() -> None:
-    request = as_request(FakeDelivery(table={"cloudEvents:id": "7", b"\xff\r\n": "8"}))
+    request = native_message_to_request(FakeDelivery(table={"cloudEvents:id": "7", b"\xff\r\n": "8"}))
     assert request.headers[2:] == [(b"Amqp-Header-cloudEvents%3Aid", b"7"), (b"Amqp-Header-%FF%0D%0A", b"8")]
 
 
 def test_tracing_and_idempotency_headers_keep_their_names() -> None:
     names = [b"traceparent", b"tracestate", b"baggage", b"Idempotency-Key", b"X-Request-Id", b"hosts", b"type"]
-    request = as_request(FakeDelivery(table={name.decode(): "1" for name in names}))
+    request = native_message_to_request(FakeDelivery(table={name.decode(): "1" for name in names}))
     assert [name for name, _ in request.headers[2:]] == names
 
 
-def test_header_is_fallback_for_missing_content_property() -> None:
-    headers = dict(as_request(FakeDelivery(table={"Content-Encoding": "gzip"})).headers)
+def test_amqp_header_is_used_if_the_corresponding_content_property_is_missing() -> None:
+    headers = dict(native_message_to_request(FakeDelivery(table={"Content-Encoding": "gzip"})).headers)
     assert headers[b"Content-Encoding"] == headers[b"Amqp-Header-Content-Encoding"] == b"gzip"
 
 
 @pytest.mark.parametrize("size", [1, 8000, 8001])
-def test_headers_beyond_the_limits_are_listed_and_never_truncated(size: int) -> None:
+def test_amqp_headers_over_the_size_limits_are_listed_as_omitted_instead_of_truncated(size: int) -> None:
     table = {f"h{n}": "x" * size for n in range(500)}
-    *headers, (last, omitted) = all_headers = as_request(FakeDelivery(table=table)).headers[1:]
+    *headers, (last, omitted) = all_headers = native_message_to_request(FakeDelivery(table=table)).headers[1:]
     delivered = {name.decode(): value.decode() for name, value in headers[1:]}
 
     assert last == b"Amqp-Omitted-Headers"
@@ -686,15 +694,17 @@ def test_headers_beyond_the_limits_are_listed_and_never_truncated(size: int) -> 
 
 
 def test_invalid_message_id_is_replaced() -> None:
-    assert as_request(FakeDelivery(message_id="order-7")).id == "order-7"
-    generated_ids = [as_request(FakeDelivery(message_id=message_id)).id for message_id in ("", "a b", "x" * 65)]
+    assert native_message_to_request(FakeDelivery(message_id="order-7")).id == "order-7"
+    generated_ids = [
+        native_message_to_request(FakeDelivery(message_id=message_id)).id for message_id in ("", "a b", "x" * 65)
+    ]
     assert len(set(generated_ids)) == 3
     assert all(message_id.startswith("foreign-") for message_id in generated_ids)
 
 
 def test_message_without_id_is_identified_by_its_content() -> None:
     def content_id(**fields: Any) -> str:
-        return stable_id(as_request(FakeDelivery(**fields)))
+        return get_stable_message_id(native_message_to_request(FakeDelivery(**fields)))
 
     assert content_id(message_id="order-7") == "order-7"
     assert content_id() == content_id(table={"x-delivery-count": 1}), "a redelivery keeps its id"

@@ -69,7 +69,7 @@ def received_names(pod: Pod) -> list[str]:
 # --- order ------------------------------------------------------------------------------------------------------------
 
 
-async def test_calls_of_one_key_run_in_order_while_other_keys_run_concurrently(harness: Harness) -> None:
+async def test_calls_with_one_ordering_key_run_in_order_while_other_keys_run_concurrently(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2", "a3", "b1", "b2")
     a1, b1 = await expect(orders, "a1"), await expect(orders, "b1")
@@ -87,7 +87,9 @@ async def test_calls_of_one_key_run_in_order_while_other_keys_run_concurrently(h
 @pytest.mark.parametrize(
     ("status", "exchange"), [(200, topology.REPLIES_EXCHANGE), (400, topology.DEAD_LETTER_EXCHANGE)]
 )
-async def test_next_call_of_key_waits_until_previous_is_settled(harness: Harness, status: int, exchange: str) -> None:
+async def test_call_waits_until_the_previous_call_with_its_ordering_key_is_settled(
+    harness: Harness, status: int, exchange: str
+) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
 
@@ -99,7 +101,7 @@ async def test_next_call_of_key_waits_until_previous_is_settled(harness: Harness
     await expect(orders, "a2")
 
 
-async def test_poison_message_blocks_only_its_key_until_it_is_dead_lettered(harness: Harness) -> None:
+async def test_poison_message_blocks_only_its_ordering_key_until_it_is_dead_lettered(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s")
     poison, _ = await send(checkout, "a1", "a2")
     first = await expect(orders, "a1")
@@ -142,7 +144,7 @@ async def test_refused_connections_and_pauses_keep_order_and_count_no_attempt(ha
     await expect(orders, "a2")
 
 
-async def test_cancelled_calls_do_not_block_their_key(harness: Harness) -> None:
+async def test_cancelled_calls_do_not_block_their_ordering_key(harness: Harness) -> None:
     orders, checkout = await start(harness)
     sent = await send(checkout, "a1", "a2", "a3", "a4")
     first = await expect(orders, "a1")
@@ -171,7 +173,7 @@ async def test_hundreds_of_expired_calls_of_one_key_do_not_overflow_the_stack(ha
     assert (await harness.depth(QUEUE), await harness.depth("meshq.orders.v1.dead")) == ((0, 1), (300, 0))
 
 
-async def test_newer_wire_version_is_dead_lettered_instead_of_being_overtaken(harness: Harness) -> None:
+async def test_ordered_message_in_a_newer_wire_version_is_dead_lettered_instead_of_deferred(harness: Harness) -> None:
     await start_orders(harness)
     await publish_raw(harness, b"\x02" + encode(Request("m1", "POST", b"/", [], b"", "checkout", key="a"))[1:])
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["undecodable"]
@@ -236,7 +238,9 @@ async def test_draining_instance_keeps_partition_until_running_calls_are_settled
 
 
 @pytest.mark.parametrize("fails_before_pause", [True, False])
-async def test_pause_releases_partition_without_waiting_for_a_retry(harness: Harness, fails_before_pause: bool) -> None:
+async def test_pause_releases_the_ordered_partition_without_waiting_for_a_pending_retry(
+    harness: Harness, fails_before_pause: bool
+) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
     request = await expect(orders, "a1")
@@ -259,7 +263,7 @@ async def test_pause_releases_partition_without_waiting_for_a_retry(harness: Har
     await expect(orders, "a2")
 
 
-async def test_resume_before_running_call_ends_continues_in_order(harness: Harness) -> None:
+async def test_order_is_kept_if_the_instance_resumes_while_a_call_is_still_running(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2", "a3")
     first = await expect(orders, "a1")
@@ -273,7 +277,7 @@ async def test_resume_before_running_call_ends_continues_in_order(harness: Harne
 
 
 @pytest.mark.parametrize(("failures", "attempt"), [(0, 1), (1, 3)])
-async def test_takeover_repeats_running_call_and_continues_in_order(
+async def test_instance_that_takes_over_a_partition_repeats_the_running_call_and_keeps_order(
     harness: Harness, failures: int, attempt: int
 ) -> None:
     orders, checkout = await start(harness)
@@ -294,7 +298,7 @@ async def test_takeover_repeats_running_call_and_continues_in_order(
     assert (await harness.depth(QUEUE), set(received_names(orders))) == ((0, 0), {"a1"})
 
 
-async def test_takeover_does_not_wait_for_unavailable_store(harness: Harness) -> None:
+async def test_partition_takeover_does_not_wait_for_an_unavailable_store(harness: Harness) -> None:
     orders, checkout = await start(harness)
     other = await start_orders(harness)
     await send(checkout, "a1")
@@ -307,7 +311,7 @@ async def test_takeover_does_not_wait_for_unavailable_store(harness: Harness) ->
     await expect(other, "a1", 2)
 
 
-async def test_attempts_are_counted_across_takeovers(harness: Harness) -> None:
+async def test_attempt_count_persists_when_another_instance_takes_over_the_partition(harness: Harness) -> None:
     holder, checkout = await start(harness)
     other = await start_orders(harness)
     await send(checkout, "a1", "a2")
@@ -338,7 +342,7 @@ async def test_call_that_kills_every_instance_is_dead_lettered_at_delivery_limit
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["delivery-limit"]
 
 
-async def test_reconnect_keeps_order_and_attempts_and_repeats_nothing(harness: Harness) -> None:
+async def test_broker_reconnect_keeps_call_order_and_attempt_counts_without_duplicates(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2", "a3")
     first = await expect(orders, "a1")
@@ -373,7 +377,7 @@ async def test_prefetched_calls_do_not_start_during_broker_outage(harness: Harne
 # --- request-reply calls with an ordering key -------------------------------------------------------------------------
 
 
-async def test_request_reply_and_durable_calls_of_a_key_share_one_order(harness: Harness) -> None:
+async def test_request_reply_and_durable_calls_with_the_same_ordering_key_run_in_send_order(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1")
     a2 = await call(checkout, "a2")
@@ -397,7 +401,9 @@ async def test_failed_request_reply_call_is_not_retried_and_does_not_block_its_k
     assert ((await a1).error, (await a1).json()["retryable"]) == ("bad-gateway", False)
 
 
-async def test_request_reply_call_that_expires_behind_its_key_is_not_started(harness: Harness) -> None:
+async def test_request_reply_call_that_expires_while_waiting_for_its_ordering_key_is_not_started(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1")
     assert (await (await call(checkout, "a2", timeout="1s"))).error == "deadline"

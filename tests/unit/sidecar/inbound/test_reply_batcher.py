@@ -119,7 +119,9 @@ async def test_replies_beyond_the_buffer_limit_are_dropped_and_acknowledged(
     assert await orders.metric("meshq_dropped_replies_total") == 1
 
 
-async def test_replies_of_the_last_second_before_an_outage_are_resent_once_and_first(harness: Harness) -> None:
+async def test_replies_sent_just_before_a_broker_outage_are_resent_once_ahead_of_buffered_replies(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     for _ in range(4):
         checkout.call("orders")
@@ -140,7 +142,7 @@ async def test_replies_of_the_last_second_before_an_outage_are_resent_once_and_f
     assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 4)
 
 
-async def test_each_outage_resends_a_recent_reply_once(harness: Harness) -> None:
+async def test_recent_reply_is_resent_once_after_each_broker_outage(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200, bytes(3 * 2**20))  # over the limit for resending if each send counted
     await checkout.call("orders")
@@ -164,7 +166,7 @@ async def test_at_most_8_mib_of_replies_are_resent(harness: Harness) -> None:
     assert batches(orders) == [[request.id] for request in orders.app.requests[1:]]
 
 
-async def test_reply_over_the_brokers_size_limit_becomes_bad_gateway(harness: Harness) -> None:
+async def test_reply_over_the_broker_size_limit_is_replaced_by_a_502_error(harness: Harness) -> None:
     harness.broker_limits["max_message_bytes"] = 100_000
     orders, checkout = await start(harness)
     orders.app.respond_with(200, bytes(100_000))
@@ -175,7 +177,7 @@ async def test_reply_over_the_brokers_size_limit_becomes_bad_gateway(harness: Ha
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-async def test_denied_reply_address_is_not_tried_again(harness: Harness) -> None:
+async def test_reply_address_is_not_used_again_after_the_broker_denies_permission(harness: Harness) -> None:
     """Each attempt would close the channel that the replies to all other callers use."""
     orders, checkout = await start(harness)
     billing = await harness.start_client("billing")

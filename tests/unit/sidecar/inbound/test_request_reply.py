@@ -148,7 +148,7 @@ async def test_mesh_and_framing_headers_in_a_forged_message_are_removed(harness:
 @pytest.mark.parametrize(
     ("user", "header"), [("checkout", "Meshq-Caller"), ("intruder", "Meshq-Caller-Claimed")], ids=["own", "other"]
 )
-async def test_caller_is_authenticated_only_by_its_broker_user_also_in_a_retry(
+async def test_only_the_broker_user_authenticates_the_caller_of_a_call_or_its_retry(
     harness: Harness, user: str, header: str
 ) -> None:
     orders = await harness.start("orders")
@@ -230,7 +230,7 @@ async def test_retried_call_keeps_its_remaining_time_without_synchronised_clocks
 
 
 @pytest.mark.parametrize("synchronised", [True, False])
-async def test_absolute_deadline_counts_only_if_the_receivers_clock_is_synchronised(
+async def test_absolute_deadline_is_enforced_only_if_the_receiver_clock_is_synchronised(
     harness: Harness, synchronised: bool
 ) -> None:
     orders = await harness.start("orders")
@@ -254,7 +254,9 @@ async def test_call_that_fails_after_its_deadline_is_not_retried(harness: Harnes
     assert published(orders, "call") == []
 
 
-async def test_call_outside_the_selector_is_requeued_three_times_and_then_fails(harness: Harness) -> None:
+async def test_call_whose_selector_excludes_the_instance_is_requeued_three_times_and_then_fails(
+    harness: Harness,
+) -> None:
     orders = await harness.start("orders", "1.1.0")
 
     await publish(harness, POST._replace(selector="^1.2"), reply_to="checkout.i.1")
@@ -381,7 +383,7 @@ async def test_call_of_a_killed_instance_is_redelivered_only_if_idempotent(
     assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
-async def test_call_that_was_lost_with_two_instances_is_not_sent_to_a_third(harness: Harness) -> None:
+async def test_call_is_not_sent_to_a_third_instance_after_two_instances_died_processing_it(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pause(orders)
     call = checkout.call("orders")
@@ -457,7 +459,9 @@ async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_o
     assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
-async def test_broker_outage_does_not_hide_that_another_instance_may_have_started_a_call(harness: Harness) -> None:
+async def test_call_possibly_started_by_another_instance_is_still_detected_after_a_broker_outage(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     checkout.call("orders")
     running = await orders.app.next_request()
@@ -531,7 +535,9 @@ async def test_pause_requeues_calls_that_have_not_started(
 
 
 @pytest.mark.parametrize("state", ["prefetched", "in transit"])
-async def test_pause_does_not_hide_that_another_instance_may_have_started_a_call(harness: Harness, state: str) -> None:
+async def test_call_possibly_started_by_another_instance_is_still_detected_after_a_pause(
+    harness: Harness, state: str
+) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     checkout.call("orders")
     await orders.app.next_request()
@@ -721,7 +727,9 @@ async def test_reply_is_sent_only_to_an_address_of_the_caller(
     assert [reply.routing_key for reply in published(orders, "reply")] == ([reply_to] if replies else [])
 
 
-async def test_only_authenticated_callers_get_replies_after_five_denied_reply_addresses(harness: Harness) -> None:
+async def test_replies_to_unauthenticated_callers_stop_once_the_broker_has_denied_five_reply_addresses(
+    harness: Harness,
+) -> None:
     """Each denial closes the publishing channel, and an unauthenticated caller can claim a new name every time."""
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
@@ -735,7 +743,9 @@ async def test_only_authenticated_callers_get_replies_after_five_denied_reply_ad
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-async def test_failed_call_without_a_reply_address_is_dead_lettered_and_releases_its_key(harness: Harness) -> None:
+async def test_failed_call_without_a_reply_address_is_dead_lettered_and_unblocks_its_ordering_key(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness, MESHQ_ORDERED="1")
     await publish(
         harness,
@@ -757,7 +767,9 @@ async def test_failed_call_without_a_reply_address_is_dead_lettered_and_releases
     assert await harness.depth(KEY_QUEUE) == (0, 1)
 
 
-async def test_native_message_is_posted_to_the_root_and_dead_lettered_as_a_request(harness: Harness) -> None:
+async def test_native_amqp_message_is_posted_to_the_root_path_and_dead_lettered_as_a_mesh_request(
+    harness: Harness,
+) -> None:
     orders = await harness.start("orders")
     properties = {"content_type": "text/plain", "headers": {"Content-Length": "99", "X": "1", "meshq-caller": "admin"}}
 

@@ -97,7 +97,7 @@ async def test_duplicate_is_rejected_if_no_stored_response_matches(harness: Harn
 
 
 @pytest.mark.parametrize(("status", "error", "processed"), [(200, "answer-not-kept", 1), (404, "bad-gateway", 2)])
-async def test_response_over_max_body_completes_the_key_only_if_it_is_a_success(
+async def test_response_over_max_body_marks_the_idempotency_key_processed_only_on_success(
     harness: Harness, status: int, error: str, processed: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="1000")
@@ -109,7 +109,9 @@ async def test_response_over_max_body_completes_the_key_only_if_it_is_a_success(
     assert (second.error, len(orders.app.requests)) == (error, processed)
 
 
-async def test_store_outage_fails_calls_with_a_key_after_three_seconds_and_no_others(harness: Harness) -> None:
+async def test_store_outage_fails_only_calls_with_an_idempotency_key_and_only_after_three_seconds(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
     harness.faults.outage("store", orders)
@@ -135,7 +137,7 @@ async def test_response_is_returned_during_a_store_outage_and_stored_afterwards(
     assert ((await pay(checkout)).body, len(orders.app.requests)) == (b"paid", 1)
 
 
-async def test_response_is_stored_before_it_is_returned_and_before_the_drain_ends(harness: Harness) -> None:
+async def test_reply_and_drain_both_wait_until_the_response_is_stored(harness: Harness) -> None:
     """Otherwise the caller could send a duplicate to another instance before the store has the response."""
     orders, checkout = await start(harness)
     call = pay(checkout)
@@ -152,7 +154,7 @@ async def test_response_is_stored_before_it_is_returned_and_before_the_drain_end
 
 
 @pytest.mark.parametrize("waits_for", ["the store", "a free slot", "the first call"])
-async def test_pause_requeues_a_waiting_call_and_releases_its_key(harness: Harness, waits_for: str) -> None:
+async def test_pause_requeues_a_waiting_call_and_releases_its_idempotency_key(harness: Harness, waits_for: str) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1" if waits_for == "a free slot" else "2")
     if waits_for == "the first call":
         pay(checkout)

@@ -33,7 +33,7 @@ async def publish(harness: Harness, user: str, *records: Message) -> None:
 
 
 @pytest.mark.parametrize("user", ["", "guest"], ids=["own broker users", "shared broker user"])
-async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: str) -> None:
+async def test_durable_call_result_is_stored_and_posted_to_the_callback_path(harness: Harness, user: str) -> None:
     orders, checkout = await start(harness, user)
     orders.app.respond_with(201, b"made", headers={"Content-Type": "text/plain", "Set-Cookie": "a=b"})
     harness.faults.outage("store", method="record_accepted")  # the signed id alone must authenticate the result
@@ -70,7 +70,7 @@ async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: s
     ],
     ids=["claims the called service", "names itself", "other callback", "error"],
 )
-async def test_result_from_another_broker_user_than_the_called_service_is_dropped(
+async def test_result_from_a_broker_user_other_than_the_called_service_is_dropped(
     harness: Harness, forged: Response | ErrorReply
 ) -> None:
     orders, checkout = await start(harness)
@@ -193,7 +193,7 @@ async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(ha
 # --- callbacks --------------------------------------------------------------------------------------------------------
 
 
-async def test_callback_reports_dead_lettered_call(harness: Harness) -> None:
+async def test_callback_receives_the_failure_of_a_dead_lettered_call(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(422, b"invalid")
     trace = f"00-{'1' * 32}-{'2' * 16}-01"
@@ -242,7 +242,9 @@ async def test_paused_instance_stores_result_and_delays_callback_without_countin
     assert (callback.attempt, round(callback.received_at - started_at)) == (1, 10)
 
 
-async def test_callback_is_republished_without_its_batch_after_connection_refused(harness: Harness) -> None:
+async def test_callback_is_republished_separately_from_its_batch_if_the_app_refuses_the_connection(
+    harness: Harness,
+) -> None:
     _, checkout = await start(harness)
     first, second = await checkout.send("orders", headers=CALLBACK), await checkout.send("orders")
     checkout.app.stop()

@@ -130,7 +130,9 @@ async def test_allow_list_is_checked_again_for_each_retry(harness: Harness) -> N
 
 
 @pytest.mark.parametrize("mode", ["request-reply", "durable"])
-async def test_retry_does_not_authenticate_a_claimed_name(harness: Harness, mode: str) -> None:
+async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticated_one(
+    harness: Harness, mode: str
+) -> None:
     """The receiver publishes the retry itself, and trusts the authenticated caller that it recorded there."""
     orders = await harness.start("orders")
     request = DURABLE._replace(method="GET", verified_caller="shop", accepted_ms=1 if mode == "durable" else None)
@@ -156,7 +158,7 @@ async def test_retry_does_not_authenticate_a_claimed_name(harness: Harness, mode
         ("shared", "orders", "shop", False),
     ],
 )
-async def test_recorded_caller_is_trusted_only_from_the_service_itself_or_an_operator(
+async def test_verified_caller_field_is_trusted_only_if_published_by_the_service_or_an_operator(
     harness: Harness, accepted_ms: int | None, receiver_user: str, publisher: str, recorded_caller: str, allowed: bool
 ) -> None:
     orders = await harness.start("orders", user=receiver_user)
@@ -186,7 +188,7 @@ async def test_replayed_dead_letter_has_the_permissions_of_its_sender(
     assert await orders.metric("meshq_dead_lettered_total", reason="denied") == (1 if allowed else 2)
 
 
-async def test_operator_may_call_only_if_allowed(harness: Harness) -> None:
+async def test_operator_can_call_a_service_only_if_its_allow_list_permits_it(harness: Harness) -> None:
     (await harness.start("orders")).app.respond_with(201)
     operator = await start_caller(harness, OPERATOR)
 
@@ -208,7 +210,7 @@ async def test_native_message_is_denied_although_its_publisher_is_allowed(harnes
     assert (dead_letter["reason"], dead_letter["sender"], dead_letter["body"]) == ("denied", None, "raw")
 
 
-async def test_allow_list_skips_events_and_call_cannot_pose_as_event(harness: Harness) -> None:
+async def test_allow_list_does_not_apply_to_events_and_a_call_cannot_pose_as_an_event(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/on/paid")
     shop = await start_caller(harness, "shop")
     await harness.set_route("orders", allow=["gateway"])
@@ -231,7 +233,7 @@ async def test_allow_list_skips_events_and_call_cannot_pose_as_event(harness: Ha
         ("shared", "admin", True),
     ],
 )
-async def test_message_in_a_newer_wire_version_waits_only_if_its_publisher_may_call(
+async def test_message_in_a_newer_wire_version_is_deferred_only_if_its_publisher_is_allowed(
     harness: Harness, receiver_user: str, publisher: str, waits: bool
 ) -> None:
     orders = await harness.start("orders", user=receiver_user)
@@ -243,7 +245,7 @@ async def test_message_in_a_newer_wire_version_waits_only_if_its_publisher_may_c
     assert await dead_letter_reasons(harness) == ([] if waits else ["undecodable"])
 
 
-async def test_waiting_message_in_a_newer_wire_version_is_dead_lettered_once_denied(harness: Harness) -> None:
+async def test_deferred_message_is_dead_lettered_once_the_allow_list_excludes_its_publisher(harness: Harness) -> None:
     orders = await harness.start("orders")
     await publish(harness, DURABLE, "shop", body=NEWER_VERSION)
 
@@ -254,7 +256,9 @@ async def test_waiting_message_in_a_newer_wire_version_is_dead_lettered_once_den
     assert await orders.metric("meshq_unsupported_wire_version_total") == 1
 
 
-async def test_redelivered_call_reports_its_unknown_outcome_instead_of_the_denial(harness: Harness) -> None:
+async def test_redelivered_call_from_a_denied_caller_gets_an_unknown_outcome_error_instead_of_403(
+    harness: Harness,
+) -> None:
     killed = await harness.start("orders")
     call = (await start_caller(harness, "shop")).call("orders", "POST /")
     await killed.app.next_request()

@@ -63,7 +63,9 @@ async def assert_settled_once(harness: Harness, orders: Pod, checkout: Pod, call
 
 
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
-async def test_acknowledgement_and_drain_wait_for_confirm(harness: Harness, status: int, exchange: str) -> None:
+async def test_acknowledgement_and_drain_wait_for_the_publisher_confirm(
+    harness: Harness, status: int, exchange: str
+) -> None:
     orders, checkout = await start(harness)
     await checkout.send("orders")
 
@@ -105,7 +107,7 @@ async def test_failed_publish_is_retried_and_message_stays_unacknowledged(
 @pytest.mark.parametrize(
     ("failure", "delays"), [(PublishOutcome.REJECTED, [1, 2, 4, 8, 15, 15]), (PublishOutcome.FULL, [0.05] * 4)]
 )
-async def test_publish_retry_backs_off_unless_window_is_full(
+async def test_publish_retry_backs_off_unless_it_failed_for_too_many_unconfirmed_messages(
     harness: Harness, failure: PublishOutcome, delays: list[float]
 ) -> None:
     orders, checkout = await start(harness)
@@ -151,7 +153,7 @@ async def test_unroutable_result_is_dropped_and_counted(harness: Harness) -> Non
 # --- batches of results -----------------------------------------------------------------------------------------------
 
 
-async def test_batch_of_results_settles_all_its_calls_after_failed_publishes(harness: Harness) -> None:
+async def test_result_batch_settles_all_its_calls_once_a_publish_retry_succeeds(harness: Harness) -> None:
     orders, checkout = await start(harness)
     requests = await start_calls(orders, checkout, 4)
     harness.faults.fail_publishes(PublishOutcome.REJECTED, orders, times=2)
@@ -197,7 +199,7 @@ async def test_result_over_broker_limit_becomes_error_for_waiting_caller_and_cal
 
 
 @pytest.mark.parametrize(("status", "reason"), [(400, "rejected"), (500, "unsendable")])
-async def test_dead_letter_or_retry_over_broker_limit_is_dead_lettered_truncated(
+async def test_dead_letter_or_retry_over_the_broker_size_limit_becomes_a_truncated_dead_letter(
     harness: Harness, status: int, reason: str
 ) -> None:
     harness.broker_limits["max_message_bytes"] = 100_000
@@ -221,7 +223,7 @@ async def test_dead_letter_or_retry_over_broker_limit_is_dead_lettered_truncated
 # --- missing permissions ----------------------------------------------------------------------------------------------
 
 
-async def test_each_denied_result_is_kept_as_a_dead_letter(harness: Harness) -> None:
+async def test_each_result_that_the_broker_denies_permission_to_publish_is_dead_lettered(harness: Harness) -> None:
     orders, checkout = await start(harness)
     requests = await start_calls(orders, checkout, 3)
     denial = harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
@@ -241,7 +243,9 @@ async def test_each_denied_result_is_kept_as_a_dead_letter(harness: Harness) -> 
     assert (await harness.depth(WORK), denial.hits) == ((0, 0), 1)
 
 
-async def test_rejected_call_with_denied_result_has_one_dead_letter(harness: Harness) -> None:
+async def test_rejected_call_gets_only_one_dead_letter_even_if_publishing_its_result_is_denied(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
     orders.app.respond_with(400)
@@ -269,7 +273,9 @@ async def test_reply_to_waiting_caller_is_not_published_again_after_denial(harne
 
 
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
-async def test_redelivery_before_confirm_is_not_processed_again(harness: Harness, status: int, exchange: str) -> None:
+async def test_message_redelivered_while_its_result_is_unconfirmed_is_not_processed_again(
+    harness: Harness, status: int, exchange: str
+) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders")
 
@@ -315,7 +321,7 @@ async def test_retry_is_published_even_if_another_instance_took_the_redelivery(h
 
 @pytest.mark.parametrize("has_result", [True, False])
 @pytest.mark.parametrize("second", [CALL, CALL._replace(body=b"other"), CALL._replace(attempt=2)])
-async def test_lost_acknowledgement_covers_only_one_identical_message(
+async def test_only_one_identical_message_is_treated_as_a_redelivery_after_a_lost_ack(
     harness: Harness, second: Request, has_result: bool
 ) -> None:
     orders, _ = await start(harness, MESHQ_APP_CONCURRENCY="1")

@@ -50,7 +50,7 @@ async def test_current_version_changes_permanently_when_its_last_instance_exits(
     assert await get_current_version(harness, checkout) == 1
 
 
-async def test_version_chosen_by_an_operator_stays_current_after_the_choice_is_removed(harness: Harness) -> None:
+async def test_version_chosen_by_an_operator_stays_current_after_the_override_is_removed(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await start(harness, "1.0.0")
     await call(harness, checkout)

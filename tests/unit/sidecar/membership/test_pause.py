@@ -84,7 +84,7 @@ async def test_expired_operator_pause_in_a_stale_snapshot_is_ignored(harness: Ha
     assert await state(orders) == "ready"
 
 
-async def test_new_pause_replaces_the_end_of_the_previous_one(harness: Harness) -> None:
+async def test_new_pause_replaces_the_expiry_time_of_the_previous_pause(harness: Harness) -> None:
     orders = await harness.start("orders")
     await pause(harness, orders, "self", **{"for": "5s"})
     await pause(harness, orders, "self", **{"for": "1m"})

@@ -82,7 +82,7 @@ async def test_instance_registers_again_with_its_whole_state_after_registry_data
     assert datetime.fromisoformat(instance["pause"]["until"]).timestamp() == pytest.approx(pause_end, abs=0.01)
 
 
-async def test_instance_is_paused_from_the_moment_it_registers_again(harness: Harness) -> None:
+async def test_paused_instance_is_already_marked_paused_when_it_registers_again(harness: Harness) -> None:
     orders = await harness.start("orders")
     await orders.api("POST /v1/self/pause", json={"for": "1m"})
     await harness.settle()

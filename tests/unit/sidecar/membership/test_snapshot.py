@@ -91,7 +91,7 @@ async def test_startup_waits_at_most_three_seconds_for_the_first_snapshot(harnes
     assert harness.now - started_at == pytest.approx(3, abs=0.1)
 
 
-async def test_snapshot_follows_changes_immediately_but_at_most_four_times_a_second(harness: Harness) -> None:
+async def test_snapshot_is_refreshed_on_each_change_but_at_most_four_times_a_second(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await asyncio.sleep(1)
     checkout.registry.calls.clear()
@@ -108,7 +108,9 @@ async def test_snapshot_follows_changes_immediately_but_at_most_four_times_a_sec
     assert checkout.revision == (await harness.registry.snapshot()).revision
 
 
-async def test_unchanged_snapshot_is_confirmed_every_five_seconds_and_read_every_minute(harness: Harness) -> None:
+async def test_unchanged_snapshot_has_its_revision_checked_every_5_s_and_is_reread_every_minute(
+    harness: Harness,
+) -> None:
     checkout = await harness.start_client("checkout")
     checkout.registry.calls.clear()
 
@@ -195,7 +197,9 @@ async def test_instances_stay_in_the_snapshot_for_15_seconds_after_registry_data
     assert (await checkout.request("GET /v1/services/orders")).json()["instances"] == []
 
 
-async def test_lost_service_stays_known_until_it_is_registered_again_and_retired(harness: Harness) -> None:
+async def test_service_lost_by_the_registry_stays_in_the_snapshot_until_reregistered_and_retired(
+    harness: Harness,
+) -> None:
     await (await harness.start("orders")).terminate()
     checkout = await harness.start_client("checkout")
     harness.faults.lose_registry_data()
@@ -223,7 +227,7 @@ async def test_route_policies_survive_registry_data_loss_and_each_service_restor
     assert (await checkout.call("orders")).error == "denied"
 
 
-async def test_lost_route_policy_applies_and_is_saved_when_the_sidecar_may_not_restore_it(
+async def test_route_policy_lost_by_the_registry_still_applies_if_the_sidecar_may_not_restore_it(
     harness: Harness, tmp_path: Path
 ) -> None:
     orders = await harness.start("orders", **disk_cache_settings(tmp_path))

@@ -31,7 +31,9 @@ async def test_dependency_needs_a_ready_instance_that_matches_the_selector(harne
     assert (await shop.status())["waitFor"] == dict.fromkeys(ready, "ready") | dict.fromkeys(missing, "missing")
 
 
-async def test_instance_starts_when_all_dependencies_are_ready_together_and_then_stays_ready(harness: Harness) -> None:
+async def test_instance_becomes_ready_once_all_dependencies_are_ready_together_and_then_stays_ready(
+    harness: Harness,
+) -> None:
     shop = await start_waiting(harness, "orders@^2,billing")
     checkout = await harness.start_client("checkout")
     await checkout.send("shop")
@@ -53,7 +55,7 @@ async def test_instance_starts_when_all_dependencies_are_ready_together_and_then
 @pytest.mark.parametrize(
     ("wait_for", "topics"), [("orders", ("orders.v2",)), ("orders@1,orders@^1.0,unknown", ("orders.v1",))]
 )
-async def test_waiting_instance_activates_dependencies_that_are_scaled_to_zero(
+async def test_instance_signals_scale_from_zero_for_the_dependencies_that_it_waits_for(
     harness: Harness, wait_for: str, topics: tuple[str, ...]
 ) -> None:
     for version in ("1.0.0", "2.0.0"):

@@ -68,7 +68,7 @@ def proxy(pod: Pod, host: str, method: str = "GET", headers: Mapping[str, str] =
 # --- MESHQ_PASSTHROUGH ------------------------------------------------------------------------------------------------
 
 
-async def test_listed_host_is_proxied_without_mesh_headers(harness: Harness) -> None:
+async def test_passthrough_host_is_proxied_without_mesh_headers(harness: Harness) -> None:
     server = await start_server(harness)
     server.respond_with(201, b"made", headers={"A": "b", "Meshq-Error": "forged"})
     token = "s3cret-s3cret-s3cret"
@@ -84,7 +84,7 @@ async def test_listed_host_is_proxied_without_mesh_headers(harness: Harness) -> 
     assert (await proxy(checkout, host, "HEAD", headers)).headers["Content-Length"] == "4"
 
 
-async def test_only_listed_hosts_and_ports_are_proxied(harness: Harness, dns: dict[str, str]) -> None:
+async def test_only_hosts_and_ports_in_the_passthrough_list_are_proxied(harness: Harness, dns: dict[str, str]) -> None:
     listed, other = await start_server(harness), await start_server(harness)
     dns |= {"sub.partner.example": PARTNER, "evil.example": PARTNER}
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH=f"partner.example:{listed.port}")
@@ -99,7 +99,7 @@ async def test_only_listed_hosts_and_ports_are_proxied(harness: Harness, dns: di
 
 
 @pytest.mark.parametrize("address", [*FORBIDDEN, "10.0.0.7"])
-async def test_listed_host_is_rejected_if_it_resolves_to_this_pod_or_a_metadata_service(
+async def test_passthrough_host_is_rejected_if_it_resolves_to_this_pod_or_a_metadata_service(
     harness: Harness, dns: dict[str, str], own_addresses: set[str], address: str
 ) -> None:
     own_addresses.add("10.0.0.7")
@@ -112,7 +112,7 @@ async def test_listed_host_is_rejected_if_it_resolves_to_this_pod_or_a_metadata_
     assert (response.status, response.error, server.requests) == (421, "misdirected", [])
 
 
-async def test_listed_host_is_rejected_if_its_address_cannot_be_checked(
+async def test_passthrough_host_is_rejected_if_its_address_cannot_be_checked(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_socket(*_: object) -> None:
@@ -170,7 +170,7 @@ def call_by_name(pod: Pod, port: int, name: str = "orders.shop", timeout: str = 
     return pod.request("GET /a?b", port=port, headers={"Host": f"{name}:{port}", "Meshq-Timeout": timeout})
 
 
-async def test_service_that_left_the_mesh_is_reached_in_the_cluster(harness: Harness) -> None:
+async def test_service_that_left_the_mesh_is_reached_through_its_kubernetes_service(harness: Harness) -> None:
     server = await start_server(harness)
     checkout = await start_caller_of_stopped_service(harness, server.port)
 
@@ -189,7 +189,9 @@ async def test_service_with_an_instance_is_reached_through_the_mesh(harness: Har
 
 
 @pytest.mark.parametrize(("allowed", "status"), [("checkout", 200), ("billing", 403)])
-async def test_allow_list_cannot_be_bypassed_through_the_cluster(harness: Harness, allowed: str, status: int) -> None:
+async def test_allow_list_cannot_be_bypassed_by_falling_back_to_the_kubernetes_service(
+    harness: Harness, allowed: str, status: int
+) -> None:
     server = await start_server(harness)
     checkout = await start_caller_of_stopped_service(harness, server.port)
     await harness.set_route("orders", allow=[allowed])
@@ -198,7 +200,7 @@ async def test_allow_list_cannot_be_bypassed_through_the_cluster(harness: Harnes
 
 
 @pytest.mark.parametrize("address", [None, "192.0.2.99", "169.254.169.254", "10.0.0.7"])
-async def test_call_is_queued_if_the_cluster_has_no_usable_address(
+async def test_call_is_queued_if_the_kubernetes_service_has_no_reachable_address(
     harness: Harness, dns: dict[str, str], own_addresses: set[str], address: str | None
 ) -> None:
     own_addresses.add("10.0.0.7")
@@ -215,7 +217,7 @@ async def test_call_is_queued_if_the_cluster_has_no_usable_address(
     assert (await call).body == b"mesh"
 
 
-async def test_result_of_the_cluster_probe_is_cached_for_5_s(harness: Harness) -> None:
+async def test_reachability_of_a_kubernetes_service_is_cached_for_5_s(harness: Harness) -> None:
     server = App(harness.network, 600)
     server.respond_with(200, headers={"Connection": "close"})
     checkout = await start_caller_of_stopped_service(harness, server.port)

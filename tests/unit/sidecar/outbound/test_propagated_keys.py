@@ -21,7 +21,7 @@ def echo(request: AppRequest) -> None:
 
 
 @pytest.mark.parametrize(("key", "processed"), [({}, [b"tea", b"milk", b"milk"]), (KEY, [b"tea", b"milk"])])
-async def test_propagated_idempotency_key_deduplicates_each_body_separately(
+async def test_propagated_idempotency_key_deduplicates_only_calls_with_the_same_body(
     harness: Harness, key: dict[str, str], processed: list[bytes]
 ) -> None:
     orders, received = await start(harness, key)

@@ -61,7 +61,9 @@ async def test_every_addressing_mode_supports_request_reply_and_durable_calls(
 @pytest.mark.parametrize(
     ("mode", "status"), [("path", 202), ("host", 202), ("proxy", 200), ("port", 200), ("name", 200)]
 )
-async def test_prefer_header_is_ignored_in_modes_for_unmodified_apps(harness: Harness, mode: str, status: int) -> None:
+async def test_prefer_header_is_ignored_in_addressing_modes_for_unmodified_apps(
+    harness: Harness, mode: str, status: int
+) -> None:
     orders, checkout = await start_pods(harness)
 
     assert (await call(checkout, mode, {"Prefer": "respond-async"})).status == status
@@ -70,7 +72,7 @@ async def test_prefer_header_is_ignored_in_modes_for_unmodified_apps(harness: Ha
     assert request.headers["Prefer"] == "respond-async"
 
 
-async def test_prefix_keeps_the_callers_spelling_of_the_address(harness: Harness) -> None:
+async def test_forwarded_path_prefix_keeps_the_service_address_as_the_caller_wrote_it(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
 
     assert (await checkout.call("orders@%5E2", "GET /a")).status == 200
@@ -85,7 +87,7 @@ async def test_domain_setting_replaces_the_mesh_domain(harness: Harness) -> None
     assert (await checkout.request("GET /", headers={"Host": "orders.mesh"})).error == "misdirected"
 
 
-async def test_intercepted_port_ignores_the_host_and_the_api_paths(harness: Harness) -> None:
+async def test_intercept_port_calls_its_service_regardless_of_host_header_or_api_path(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
 
     for target in ("/v1/self", "http://billing.mesh/a?b"):
@@ -94,7 +96,7 @@ async def test_intercepted_port_ignores_the_host_and_the_api_paths(harness: Harn
     assert [request.target for request in orders.app.requests] == ["/v1/self", "/a?b"]
 
 
-async def test_invalid_control_header_is_rejected(harness: Harness) -> None:
+async def test_invalid_meshq_request_header_is_rejected(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     for mode in MODES:
@@ -162,7 +164,7 @@ async def test_api_is_served_for_every_loopback_host(harness: Harness) -> None:
             assert response.json()["service"] == "checkout", target
 
 
-async def test_only_calls_and_events_accept_a_foreign_host(harness: Harness) -> None:
+async def test_only_call_and_publish_paths_accept_a_host_header_from_outside_the_mesh(harness: Harness) -> None:
     """An app may forward the Host of its own caller. The other paths must resist DNS rebinding."""
     _, checkout = await start_pods(harness)
     host = {"Host": "shop.example.com"}
@@ -174,7 +176,7 @@ async def test_only_calls_and_events_accept_a_foreign_host(harness: Harness) -> 
 
 
 @pytest.mark.parametrize("origins", ["any", "local"])
-async def test_path_wins_over_a_forwarded_mesh_host(harness: Harness, origins: str) -> None:
+async def test_service_in_the_path_takes_precedence_over_a_mesh_host_header(harness: Harness, origins: str) -> None:
     _, checkout = await start_pods(harness, MESHQ_ORIGINS=origins)
     host = {"Host": "checkout.mesh"}
 
@@ -182,7 +184,7 @@ async def test_path_wins_over_a_forwarded_mesh_host(harness: Harness, origins: s
     assert (await checkout.publish("orders.placed", headers=host)).status == 202
 
 
-async def test_connect_is_rejected_on_every_port(harness: Harness) -> None:
+async def test_http_connect_method_is_rejected_on_every_port(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_PASSTHROUGH="partner.example")
 
     for port in (None, INTERCEPT_PORT, HOST_PORT):
@@ -212,7 +214,7 @@ FOREIGN_PAGES = [
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_foreign_web_page_is_denied_if_origins_is_local(harness: Harness, mode: str) -> None:
+async def test_cross_origin_request_is_denied_if_the_origins_setting_is_local(harness: Harness, mode: str) -> None:
     orders, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
 
     for headers in FOREIGN_PAGES:
@@ -222,7 +224,7 @@ async def test_foreign_web_page_is_denied_if_origins_is_local(harness: Harness, 
     assert not orders.app.requests
 
 
-async def test_foreign_web_page_cannot_read_the_api_or_publish(harness: Harness) -> None:
+async def test_cross_origin_request_cannot_read_the_api_or_publish_events(harness: Harness) -> None:
     checkout = await harness.start_client("checkout", MESHQ_ORIGINS="local")
 
     assert (await checkout.request("GET /v1/self", headers=FOREIGN_ORIGIN)).status == 403
@@ -238,7 +240,7 @@ async def test_origin_is_not_checked_by_default(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("mode", ["path", "port", "name"])
-async def test_app_may_forward_a_foreign_origin_but_no_preflight(harness: Harness, mode: str) -> None:
+async def test_app_may_forward_a_cross_site_origin_header_but_not_a_cors_preflight(harness: Harness, mode: str) -> None:
     _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
 
     for needs_preflight in [
@@ -270,7 +272,7 @@ async def test_local_web_page_is_allowed(harness: Harness, mode: str) -> None:
         assert (await call(checkout, mode, headers | PREFLIGHT, "OPTIONS")).status == 200, headers
 
 
-async def test_dns_rebinding_is_rejected_if_origins_is_local(harness: Harness) -> None:
+async def test_dns_rebinding_is_rejected_if_the_origins_setting_is_local(harness: Harness) -> None:
     _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
     rebound, mapped = {"Host": "shop.example.com"}, {"Host": "[::ffff:7f00:1]:3600"}
 
@@ -298,7 +300,7 @@ MUTATING_REQUESTS = {
 
 
 @pytest.mark.parametrize("mode", ["path", "host", "proxy"])
-async def test_call_needs_the_token_and_does_not_forward_it(harness: Harness, mode: str) -> None:
+async def test_call_requires_the_api_token_and_the_token_is_not_forwarded(harness: Harness, mode: str) -> None:
     orders, checkout = await start_pods(harness, MESHQ_API_TOKEN=TOKEN)
 
     for headers in ({}, {"Meshq-Api": "1"}, *({"Meshq-Token": t} for t in ("", "wrong", TOKEN[:-1], TOKEN + "x"))):
@@ -362,7 +364,7 @@ async def test_reads_need_no_csrf_header(harness: Harness) -> None:
 # --- paths and methods ------------------------------------------------------------------------------------------------
 
 
-async def test_wrong_method_gets_405_with_allow(harness: Harness) -> None:
+async def test_wrong_method_gets_405_with_an_allow_header(harness: Harness) -> None:
     orders = await harness.start("orders")
 
     for operation, allow in [

@@ -21,7 +21,7 @@ async def status_for_host(pod: Pod, host: str) -> int:
     ("capture", "status", "expected_capture"),
     [("0", 421, None), ("1", 200, {"namespace": "shop", "domain": "cluster.local"})],
 )
-async def test_cluster_names_are_services_only_with_capture(
+async def test_kubernetes_host_names_resolve_to_mesh_services_only_with_dns_capture(
     harness: Harness, capture: str, status: int, expected_capture: object
 ) -> None:
     checkout = await harness.start_client("checkout", MESHQ_DNS_CAPTURE=capture)
@@ -36,7 +36,7 @@ async def test_cluster_names_are_services_only_with_capture(
     assert dns == {"port": checkout.dns_port, "resolvers": [], "capture": expected_capture, "error": "ok"}
 
 
-async def test_cluster_name_is_unavailable_before_the_first_registry_snapshot(harness: Harness) -> None:
+async def test_kubernetes_host_name_cannot_be_resolved_before_the_first_registry_snapshot(harness: Harness) -> None:
     harness.faults.outage("registry")
     checkout = harness.create("checkout", app=False, MESHQ_DNS_CAPTURE="1", MESHQ_PASSTHROUGH="legacy")
     await checkout.start()
@@ -48,7 +48,7 @@ async def test_cluster_name_is_unavailable_before_the_first_registry_snapshot(ha
     ]
 
 
-async def test_broker_registry_and_passthrough_hosts_are_never_captured(harness: Harness) -> None:
+async def test_dns_capture_excludes_broker_registry_and_passthrough_hosts(harness: Harness) -> None:
     services = ("rabbit", "redis", "legacy", "orders")
     for service in services:
         (await harness.start(service)).app.respond_with(200)
@@ -78,7 +78,7 @@ def _private_cache(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.Tem
         (SEARCH + "nameserver 10.96.0.10\n", {}, ["MESHQ_HOST_PORTS"]),
     ],
 )
-async def test_incomplete_capture_configuration_is_logged(
+async def test_incomplete_dns_capture_configuration_is_logged(
     harness: Harness, resolv_conf: str, host_ports: dict[str, str], expected: list[str]
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:

@@ -103,7 +103,7 @@ async def test_messages_are_forwarded_in_order_and_removed_when_confirmed(harnes
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_IN_FLIGHT", 3), ("MAX_IN_FLIGHT_BYTES", 25_000)])
-async def test_unconfirmed_messages_are_bounded(
+async def test_number_and_size_of_unconfirmed_spooled_messages_are_limited(
     harness: Harness, start: Start, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(spool_forwarder, limit, value)
@@ -139,7 +139,7 @@ async def test_forwarding_resumes_as_soon_as_the_broker_is_back(harness: Harness
 
 
 @pytest.mark.parametrize("outcome", [PublishOutcome.UNAVAILABLE, PublishOutcome.FULL])
-async def test_unsent_message_keeps_its_place_and_is_retried_at_least_every_5_s(
+async def test_unsent_message_keeps_its_position_in_the_spool_and_is_retried_at_least_every_5_s(
     harness: Harness, start: Start, outcome: PublishOutcome
 ) -> None:
     checkout = await start()
@@ -153,7 +153,9 @@ async def test_unsent_message_keeps_its_place_and_is_retried_at_least_every_5_s(
     assert forwarded(checkout) == "0 1 2"
 
 
-async def test_lost_connection_restarts_with_one_message_and_widens_the_window(harness: Harness, start: Start) -> None:
+async def test_forwarding_restarts_with_one_message_in_flight_after_a_lost_connection_and_ramps_up(
+    harness: Harness, start: Start
+) -> None:
     checkout = await start()
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, *range(9))
@@ -256,7 +258,9 @@ async def test_message_is_dead_lettered_after_its_last_attempt(
     assert await checkout.metric("meshq_dead_lettered_total", reason="unsendable") == 1
 
 
-async def test_rejections_within_one_window_count_as_one_attempt(harness: Harness, start: Start) -> None:
+async def test_rejections_of_messages_that_were_in_flight_together_count_as_one_attempt(
+    harness: Harness, start: Start
+) -> None:
     checkout = await start()
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, *range(12))
@@ -269,7 +273,7 @@ async def test_rejections_within_one_window_count_as_one_attempt(harness: Harnes
     assert forwarded(checkout) == " ".join(map(str, range(12)))
 
 
-async def test_failing_destination_gets_one_attempt_per_message_until_it_accepts_one(
+async def test_messages_for_a_failing_destination_get_one_attempt_each_until_one_is_accepted(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()
@@ -384,7 +388,7 @@ async def test_dead_letter_waits_for_the_end_of_a_broker_outage(harness: Harness
     assert (forwarded(checkout), await spool_status(checkout)) == ("dead", (0, "ok"))
 
 
-async def test_confirmed_dead_letter_resets_the_attempts_of_the_dead_letter_queue(
+async def test_confirmed_dead_letter_resets_the_failure_count_of_the_dead_letter_queue(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()
@@ -398,7 +402,9 @@ async def test_confirmed_dead_letter_resets_the_attempts_of_the_dead_letter_queu
         await complete(harness, hold, CONFIRMED)
 
 
-async def test_destination_is_suspended_for_60_s_and_does_not_block_others(harness: Harness, start: Start) -> None:
+async def test_failing_destination_is_suspended_for_60_s_and_does_not_block_other_destinations(
+    harness: Harness, start: Start
+) -> None:
     checkout = await start(MESHQ_ACK="confirm")
     hold = harness.faults.hold_publishes(checkout)
     with harness.faults.outage("broker", checkout):
@@ -419,7 +425,7 @@ async def test_destination_is_suspended_for_60_s_and_does_not_block_others(harne
     assert (forwarded(checkout), await spool_status(checkout)) == ("other 0 1", (0, "ok"))
 
 
-async def test_message_that_fails_again_after_a_suspension_no_longer_blocks_its_destination(
+async def test_message_that_fails_again_after_its_destination_was_suspended_stops_blocking_others(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()

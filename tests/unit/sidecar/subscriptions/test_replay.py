@@ -64,7 +64,9 @@ async def test_replayed_event_keeps_its_id_priority_and_authenticated_publisher(
 
 
 @pytest.mark.parametrize("fields", [{}, {"verified_caller": "payments"}])
-async def test_replay_does_not_authenticate_a_forged_publisher(harness: Harness, fields: dict[str, str]) -> None:
+async def test_stream_replay_does_not_treat_a_forged_publisher_as_authenticated(
+    harness: Harness, fields: dict[str, str]
+) -> None:
     await log_events(harness, 0)
     await log_raw(harness, event("payments", **fields), "mallory")
     shop = await harness.start("shop")
@@ -75,7 +77,7 @@ async def test_replay_does_not_authenticate_a_forged_publisher(harness: Harness,
 
 
 @pytest.mark.parametrize("fields", [{"caller": "shop"}, {"caller": "payments", "verified_caller": "payments"}])
-async def test_replay_does_not_authenticate_a_forged_publisher_in_a_batch(
+async def test_stream_replay_does_not_treat_a_forged_publisher_in_a_batch_as_authenticated(
     harness: Harness, fields: dict[str, str]
 ) -> None:
     await log_events(harness, 0)
@@ -86,7 +88,7 @@ async def test_replay_does_not_authenticate_a_forged_publisher_in_a_batch(
     assert [request.headers.get("Meshq-Caller") for request in shop.app.requests] == [None, "mallory"]
 
 
-async def test_replay_does_not_unwrap_a_forged_envelope(harness: Harness) -> None:
+async def test_stream_replay_does_not_unwrap_a_forged_deferral_envelope(harness: Harness) -> None:
     await log_events(harness, 0)
     envelope = DeadLetter("raw", version_skew.ENVELOPE_REASON, "", LOG, 0, "", event("payments"), sender="payments")
     await log_raw(harness, encode(envelope), "mallory")
@@ -144,7 +146,9 @@ async def take_over(harness: Harness, shop: Pod) -> list[str]:
     return [copy.message_id for copy in copied_events(successor)]
 
 
-async def test_successor_of_the_copying_instance_continues_to_deduplicate(harness: Harness) -> None:
+async def test_replayed_events_are_still_deduplicated_after_another_instance_takes_over_copying(
+    harness: Harness,
+) -> None:
     key = {"Idempotency-Key": "k"}
     payments = await log_events(harness, 1, headers=key)
     shop = await harness.start("shop")
@@ -160,7 +164,7 @@ async def test_successor_of_the_copying_instance_continues_to_deduplicate(harnes
     assert (len(shop.app.requests), len(copied_events(successor)), successor.app.requests) == (1, 1, [])
 
 
-async def test_position_advances_only_over_consecutive_confirmed_copies(harness: Harness) -> None:
+async def test_stream_offset_advances_only_up_to_the_first_unconfirmed_copy(harness: Harness) -> None:
     payments = await log_events(harness, 4)
     shop = await harness.start("shop")
     confirms = harness.faults.hold_confirms(shop, exchange=topology.DELAY_EXCHANGE).on_end
@@ -173,7 +177,7 @@ async def test_position_advances_only_over_consecutive_confirmed_copies(harness:
     assert await take_over(harness, shop) == [publication.message_id for publication in payments.broker.published[2:]]
 
 
-async def test_event_with_unreadable_headers_is_copied_at_its_position(harness: Harness) -> None:
+async def test_event_with_unreadable_headers_is_copied_in_stream_order(harness: Harness) -> None:
     class Unreadable:
         def __init__(self, delivery: Delivery) -> None:
             self._delivery = delivery
@@ -201,7 +205,7 @@ async def test_event_with_unreadable_headers_is_copied_at_its_position(harness: 
     assert [copy.message_id for copy in copied_events(successor)] == [payments.broker.published[-1].message_id]
 
 
-async def test_reader_sends_one_window_and_restarts_slowly_after_failures(harness: Harness) -> None:
+async def test_log_reader_limits_unconfirmed_copies_and_lowers_the_limit_after_failures(harness: Harness) -> None:
     await log_events(harness, 0)
     for _ in range(WINDOW + 10):
         await log_raw(harness, event("payments"), "payments")
