@@ -31,8 +31,8 @@ def create_broker(
         name: The client name shown in the broker's management tools.
         service: The user name on the embedded broker.
         clock: The clock for timeouts and timestamps.
-        tls: The certificate files for an amqps URL.
-        password: Overrides the password in the URL.
+        tls_files: The certificate files for an amqps URL.
+        get_password: Overrides the password in the URL.
 
     Raises:
         ValueError: The URL is invalid.

@@ -189,7 +189,7 @@ async def run(control_settings: ControlSettings, listen_address: str, port: int,
 
     Args:
         control_settings: The result of `load_settings`.
-        listen: The IP address to listen on, or `localhost`.
+        listen_address: The IP address to listen on, or `localhost`.
         port: The port to listen on.
         hosts: Additional host names to accept in the Host header.
 

@@ -147,7 +147,7 @@ def make_plan(
     """Build the plan for a mesh file.
 
     Args:
-        mesh: The parsed mesh.yaml.
+        mesh_file: The parsed mesh.yaml.
         config_dir: The directory that contains it, for resolving relative paths.
         environment: The environment of `meshq dev`, from which apps and sidecars inherit.
         control_port: The control API's port; 0 selects a free port.

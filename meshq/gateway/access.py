@@ -31,7 +31,7 @@ class AccessGuard:
         location: Position of the section in the configuration file, such as `routes[0].rules[1]`.
         config_dir: Directory against which the path of the API key file is resolved.
         clock: Returns the current time in seconds.
-        keys: The token issuer's public keys. Required to enforce `access.tokens`.
+        key_set: The token issuer's public keys. Required to enforce `access.tokens`.
         identity_headers: Lower-case names of the headers in which the gateway passes a client's identity to apps, on
             this route or any other. They are removed from requests so that clients cannot forge them.
         name: Name of the route or rule in rejection responses. Defaults to `location`.

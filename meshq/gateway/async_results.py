@@ -123,7 +123,7 @@ class AsyncResults:
             exchange: The request to respond to.
             config: The current configuration.
             path: The normalised request path, which starts with `rules.status_path`.
-            client: The client's address, as returned by `get_client_id`.
+            client_id: The client's address, as returned by `get_client_id`.
             reservation: The request's capacity reservation, kept alive until the response is sent.
         """
         request, path_suffix = exchange.request, path[len(config.status_path) :]

@@ -233,7 +233,7 @@ class RouteTable(Generic[T]):
     """All rules of a gateway, indexed by port, listener hostname, route hostname and path.
 
     Args:
-        ports: Nested mapping: port -> listener hostname -> route hostname -> (conditions, rule) pairs.
+        rules_by_port: Nested mapping: port -> listener hostname -> route hostname -> (conditions, rule) pairs.
     """
 
     def __init__(

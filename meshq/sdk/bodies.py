@@ -52,6 +52,7 @@ def build_validation_error(errors: list[dict[str, Any]]) -> InvalidBodyError:
 
 
 def is_msgpack(content_type: str) -> bool:
+    """Return whether a Content-Type value names a msgpack media type."""
     return content_type.partition(";")[0].strip().lower() in _MSGPACK_CONTENT_TYPES
 
 

@@ -192,6 +192,7 @@ if TYPE_CHECKING:
 
         @property
         def mesh(self) -> SyncMesh:  # type: ignore[override]
+            """The blocking client for nested calls."""
             ...
 else:
     SyncContext = Context

@@ -120,6 +120,7 @@ class NestedCalls:
         self._last_call_key = key.partition("+")[0] if self._in_flight_count == 1 else ""
 
     def on_call_finished(self) -> None:
+        """Record that a nested call has finished."""
         self._in_flight_count -= 1
 
     def build_retry_state(self) -> str:
@@ -156,9 +157,12 @@ class HandlerContext(Protocol):
     finished: bool
 
     @property
-    def time_left(self) -> float | None: ...
+    def time_left(self) -> float | None:
+        """Seconds until the message's deadline; None if it has none."""
+
     @property
-    def nested(self) -> NestedCalls: ...
+    def nested(self) -> NestedCalls:
+        """The calls that the handler makes while it handles the message."""
 
 
 _current_context: ContextVar[HandlerContext | None] = ContextVar("meshq_context", default=None)

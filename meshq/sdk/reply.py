@@ -89,6 +89,7 @@ class CaseInsensitiveHeaders(dict[str, str]):
         return super().__contains__(name.lower() if isinstance(name, str) else name)
 
     def get(self, name: str, default: Any = None) -> Any:
+        """Return the value of a header, ignoring the case of its name, or `default`."""
         return super().get(name.lower(), default)
 
 

@@ -236,7 +236,7 @@ class SidecarRequestBuilder:
             target: The path and query string.
             headers: Headers that take precedence over the inherited ones.
             body: The encoded body, or None.
-            request_reply_client: Whether the caller waits for the response. Only such calls inherit the handler's deadline.
+            request_reply: Whether the caller waits for the response. Only such calls inherit the handler's deadline.
 
         Raises:
             MeshError: The body is too large (`too-large`).

@@ -57,9 +57,14 @@ class MeshApplication(Protocol):
     mesh: Mesh
 
     @property
-    def subscriptions(self) -> Mapping[str, Subscription]: ...
-    def has_route(self, scope: Scope) -> bool: ...
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None: ...
+    def subscriptions(self) -> Mapping[str, Subscription]:
+        """The application's event subscriptions, by name."""
+
+    def has_route(self, scope: Scope) -> bool:
+        """Return whether the application has a route for the request."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle an ASGI connection."""
 
 
 class _ServingMesh(Mesh):

@@ -227,6 +227,7 @@ class Service(FastAPI):
         return scope["path"].startswith(EVENTS_PATH) or any(r.matches(dict(scope))[0] is Match.FULL for r in routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle an ASGI connection. HTTP requests that do not come over the link are authenticated first."""
         if scope["type"] == "lifespan" and LINK_SCOPE_KEY not in scope:
             await super().__call__(scope, receive, partial(self._subscribe_at_startup, send))
         elif scope["type"] != "http":

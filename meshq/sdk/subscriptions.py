@@ -72,6 +72,7 @@ class Subscription:
 
     @property
     def path(self) -> str:
+        """The path to which the sidecar posts this subscription's events."""
         return EVENTS_PATH + self.name
 
     @cached_property

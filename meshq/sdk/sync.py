@@ -22,7 +22,8 @@ class BlockingWrapper(Protocol[M_co]):
     """A blocking wrapper around an async class."""
 
     @property
-    def mesh(self) -> M_co: ...
+    def mesh(self) -> M_co:
+        """The asynchronous client."""
 
     def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
 

@@ -22,9 +22,14 @@ class SidecarApi(Protocol):
     """The members of `Mesh` that a `Ticket` uses to query the sidecar."""
 
     @property
-    def transport(self) -> Transport: ...
-    async def api_request(self, method: str, path: str, body: Any = None) -> Any: ...
-    async def api_get(self, path: str) -> HttpResponse: ...
+    def transport(self) -> Transport:
+        """The connection to the sidecar."""
+
+    async def api_request(self, method: str, path: str, body: Any = None) -> Any:
+        """Send a request to the sidecar's API and return the decoded response."""
+
+    async def api_get(self, path: str) -> HttpResponse:
+        """Send a GET request to the sidecar's API and return the raw response."""
 
 
 class Ticket(Generic[Body]):

@@ -46,6 +46,7 @@ class ServiceView:
 
 
 def parse_service_view(body: Mapping[str, Any], response: HttpResponse) -> ServiceView:
+    """Build a `ServiceView` from the decoded body and the headers of the sidecar's response."""
     index = get_header(response.headers, b"meshq-index") or b"0"
     versions = tuple(
         VersionView(

@@ -60,6 +60,7 @@ class InjectedFailure:
     should_crash: bool = False
 
     def matches(self, request: HttpRequest) -> bool:
+        """Return whether this injected failure applies to the request."""
         if self.remaining_count == 0:
             return False
         if self.operation is None:
@@ -176,9 +177,11 @@ class RunningInstance:
 
     @property
     def served_majors(self) -> tuple[int, ...]:
+        """The major versions that the instance serves."""
         return self._settings.served_majors
 
     async def start(self) -> None:
+        """Start the sidecar, unless it has been started, and wait for its first read of the registry."""
         async with self._start_lock:
             if not self._started:
                 self._started = True
@@ -186,6 +189,7 @@ class RunningInstance:
                 await self._sidecar.watcher.first_read_attempted.wait()
 
     async def stop(self) -> None:
+        """Stop the sidecar, if it has been started."""
         if self._started:
             await self._sidecar.stop()
 

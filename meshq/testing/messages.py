@@ -116,6 +116,7 @@ def _build_message(request: Request, target_name: str, major: int, sent_at: floa
 
 
 def build_dead_letter(entry: DeadLetterEntry) -> DeadLetter:
+    """Convert a dead-letter queue entry to the form that tests see."""
     request = entry.request
     return DeadLetter(
         id=entry.id,
@@ -168,6 +169,7 @@ class MessageRecorder:
         self._attempt_counts: dict[str, int] = {}
 
     def record(self, publication: Publication) -> None:
+        """Record the calls or events in a publication. Replies and dead letters are ignored."""
         target = resolve_destination(publication.routing_key)
         event_topic = delayed_event_topic(target)
         parsed_queue_name = parse_queue_name(target)
@@ -181,6 +183,7 @@ class MessageRecorder:
                 self._sent_requests.setdefault(message.id, _SentRequest(message, topic, self._get_elapsed()))
 
     def record_attempt(self, request: HttpRequest) -> None:
+        """Record the attempt number of a request that is delivered to an application."""
         message_id = (get_header(request.headers, b"meshq-message-id") or b"").decode("latin-1")
         attempt = int(get_header(request.headers, b"meshq-attempt") or b"1")
         self._attempt_counts[message_id] = max(attempt, self._attempt_counts.get(message_id, 0))
@@ -195,6 +198,7 @@ class MessageRecorder:
         )
 
     def get_events(self, address: str) -> list[Message]:
+        """Return the published events that match an event address."""
         return [
             message for message in self._get_messages(events=True) if matches_event(message.to, message.major, address)
         ]
@@ -220,12 +224,15 @@ class RecordingBroker(EmbeddedBroker):
         self._recorder = recorder
 
     def send(self, publication: Publication) -> bool:
+        """Send a publication without a confirm, and record it if it was sent."""
         was_sent = super().send(publication)
         if was_sent:
             self._recorder.record(publication)
         return was_sent
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
+        """Publish with a confirm, and record the publication if the broker accepts it."""
+
         def on_outcome(outcome: PublishOutcome) -> None:
             if outcome in _ACCEPTED_OUTCOMES:
                 self._recorder.record(publication)

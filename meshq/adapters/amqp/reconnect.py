@@ -39,7 +39,7 @@ class ReconnectingConnection:
     Attributes:
         url: The broker's hosts, user and virtual host.
         name: The connection name shown by the broker and in log messages.
-        password: Returns the password for each attempt.
+        get_password: Returns the password for each attempt.
         tls: Returns the TLS context for each attempt; None disables TLS.
         session: Runs on each new connection. It must call `mark_ready` once it is set up.
         on_change: Called when `error` may have changed.

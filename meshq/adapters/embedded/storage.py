@@ -300,7 +300,7 @@ class MessageStore(SqliteFile):
         Args:
             statements: The inserts.
             seq: The message to delete; None if it is not on disk.
-            body: The ID of the body to delete; None if it is still referenced.
+            body_id: The ID of the body to delete; None if it is still referenced.
             on_done: Called after the commit.
         """
         with self._committer as batch:

@@ -81,7 +81,7 @@ class ServiceDecoder:
         Args:
             name: The service name.
             packed_reply: The script's msgpack reply.
-            previous: The service's previous snapshot, if any.
+            previous_snapshot: The service's previous snapshot, if any.
             instance_ids: For an incremental read, the instances that were requested; the others are copied from
                 `previous`. None for a full read.
         """

@@ -269,7 +269,7 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], keys_t
     Args:
         policy: The policy to start from.
         overrides: Option values by policy key. None means that the option was not given.
-        unset: The policy keys to remove.
+        keys_to_remove: The policy keys to remove.
 
     Raises:
         typer.BadParameter: A key or an option value is invalid.

@@ -37,7 +37,7 @@ def build_overview(
         mesh_info: The mesh's name and the status of its broker and registry.
         snapshot: The registry snapshot.
         queue_rows: The JSON rows of `meshq queues`.
-        rates: The aggregated load reports.
+        rate_tracker: The aggregated load reports.
         callers: Every known caller, as `caller>topic`.
     """
     throughputs = rate_tracker.get_throughputs(snapshot)

@@ -9,7 +9,7 @@ The file consists of:
                         "current": {service: CurrentVersionRecord},
                         "subscriptions": {service: [SubscriptionDeclaration as text]}}
 
-An instance is a row in the order of `_COLUMNS`. The file is a cache: it is read as a whole or not at all.
+An instance is a row in the order of `_INSTANCE_COLUMNS`. The file is a cache: it is read as a whole or not at all.
 """
 
 import hashlib

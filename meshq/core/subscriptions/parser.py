@@ -52,7 +52,7 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
     """Parse one subscription from decoded JSON or YAML.
 
     Args:
-        raw: The subscription as a map.
+        raw_subscription: The subscription as a map.
         name: The name from the request URL, if any. Otherwise the name comes from `raw` or is derived from the events.
 
     Raises:

@@ -36,7 +36,7 @@ class LinkPool:
 
     Args:
         http_client: Client for the app's HTTP port; None if the app has no port.
-        max_body: Maximum body size, in bytes.
+        max_body_bytes: Maximum body size, in bytes.
         on_serving_change: Called with True when the first serving link opens, and with False when the last one closes.
         response_budget: Limits the memory used by responses that the app has not read yet.
     """

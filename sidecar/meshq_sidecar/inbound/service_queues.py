@@ -35,7 +35,7 @@ class ServiceQueues:
         topic: Topic of the service's own major version.
         served_topics: Topics of all major versions that the app serves.
         has_durable_queues: Whether the service has durable queues (MESHQ_DURABLE).
-        ordered: Whether the service has queues for ordered messages (MESHQ_ORDERED).
+        has_ordered_queues: Whether the service has queues for ordered messages (MESHQ_ORDERED).
     """
 
     broker: Broker

@@ -44,7 +44,7 @@ class Registration:
     """This instance's record in the registry, kept alive by heartbeats.
 
     Attributes:
-        load: Returns the current load for each heartbeat.
+        get_load: Returns the current load for each heartbeat.
         build_load_report: Returns the load report for each heartbeat.
         topic_usage: The topics that this service has sent messages to.
         current_version_writer: Flushed after each heartbeat.
