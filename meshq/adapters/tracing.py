@@ -213,7 +213,7 @@ class OtelTracer:
     def _record_wait_span(self, parent: SpanParent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
         """Record a span for the time that the message waited before it was passed to the app.
 
-        For a retried or replayed message, the span starts when the sidecar received it, because the time at which it
+        For a retry or a dead-letter replay, the span starts when the sidecar received it, because the time at which it
         re-entered its queue is unknown.
         """
         sent_at_ms = get_sent_ms(request) if request.attempt == 1 and not request.replays else None

@@ -115,7 +115,7 @@ class ControlledMesh:
             self._event_publisher = EventPublisher(sender, durable_publisher, activate)
 
             def replay(publication: Publication, on_done: OutcomeCallback) -> None:
-                # A returned native message leaves the mesh, so it is neither journaled nor traced.
+                # A dead letter returned to an external queue leaves the mesh, so it is neither journaled nor traced.
                 if publication.native_properties is None:
                     journal.record_event(publication.message_id, clock.monotonic(), "replayed", "", "")
                     if sender.tracer is not None:

@@ -2,7 +2,7 @@
 
 Such an instance serves no major version and has no queues, so it never receives calls. It exists only for service
 discovery through the control API and DNS. This module is stateless: the registry stores each instance and its
-generation, so any replica of the control API can handle the next request.
+registration generation, so any replica of the control API can handle the next request.
 
 The next PUT is due within the response's `renewWithin`. After `ttl` without one, the instance becomes `suspect`. The
 response's `commands` holds the operator's commands, which the instance confirms by reporting the matching `state`.

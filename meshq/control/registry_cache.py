@@ -167,9 +167,10 @@ class RegistryCache:
         return snapshot
 
     async def fetch_if_changed(self) -> Snapshot:
-        """Return the current snapshot, reading it again only if the revision has changed.
+        """Return the current snapshot, reading it again only if the registry revision has changed.
 
-        The result is never marked as stale, but values that do not change the revision (load, last seen) may be old.
+        The result is never marked as stale, but values that do not change the registry revision (load, last seen) may
+        be old.
 
         Raises:
             UnavailableError: The registry is unavailable.
@@ -182,7 +183,7 @@ class RegistryCache:
         return self.snapshot
 
     async def wait_for_change(self, index: int, timeout: float) -> Snapshot:
-        """Wait until the revision differs from `index`, or for `timeout` seconds, and return the snapshot.
+        """Wait until the registry revision differs from `index`, or for `timeout` seconds, and return the snapshot.
 
         One task long-polls the registry for all waiting clients. The snapshot is marked as stale if the registry is
         unavailable.

@@ -24,7 +24,7 @@ class Publication(NamedTuple):
     """Maximum time that the message may wait in its queue, or None for no limit."""
     priority: int | None = None
     native_properties: dict[str, Any] | None = None
-    """The AMQP properties of a native message for an external client; None for a meshq message.
+    """The AMQP properties of a native AMQP message for an external AMQP client; None for a meshq message.
 
     The keys are AMQP property names, including `headers` (see core/interop/amqp_mapping.py). Properties that have their
     own field in this class need not be included.
@@ -36,7 +36,7 @@ class Publication(NamedTuple):
     published.
     """
     encoded_properties: bytes | None = None
-    """The original AMQP properties of a republished native message, in wire format.
+    """The original AMQP properties of a republished native AMQP message, in wire format.
 
     If set, they are sent instead of all other properties, and `native_properties` is empty.
     """

@@ -60,7 +60,7 @@ class Registry(Protocol):
         """Close the connections to the registry."""
 
     # Registration. An instance calls these methods with the `generation` that `register` returned. They raise
-    # FencedError if the generation is stale, and do nothing for an unknown instance.
+    # FencedError if the registration generation is stale, and do nothing for an unknown instance.
 
     async def register(self, instance: Instance) -> int:
         """Register an instance, replacing any earlier instance with the same ID.
@@ -69,7 +69,7 @@ class Registry(Protocol):
         a record of the ID. If the registry may have lost that record, the pause is restored from `instance.commands`.
 
         Returns:
-            The generation, which is the fencing token for later calls.
+            The registration generation, which is the fencing token for later calls.
         """
 
     async def heartbeat(

@@ -158,7 +158,7 @@ class DurablePublisher:
             )
             return
         max_message_bytes = self._broker.max_message_bytes
-        # A native message that is being republished needs no size headroom for retries.
+        # A native AMQP message that is being republished needs no size headroom for retries.
         if (
             max_message_bytes is not None
             and publication.encoded_properties is None

@@ -87,7 +87,7 @@ class EventPublisher:
         publisher: Publishes the messages.
         activate: Called with the queue of each subscriber that has no instance, to trigger scale from zero.
         is_received_key: Returns whether the app received the given idempotency key from another service.
-        sinks: External destinations. An event that has a sink is sent only there, not to subscribers in the mesh.
+        sinks: External destinations. An event with an event sink is sent only there, not to subscribers in the mesh.
     """
 
     def __init__(
@@ -208,7 +208,7 @@ class EventPublisher:
     def _build_publication(
         self, event: EncodedEvent, event_id: str, ordering_key: str, context: _PublishContext
     ) -> Publication:
-        """Build the broker message for an event. Raise `ProblemError` if the event cannot be sent to its sink."""
+        """Build the broker message for an event. Raise `ProblemError` if the event cannot be sent to its event sink."""
         sink = self._sinks_by_topic.get(context.topic)
         if sink is not None:
             return self._build_native_publication(sink, event, event_id, ordering_key, context)
@@ -251,7 +251,7 @@ class EventPublisher:
     def _build_native_publication(
         self, sink: EventSink, event: EncodedEvent, event_id: str, ordering_key: str, context: _PublishContext
     ) -> Publication:
-        """Build a native AMQP message for an event. Raise `ProblemError` if it cannot be sent to the sink."""
+        """Build a native AMQP message for an event. Raise `ProblemError` if it cannot be sent to the event sink."""
         if context.delay_seconds and not sink.celery:
             raise problem_error(
                 Code.BAD_HEADER,

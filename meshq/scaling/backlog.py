@@ -3,8 +3,8 @@
 Work is grouped by the workload that must do it, not by queue. There are two kinds:
 
 - Shared messages, which any replica can consume, including those in external queues. They determine the replica count.
-- Other work, which requires just one instance: results of the service's calls, event logs being copied for a replay,
-  events for individual instances, spooled messages, and other services that wait for this one to start.
+- Other work, which requires just one instance: results of the service's calls, event logs being copied for a stream
+  replay, events for individual instances, spooled messages, and other services that wait for this one to start.
 
 A delayed message counts for no service until it is due; it then enters one of these queues and activates the service.
 However, an instance is kept running while a message that it failed is waiting for a retry. Dead letters are not work,

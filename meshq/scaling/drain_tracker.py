@@ -69,7 +69,7 @@ class DrainTracker:
     request_drain: Callable[[str, str], Awaitable[bool]]
     clock: Clock
     _drains: dict[str, dict[tuple[str, int], _DrainProgress]] = field(default_factory=dict)
-    """Drain progress by topic and (instance ID, generation)."""
+    """Drain progress by topic and (instance ID, registration generation)."""
 
     def get_pod_instances(self, topic: str) -> list[PodInstance]:
         previous_drains, now = self._drains.get(topic, {}), self.clock.monotonic()

@@ -104,11 +104,11 @@ class Service(FastAPI):
             event: An event name or pattern, with an optional major version (default: 1): `payments.settled@2` or
                 `payments.*`.
             mode: `shared` delivers each event to one instance of the service, and `broadcast` to every instance.
-                `ordered` handles one event at a time per ordering key, and `exclusive` one at a time in total. `receive_buffered_first`
+                `ordered` handles one event at a time per ordering key, and `exclusive` one at a time in total. `replay`
                 starts with past events.
             name: The subscription's name, shared by the service's instances. Default: derived from the event and mode.
             filter: Attribute and header values that an event must have to be delivered.
-            start: Where a replay starts: `first`, `next`, an offset or a time.
+            start: Where a stream replay starts: `first`, `next`, an offset or a time.
 
         Raises:
             ValueError: An argument is malformed, or the name is in use.

@@ -213,8 +213,8 @@ def _find_upgrade_paths(upgrades: Iterable[Upgrade], pattern: EventPattern) -> d
 def plan_subscriptions(handlers: Sequence[EventHandler], upgrades: Sequence[Upgrade]) -> dict[str, Subscription]:
     """Return the subscriptions by name. Each older major version that can be upgraded has its own subscription.
 
-    The default name consists of the event and the mode. It omits the function's name, so that queued events reach a
-    renamed handler. It includes the mode, because each mode needs its own queues.
+    The default name consists of the event and the subscription mode. It omits the function's name, so that queued
+    events reach a renamed handler. It includes the mode, because each mode needs its own queues.
 
     Raises:
         ValueError: Two subscriptions have the same name.

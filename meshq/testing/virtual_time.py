@@ -1,6 +1,6 @@
 """Virtual time for the running event loop: the clock stands still until the test advances it.
 
-All mesh code waits through the event loop (`call_later`, `asyncio.sleep`, `asyncio.timeout`) and reads the time from a
+All meshq code waits through the event loop (`call_later`, `asyncio.sleep`, `asyncio.timeout`) and reads the time from a
 `Clock`. A single `ManualClock` drives both. The following parts of the loop are patched until `VirtualTime.restore`:
 
 - `time`, and the selector's `select`. asyncio calls `select` with a timeout when the loop is idle, which is when the

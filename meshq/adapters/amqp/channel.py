@@ -180,7 +180,7 @@ class ConfirmedChannel:
             if message is None or message.publication[:2] != destination:
                 continue
             if message.publication.encoded_properties is not None:
-                # A republished native message may have no id. Marking too many risks a duplicate, never a loss.
+                # A republished native AMQP message may have no id. Marking too many risks a duplicate, never a loss.
                 self.unconfirmed_messages[tag] = message._replace(returned=True)
             elif message.publication.message_id == message_id:
                 self.unconfirmed_messages[tag] = message._replace(returned=True)

@@ -441,11 +441,11 @@ class Publisher:
 
 
 class ExternalPublisher:
-    """Publishes native AMQP messages for external clients on separate channels.
+    """Publishes native AMQP messages for external AMQP clients on separate channels.
 
     The broker closes a channel if an exchange or a permission is missing, which loses all messages in flight on it.
     Separate channels keep such errors from affecting mesh traffic. They are opened on first use, so a service without
-    external clients has none.
+    external AMQP clients has none.
     """
 
     def __init__(self, publisher: Publisher) -> None:

@@ -57,7 +57,7 @@ class EmbeddedRegistry:
         clock: The registry's clock.
         path: The file that persists the registry; None keeps it in memory only.
         ttl_ms: The lease TTL for instances that do not set one.
-        rng: Generates the epoch ID, and selects the instances to evict first.
+        rng: Generates the registry epoch, and selects the instances to evict first.
     """
 
     def __init__(

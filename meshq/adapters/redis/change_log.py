@@ -136,7 +136,7 @@ class ChangeLog:
         )
 
     async def poll_revision(self, previous_state: MeshState) -> MeshState:
-        """Return `previous_state` with the current change ID and epoch. This is the cheapest way to detect a change."""
+        """Return `previous_state` with the current change ID and registry epoch: the cheapest check for a change."""
         if self._unlogged_changes:
             await self.append_change("again")
         state_key = self._keys.mesh_keys[0]
@@ -158,7 +158,7 @@ class ChangeLog:
             removed_service: A service to remove from the list of services, or "".
 
         Returns:
-            The new revision.
+            The new registry revision.
         """
         if subject:
             self._unlogged_changes[subject] = get_earliest_ms((due_ms, self._unlogged_changes.get(subject, -1)))
@@ -205,7 +205,7 @@ class ChangeLog:
                 del self._unlogged_changes[subject]
 
     async def _run_script(self, name: str, *args: object) -> Any:
-        epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no epoch yet, or to start a new one
+        epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no registry epoch yet, or to start a new one
         return await self._script_runner.run(
             f"mesh/{name}", self._keys.mesh_keys, (epoch, random.getrandbits(31), *args)
         )

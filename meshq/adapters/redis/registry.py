@@ -103,7 +103,7 @@ class RedisRegistry:
         self._snapshot_reader = SnapshotReader(self._script_runner, self._blocking_runner, self._keys, self._sweeper)
         self._report_error_deduplicator = LogDeduplicator()
         self._write_counts: dict[tuple[str, str, int], int] = {}
-        """The number of writes to each instance that this process owns, keyed by (service, instance ID, generation).
+        """Write counts of this process's instances, keyed by (service, instance ID, registration generation).
 
         A lower count in Redis means that writes were lost in a failover or crash.
         """

@@ -6,8 +6,8 @@ after trimming or data loss. Heartbeats are not logged as changes, so load value
 the last full read (see `MAX_FULL_READ_INTERVAL_SECONDS`). All other readers always do a full read.
 
 In a mesh of up to a few thousand instances, each watcher blocks on the change log over a dedicated connection. In a
-larger mesh, watchers poll the revision about once a second, because Redis accepts 10,000 connections by default and
-could not notify all watchers within a second.
+larger mesh, watchers poll the registry revision about once a second, because Redis accepts 10,000 connections by
+default and could not notify all watchers within a second.
 """
 
 import asyncio
@@ -202,7 +202,7 @@ With 5,000 instances, full reads take 30 % of Redis's time, and more in a larger
 that follows a change, because all watchers are notified together and would do their full reads simultaneously.
 """
 POLLING_THRESHOLD_INSTANCES = 3000
-"""Above this number of instances, watchers poll the revision instead of blocking on the change log."""
+"""Above this number of instances, watchers poll the registry revision instead of blocking on the change log."""
 POLL_INTERVAL_RANGE_SECONDS = (0.5, 1.1)
 """The range from which each polling interval is drawn at random."""
 MAX_INSTANCES_FOR_SWEEP_TIMER = 500
@@ -311,7 +311,7 @@ class SnapshotReader:
         return _build_snapshot(state, services)
 
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
-        # Read the revision first. A change during the read is then seen twice, but never missed.
+        # Read the registry revision first. A change during the read is then seen twice, but never missed.
         previous_services, last_state = self._services, self._last_state
         log_cursor = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
         state = await self._sweeper.read_changes(since=log_cursor)

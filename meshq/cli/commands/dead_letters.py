@@ -1,4 +1,4 @@
-"""`meshq dead`: lists, shows, replays, returns and drops dead letters.
+"""`meshq dead`: lists, shows, replays and drops dead letters, and returns them to external queues.
 
 The formatting functions do no I/O. They replace control characters in untrusted text, because a terminal would
 interpret them.

@@ -1,1 +1,1 @@
-"""Listing, replaying, returning and dropping dead letters."""
+"""Listing, replaying and dropping dead letters, and returning them to external queues."""

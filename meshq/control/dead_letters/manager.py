@@ -1,4 +1,4 @@
-"""Lists, replays, returns and drops dead letters.
+"""Lists, replays and drops dead letters, and returns them to external queues.
 
 Listing never loses a dead letter: messages are fetched and then requeued. A control API serves one such request at a
 time. Messages that another process has fetched are invisible until that process requeues them.

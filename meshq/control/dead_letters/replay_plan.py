@@ -29,7 +29,7 @@ KIND_REPLAY, KIND_RESULT, KIND_RETURN = "replay", "result", "return"
 
 
 class ReplayMessage(NamedTuple):
-    """The message to publish for a replay or return, and its destination."""
+    """The message to publish for a dead-letter replay or return, and its destination."""
 
     exchange: str
     routing_key: str

@@ -140,7 +140,7 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
 
     A call is handled once per service, regardless of version. A mirrored request is handled once per major version,
     because it should show what that version does. An event is handled once per subscription, regardless of version, and
-    once more in each replay.
+    once more in each stream replay.
 
     Args:
         request: The received request.

@@ -97,8 +97,8 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
         b"baggage": message.baggage,
     }
     headers += [(name, value.encode()) for name, value in trace_headers.items() if value]
-    # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a replay
-    # may still succeed.
+    # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a
+    # dead-letter replay may still succeed.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
     return Request(callback_id, "POST", message.callback, headers, response.body, callee, accepted_ms=accepted_ms)
 

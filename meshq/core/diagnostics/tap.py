@@ -23,7 +23,7 @@ IDLE_TIMEOUT_SECONDS = 10.0
 """A tap ends this long after its last poll."""
 
 _SUCCESS_CODES = ("no-subscriber",)
-"""The mesh codes that `meshq tap` treats as success, in addition to HTTP statuses below 400."""
+"""The mesh error codes that `meshq tap` treats as success, in addition to HTTP statuses below 400."""
 
 
 class TapFilter(NamedTuple):

@@ -1,4 +1,4 @@
-"""Maps native AMQP messages, which external clients send, to HTTP requests and back.
+"""Maps native AMQP messages, which external AMQP clients send, to HTTP requests and back.
 
 Properties and headers become HTTP headers. Path and routing key templates are filled from those headers.
 docs/from-rabbitmq.md describes both.
@@ -309,7 +309,7 @@ _ROUTING_PROPERTIES = frozenset(("exchange", "routing_key", "correlation_id"))
 
 
 def to_http_response(properties: Mapping[str, Any], body: bytes) -> HttpResponse:
-    """Convert an external client's reply to a response. The status is its `http-status` header, by default 200."""
+    """Convert an external AMQP client's reply to a response. The status is its `http-status` header, by default 200."""
     headers = to_http_headers({name: value for name, value in properties.items() if name not in _ROUTING_PROPERTIES})
     raw_status = get_header(headers, STATUS_HEADER.encode()) or b""
     status = int(raw_status) if len(raw_status) == 3 and raw_status.isdigit() and raw_status >= b"200" else 200

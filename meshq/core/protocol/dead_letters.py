@@ -91,7 +91,7 @@ class DeadLetterEntry(NamedTuple):
     truncated: bool = False
     """Whether `body` was truncated to fit the broker's message size limit."""
     encoded_properties: bytes | None = None
-    """The encoded AMQP properties of a native message that the broker itself dead-lettered; otherwise None."""
+    """The encoded AMQP properties of a native AMQP message that the broker itself dead-lettered; otherwise None."""
 
     @property
     def request(self) -> Request | None:

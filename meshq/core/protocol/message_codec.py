@@ -36,7 +36,7 @@ the same meaning in every version.
                 and finally dead-lettered. Absent in a request-reply call, which also has no v, b, r, j or y
       x   str   ordering key, 1 to 200 characters without control characters
       z   bool  mirrored by a route policy's `mirror`, so the response is discarded; default false
-      l   uint  event copied from an event log: when the replay began, mesh time in Unix milliseconds; default 0
+      l   uint  event copied from an event log: when stream replay began, mesh time in Unix milliseconds; default 0
       g   bool  the caller forwarded an Idempotency-Key that it received with another request; default false
       gk  bool  the caller's SDK generated the Idempotency-Key; default false
       v   word  an event's topic; the path comes from the receiver's subscription, and p is ignored
@@ -343,7 +343,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
 
 
 def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
-    """Return the native message, and the part of the payload that is the HTTP body."""
+    """Return the native AMQP message, and the part of the payload that is the HTTP body."""
     if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
         raise DecodeError("record field am is not a native AMQP message")
     native_message = NativeMessage(

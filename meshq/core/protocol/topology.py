@@ -56,7 +56,7 @@ def reply_routing_key(service: str, instance: str, epoch: str) -> str:
 def reply_queue_from_key(reply_to: str) -> str:
     """Return the name of the reply queue that a reply routing key leads to.
 
-    External clients need it because they reply through the default exchange.
+    External AMQP clients need it because they reply through the default exchange.
     """
     return reply_queue(*reply_to.split("."))
 

@@ -130,7 +130,7 @@ class SnapshotRecovery:
 
 
 def _epoch_prefix(snapshot: Snapshot) -> str:
-    """Return the part of the epoch that changes only when the registry loses all its data."""
+    """Return the part of the registry epoch that changes only when the registry loses all its data."""
     return snapshot.epoch.partition("-")[0]
 
 

@@ -79,7 +79,7 @@ class ExternalSource(NamedTuple):
 
 
 ReplayStart = int | str
-"""The start of a replay: an offset in the event log, "first", "next" (new messages only), or a UTC time."""
+"""The start of a stream replay: an offset in the event log, "first", "next" (new messages only), or a UTC time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +173,7 @@ class SubscriptionDeclaration(NamedTuple):
     def has_traffic_split(self) -> bool:
         """Whether the subscription's events are distributed among major versions one by one, by traffic weight.
 
-        Other modes assign whole queues to versions.
+        Other subscription modes assign whole queues to versions.
         """
         return self.mode in (SubscriptionMode.SHARED, SubscriptionMode.REPLAY)
 

@@ -71,7 +71,7 @@ def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
 def _without_unwrapped_bodies(body: bytes) -> bytes:
     """Shrink a message by dropping each HTTP body that was extracted from a native AMQP body.
 
-    The native body is kept, so the sidecar can extract the HTTP body again.
+    The native AMQP body is kept, so the sidecar can extract the HTTP body again.
     """
     return b"".join([encode(item.with_native_body() if isinstance(item, Request) else item) for item in decode(body)])
 

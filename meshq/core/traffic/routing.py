@@ -78,7 +78,7 @@ TERMINATING_STATES = frozenset({InstanceState.DRAINING, InstanceState.DOWN})
 READY_STATES = frozenset({InstanceState.READY})
 """States of preferred instances. `LIVE_STATES` are the usable ones."""
 MAX_SELECTOR_MISSES = 3
-"""How often a message may be republished by receivers that do not satisfy its selector."""
+"""The limit on selector misses: how often receivers that do not satisfy a message's selector may republish it."""
 
 
 class MirrorRoute(NamedTuple):

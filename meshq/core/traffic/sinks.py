@@ -1,4 +1,4 @@
-"""Events and calls that leave the mesh as native AMQP messages for external clients (docs/from-rabbitmq.md)."""
+"""Events and calls that leave the mesh as native AMQP messages for external AMQP clients (docs/from-rabbitmq.md)."""
 
 import json
 from collections import Counter
@@ -29,7 +29,7 @@ SINK_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "celery"), ("service", "
 SINK_EXAMPLE = '{event: orders.placed, to: {exchange: shop, key: "order.{type}"}}'
 WORKER_EXAMPLE = "{service: thumbnails, to: {queue: thumbnails}}"
 ORDERING_KEY_HEADER = "meshq-key"
-"""The AMQP header that carries the ordering key in a native message."""
+"""The AMQP header that carries the ordering key in a native AMQP message."""
 DISCARD_REPLY_TO = f"{NAME_PREFIX}nobody"
 """The `reply_to` of a durable call to an external worker. No queue has this name, so replies are discarded.
 
@@ -239,7 +239,7 @@ def explain_unroutable_worker_call(service: str, exchange: str, key: str) -> Pro
 def to_native_dead_letter(
     request: Request, destination: ExternalSource, reason: str, detail: str, status: int | None, attempts: int
 ) -> tuple[str, bytes, bytes] | None:
-    """Restore the native message of `request` for an external dead-letter exchange or queue.
+    """Restore the native AMQP message of `request` for an external dead-letter exchange or queue.
 
     Args:
         request: The request to dead-letter.

@@ -50,7 +50,7 @@ class AppClient:
     Args:
         client: Transport to the app.
         clock: Clock used to time requests.
-        metrics: Sink for request metrics.
+        metrics: Records request metrics.
         limit: Maximum number of concurrent requests.
         timeout: Time allowed for one request, in seconds.
         token: Value of `Meshq-App-Token`, with which the app authenticates its sidecar. Empty to omit the header.

@@ -99,7 +99,7 @@ class PrefetchingConsumer(Protocol):
 
     def set_prefetch(self, prefetch: int) -> None: ...
     def apply_backpressure(self) -> None:
-        """Stop accepting messages while the intake budget is exhausted, and resume when it has capacity."""
+        """Stop accepting messages while the intake memory budget is exhausted, and resume when it has capacity."""
 
     def requeue_older_than(self, cutoff: float) -> None:
         """Requeue unstarted messages that were received before `cutoff` (monotonic seconds)."""

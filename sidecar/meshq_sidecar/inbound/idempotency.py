@@ -107,7 +107,7 @@ class IdempotencyGuard:
     Args:
         store: Holds the claims and responses.
         clock: Clock used for leases and timeouts.
-        metrics: Sink for deduplication metrics.
+        metrics: Records deduplication metrics.
         owner: This instance, as `<service>/<version>/<instance>`.
         lease_seconds: Duration of a claim in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
     """

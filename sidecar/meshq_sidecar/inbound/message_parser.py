@@ -1,7 +1,7 @@
 """Parses AMQP deliveries into requests.
 
-A delivery holds either messages in meshq's wire format (records) or a native AMQP message from an external client. A
-native message is converted to an HTTP request with `meshq.core.interop.amqp_mapping`.
+A delivery holds either messages in meshq's wire format (records) or a native AMQP message from an external AMQP client.
+A native AMQP message is converted to an HTTP request with `meshq.core.interop.amqp_mapping`.
 """
 
 from contextlib import suppress
@@ -137,8 +137,8 @@ def get_stable_message_id(request: Request) -> str:
 def hash_content(delivery: Delivery) -> int:
     """Return a hash that is equal for all deliveries of one message.
 
-    The headers of a native AMQP message are included, because external clients may give two messages the same id and
-    body.
+    The headers of a native AMQP message are included, because external AMQP clients may give two messages the same id
+    and body.
     """
     if delivery.content_type != CONTENT_TYPE:
         return hash((delivery.body, *_get_stable_headers(native_message_to_request(delivery))))

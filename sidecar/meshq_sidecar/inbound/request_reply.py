@@ -180,7 +180,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             job = Job(source, shared_delivery, request, selector, sender, self._clock.monotonic())
             if is_memory_reserved:
                 self.admit(job)
-            else:  # the call was in transit when consuming stopped, or the intake budget is exhausted
+            else:  # the call was in transit when consuming stopped, or the intake memory budget is exhausted
                 self.requeue_unstarted(job)
 
     def _reject_unsupported_version(

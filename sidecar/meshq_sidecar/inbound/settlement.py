@@ -100,7 +100,7 @@ class Settler:
     Args:
         broker: The broker to publish to.
         clock: Provides the timestamps of dead letters.
-        metrics: Sink for settlement metrics.
+        metrics: Records settlement metrics.
         identity: This instance, as recorded in dead letters.
         find_denial: Takes an exchange and a routing key. Returns a problem if this service is known to lack permission
             to publish there, otherwise None.
@@ -184,8 +184,8 @@ class Settler:
             attempt_count: Number of attempts made.
             sender: The message's original sender.
             failure_replies: Publications that report the failure to the sender.
-            request: The decoded request. It replaces the delivered body for a native AMQP message, which a replay could
-                not restore otherwise, and when its `Meshq-Retry-State` must reach the next attempt.
+            request: The decoded request. It replaces the delivered body for a native AMQP message, which a dead-letter
+                replay could not restore otherwise, and when its `Meshq-Retry-State` must reach the next attempt.
         """
         delivery = settlement.delivery
         body = (
@@ -216,7 +216,7 @@ class Settler:
             logger.error("failed to process a message from queue %s", delivery.queue, exc_info=error)
             detail = f"processing failed: {type(error).__name__}: {detail[:200]}"
         message_id, request = _get_message_id(delivery), None
-        if delivery.content_type != CONTENT_TYPE:  # a replay would take the bare body for a mesh record
+        if delivery.content_type != CONTENT_TYPE:  # a dead-letter replay would take the bare body for a mesh record
             request = native_message_to_request(delivery, source.external_queue, detail)
             message_id = request.id
         settlement = PendingSettlement(attempt_key_from_id(message_id), delivery, source.topic)

@@ -1,1 +1,1 @@
-"""Event subscriptions: their queues, the replay of event streams, and the cleanup of orphaned subscriptions."""
+"""Event subscriptions: their queues, stream replay, and the cleanup of orphaned subscriptions."""

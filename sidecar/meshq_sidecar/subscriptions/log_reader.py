@@ -1,4 +1,4 @@
-"""Reads an event log (a RabbitMQ stream) and copies each message to the queue of a `replay_spec` subscription."""
+"""Reads an event log (a RabbitMQ stream) and copies each message to the queue of a `replay` subscription."""
 
 import asyncio
 import logging
@@ -42,9 +42,9 @@ class LogReader:
     Args:
         broker: The broker to read from and publish to.
         clock: Provides the mesh time for the copies.
-        replay_spec: The replay to perform.
+        replay_spec: The stream replay to perform.
         start_position: The position at which to start reading.
-        replay_started_ms: Mesh time at which the replay first started.
+        replay_started_ms: Mesh time at which the stream replay first started.
         progress_event: Set when `confirmed_offset` advances or the reader closes.
     """
 
@@ -95,7 +95,7 @@ class LogReader:
 
     @property
     def confirmed_offset(self) -> int | None:
-        """The log offset up to which the broker has confirmed all copies.
+        """The event log offset up to which the broker has confirmed all copies.
 
         None if the copy of the oldest unacknowledged message is not confirmed yet.
         """

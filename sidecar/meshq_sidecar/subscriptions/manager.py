@@ -122,7 +122,7 @@ class SubscriptionManager:
             await self._start_subscriptions(subscriptions, [log_topology(event.topic) for event in log_events])
 
     async def close(self) -> None:
-        """Stop copying event logs for `replay_spec` subscriptions, and release their leases to other instances.
+        """Stop copying event logs for `replay` subscriptions, and release their leases to other instances.
 
         The subscriptions' consumers are not stopped here, because draining stops them.
         """
@@ -342,9 +342,9 @@ class SubscriptionManager:
         )
 
     def _find_mode_conflict(self, own_declaration: SubscriptionDeclaration, below_major: float = inf) -> str:
-        """Return an error message if another major version declares this subscription in another mode, otherwise "".
+        """Return an error message if another major version declares another mode for this subscription, otherwise "".
 
-        Each mode has its own queues, so a subscription with two modes would receive every event twice.
+        Each subscription mode has its own queues, so a subscription with two modes would receive every event twice.
         """
         conflicting_declarations = (
             declaration

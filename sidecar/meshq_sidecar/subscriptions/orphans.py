@@ -8,7 +8,7 @@ Only ready instances clean up, so a new version that never becomes ready removes
 only its own declarations, and queues remain while another major version declares them.
 
 An SDK app dispatches by event rather than by subscription name. Events that an earlier release left in a subscription
-with another name or mode are therefore delivered to the current release.
+with another name or subscription mode are therefore delivered to the current release.
 """
 
 import asyncio

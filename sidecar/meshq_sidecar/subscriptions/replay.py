@@ -3,7 +3,7 @@
 The copy is needed because streams do not support competing consumers.
 
 The copying instance holds and renews a lease in the store. If it dies, another takes over within `LEASE_SECONDS`. Each
-message is read from the log, published to the queue and confirmed. Its offset is then stored, and only then is it
+message is read from the event log, published to the queue and confirmed. Its offset is then stored, and only then is it
 acknowledged so that the log sends more. A crash therefore loses no message, and duplicates at most one window of
 messages. A graceful shutdown stores the exact offset and causes no duplicates.
 
@@ -65,7 +65,7 @@ COPY_INCOMPLETE_MARKER = -1
 
 
 class ReplayCopier:
-    """Copies an event log into the queue of a `replay_spec` subscription, while this instance holds the lease for it.
+    """Copies an event log into the queue of a `replay` subscription, while this instance holds the lease for it.
 
     Call `run` until it is cancelled, then `release_lease` or `clear_position`.
 
@@ -73,7 +73,7 @@ class ReplayCopier:
         broker: The broker to read from and publish to.
         store: Holds the lease and the offset.
         clock: Source of monotonic time and mesh time.
-        replay_spec: The replay to perform.
+        replay_spec: The stream replay to perform.
         lease_owner: This instance's id, used as the lease holder.
         on_progress: Reports the progress to the registry.
     """
@@ -225,10 +225,10 @@ class ReplayCopier:
             reader.close()
 
     async def _get_start_time_ms(self) -> int:
-        """Return the mesh time at which the replay started, storing it so that later leaders use the same value.
+        """Return the mesh time at which the stream replay started, storing it so that later leaders use the same value.
 
-        The time identifies the replay, so events that were handled in an earlier replay are not deduplicated in this
-        one.
+        The time identifies the stream replay, so events that were handled in an earlier replay are not deduplicated in
+        this one.
         """
         started_ms = await self._store.get_offset(self._replay_spec.started_at_key) or self._clock.mesh_ms()
         await self._store.put_offset(self._replay_spec.started_at_key, started_ms)
@@ -237,7 +237,7 @@ class ReplayCopier:
     async def _track_progress(self, reader: LogReader, log_length: int | None) -> None:
         """Store offsets, renew the lease and report progress until the reader closes or the lease is lost.
 
-        `log_length` is the number of messages in the log if all of them are copied, otherwise None.
+        `log_length` is the number of messages in the event log if all of them are copied, otherwise None.
         """
         get_time = self._clock.monotonic
         renew_at, poll_at = get_time() + RENEW_INTERVAL_SECONDS, get_time() + POLL_INTERVAL_SECONDS
@@ -258,7 +258,7 @@ class ReplayCopier:
                 await self._wait_for_change(min(remaining_seconds, poll_at - get_time()))
 
     async def _poll_log_length(self, previous_length: int | None) -> int | None:
-        """Return the log's length. If it is unchanged since the previous poll, report the log as fully copied."""
+        """Return the event log's length. If it is unchanged since the previous poll, report it as fully copied."""
         log_stats = await self._broker.stats([self._replay_spec.log_stream])
         log_length = log_stats[0].ready if log_stats else None
         if log_length is not None and log_length == previous_length:

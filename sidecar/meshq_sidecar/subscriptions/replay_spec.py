@@ -19,7 +19,7 @@ class ReplaySpec(NamedTuple):
 
     @property
     def store_key(self) -> str:
-        """Store key of the replay's lease and offset, which all major versions share."""
+        """Store key of the stream replay's lease and offset, which all major versions share."""
         return f"replay:{self.queue}"
 
     @property
@@ -33,7 +33,7 @@ class ReplaySpec(NamedTuple):
 
     @property
     def started_at_key(self) -> str:
-        """Store key of the time at which the replay started."""
+        """Store key of the time at which the stream replay started."""
         return f"began:{self.store_key}"
 
 
@@ -41,5 +41,5 @@ def build_replay_spec(subscription: Subscription, queue: str, major: int) -> Rep
     event_source = subscription.events
     if isinstance(event_source, ExternalSource):
         return ReplaySpec(event_source.stream, queue, "", subscription.start, major)
-    event_topic = event_source.binding_pattern  # a replay's event has no wildcards, so the pattern is its topic
+    event_topic = event_source.binding_pattern  # a stream replay's event has no wildcards, so the pattern is its topic
     return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)

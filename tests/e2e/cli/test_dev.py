@@ -38,7 +38,10 @@ def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path:
         assert dev.wait_exit() == 1
     assert "bad never became ready: it exited with code 3" in dev.output
     assert "bad output: no database" in dev.output
-    assert re.search("deaf never became ready: (port .* accepts no connection|nothing listens on port|cannot connect to port)", dev.output)
+    assert re.search(
+        "deaf never became ready: (port .* accepts no connection|nothing listens on port|cannot connect to port)",
+        dev.output,
+    )
     assert "good never" not in dev.output
 
 

@@ -56,7 +56,15 @@ def test_route_table_returns_matching_rule_with_highest_precedence(rules, host, 
     header_map, query = dict(reversed(headers)), dict(reversed(queries))
     good = [
         (
-            (name != host, -len(name), not c.is_exact, -len(c.path), not c.method, -len(c.headers), -len(c.query_params)),
+            (
+                name != host,
+                -len(name),
+                not c.is_exact,
+                -len(c.path),
+                not c.method,
+                -len(c.headers),
+                -len(c.query_params),
+            ),
             number,
         )
         for number, (name, c) in enumerate(rules)

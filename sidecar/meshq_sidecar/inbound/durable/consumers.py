@@ -82,8 +82,8 @@ class DurableJob(Job):
     def allowed_reply_to(self) -> str:
         """The `reply_to` of a native AMQP message if this service may reply to it, otherwise "".
 
-        If `reply_to` names a queue that meshq manages, it must be a reply queue. An external client could otherwise use
-        this service's permissions to publish to any mesh queue.
+        If `reply_to` names a queue that meshq manages, it must be a reply queue. An external AMQP client could
+        otherwise use this service's permissions to publish to any mesh queue.
         """
         if self.source.path_template is None or not self.source.sends_replies:
             return ""
@@ -128,7 +128,7 @@ class DurableConsumers:
 
     Args:
         broker: The broker to consume from.
-        metrics: Sink for circuit breaker metrics.
+        metrics: Records circuit breaker metrics.
         intake_budget: Memory budget for fetched messages.
         prefetch: Initial prefetch of each queue.
         on_delivery: Called with each delivery.

@@ -1,7 +1,7 @@
 """Decodes deliveries from durable queues, and passes each message on as a request or a result.
 
 A message with a newer wire version is deferred (see version_skew.py), and any other undecodable message is
-dead-lettered. A message that exceeds the intake budget is requeued.
+dead-lettered. A message that exceeds the intake memory budget is requeued.
 """
 
 import logging
@@ -65,7 +65,7 @@ class DeliveryDecoder:
             self._on_undecodable(consumer, delivery, error)
 
     def _is_trusted_publisher(self, source: QueueSource, user: str) -> bool:
-        """Return whether `user` may publish messages in meshq's wire format to a subscription for external clients.
+        """Return whether `user` may publish in meshq's wire format to a subscription for external AMQP clients.
 
         External AMQP clients can send arbitrary bytes, and a forged message in that format could invoke any method and
         path of the app.

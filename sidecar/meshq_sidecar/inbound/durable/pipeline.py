@@ -515,7 +515,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
 
     def _dead_letter(self, job: DurableJob, decision: SendToDeadLetters) -> None:
         request = job.request
-        if decision.response is not None:  # keep the retry state for the first attempt after a replay
+        if decision.response is not None:  # keep the retry state for the first attempt after a dead-letter replay
             request = request._replace(retry_state=get_retry_state(decision.response) or request.retry_state)
         description = f"{decision.reason}: {decision.detail}"
         self._journal.record_event(request.id, self._clock.monotonic(), "dead", job.source.topic, description)
@@ -604,7 +604,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     def _begin_settlement(self, job: DurableJob) -> PendingSettlement:
         job.mark_active()
         if job.key_queues is not None and job.source.path_template is not None:
-            # Reset the count: the external client's next message may be identical, and must start at attempt 1.
+            # Reset the count: the external AMQP client's next message may be identical, and must start at attempt 1.
             self._attempt_recorder.record_attempt_count(job, 0)
         return PendingSettlement(job.attempt_key, job.delivery, job.source.topic, partial(self._on_job_done, job))
 
