@@ -94,7 +94,7 @@ def build_trace(
 def _step_sort_key(step: Step) -> tuple[bool, int, int]:
     """Return the key that sorts steps by time.
 
-    The `sent_step` step always sorts first, because the sender's clock may be ahead of the receiver's.
+    The `sent` step always sorts first, because the sender's clock may be ahead of the receiver's.
     """
     return step["step"] != "sent", step["at"], _HISTORY_STEPS.index(step["step"])
 
@@ -184,7 +184,7 @@ def _describe_attempt(step: Step) -> str:
 
 def _describe_callback(step: Step) -> str:
     result = f"returned {step['code']}" if isinstance(step["code"], int) else "did not respond"
-    return f"the result was posted to the app, which {result}{_NEXT_ACTION_SUFFIXES.get(step['then'], '')}"
+    return f"the result was posted to the app, which {result}{_NEXT_ACTION_SUFFIXES.get(step['decision'], '')}"
 
 
 def _derive_outcomes(data: _TraceData) -> list[_Outcome]:

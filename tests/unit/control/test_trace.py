@@ -125,12 +125,20 @@ OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 20
         ),
     ],
 )  # fmt: skip
-def test_trace_reports_current_state(
+def test_trace_state_and_summary_are_derived_from_journal_entries_and_dead_letters(
     entries: list[dict[str, Any]], dead_letters: list[dict[str, Any]], state: str, now: str
 ) -> None:
     result = build_trace(ID, entries, dead_letters, QUEUES, 10_000)
     assert result["state"] == state
     assert result["summary"].startswith(now)
+
+
+def test_trace_of_a_durable_call_includes_its_callback() -> None:
+    callback = attempt_step(id=f"{ID}-callback", at=4000, code=200, decision="done")
+
+    trace = build_trace(ID, [attempt_step(code=200, decision="done"), callback], (), (), 10_000)
+
+    assert "posted to the app" in trace["steps"][-1]["text"]
 
 
 def test_only_meshq_generated_message_ids_match_by_prefix() -> None:
@@ -141,7 +149,7 @@ def test_only_meshq_generated_message_ids_match_by_prefix() -> None:
         assert not matches_id(other, other[:12])
 
 
-def test_queue_wait_step_is_listed_after_the_previous_attempt_even_if_that_was_very_short() -> None:
+def test_trace_lists_queue_wait_after_the_previous_attempt_even_if_it_took_under_1_ms() -> None:
     failed = attempt_step(seconds=0.0004, code=500, decision="retry", retryAt=4000)
     steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, decision="done")], (), (), 10_000)[
         "steps"
@@ -172,7 +180,7 @@ def test_time_in_the_dead_letter_queue_is_not_counted_as_queue_wait() -> None:
         assert steps[-1]["text"] == "attempt 1 after replay 1: the app returned 200"
 
 
-def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
+def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_entries() -> None:
     hostile = [
         *(sent_step(id=message_id) for message_id in ("another-message", f"{ID}-longer")),
         *(
