@@ -66,7 +66,7 @@ EVENT_COUNTERS = {
     "result_unroutable": ("results_unroutable", "Results dropped because the caller's results queue no longer exists"),
     "broker_lost": ("broker_reconnects", "Times that the publishing connection to the broker was lost"),
 }
-"""The counter name (without `meshq_` and `_total_evaluation_seconds`) and the help text for each event."""
+"""The counter name (without `meshq_` and `_total`) and the help text for each event."""
 EVENTS_WITH_REASON = frozenset({"requeued", "dead_lettered", "mirror_failed"})
 
 

@@ -87,7 +87,7 @@ class SubscriptionAdmin:
     async def preview_removal(self, service: str, name: str) -> dict[str, Any]:
         """Return the result that `remove` would return, or raise the same errors, without removing anything.
 
-        The result's `dropped_count` count is None if the broker does not report the length of every queue.
+        The result's `dropped` count is None if the broker does not report the length of every queue.
         """
         ready_by_queue = {
             queue.queue: queue.ready

@@ -171,7 +171,7 @@ async def _send_query(server: ServerAddress, question: Question, *, edns: bool) 
 
 
 ResponseCallback = Callable[[Message | None, str], None]
-"""Receives the response (None on failure) and the `result` metric label: `cached_response`, `forwarded` or `failed`."""
+"""Receives the response (None on failure) and the `result` metric label: `cached`, `forwarded` or `failed`."""
 
 
 class Forwarder:

@@ -58,7 +58,7 @@ class Zone(NamedTuple):
 
 
 def parse_resolv_conf(text: str) -> ResolvConf:
-    """Parse resolv.conf(5), skipping invalid lines. The last `search_domains` or `domain` line takes precedence."""
+    """Parse resolv.conf(5), skipping invalid lines. The last `search` or `domain` line takes precedence."""
     servers: list[str] = []
     search_domains: tuple[str, ...] = ()
     for line in text.splitlines():

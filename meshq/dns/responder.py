@@ -49,7 +49,7 @@ class _CachedResponse(NamedTuple):
     packet: bytes
     """The response in wire format, without the 2-byte message ID."""
     result_label: str
-    """The value of the `result_label` metric label."""
+    """The value of the `result` metric label."""
     expires_at: float
 
 
@@ -61,7 +61,7 @@ class Responder:
         get_snapshot: Returns the latest registry snapshot. It must return the same object until the snapshot changes.
         forwarder: Resolves all other names.
         clock: The time source for cache expiry.
-        counts: Query counters by `result_label` label, which the responder increments.
+        counts: Query counters by `result` label, which the responder increments.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Responder:
         return True
 
     def _resolve_locally(self, query: Message) -> tuple[Message | None, str]:
-        """Return the response (None if the query must be forwarded) and its `result_label` metric label."""
+        """Return the response (None if the query must be forwarded) and its `result` metric label."""
         question = query.question[0]
         if query.edns > 0:
             return empty_response(Rcode.BADVERS), "refused"

@@ -36,7 +36,7 @@ class DenialCache:
     def add(self, exchange: str, routing_key: str, reason: str) -> Problem:
         """Cache that the broker denied permission to publish, and return the error to report to callers.
 
-        An empty routing `routing_key` denies the whole exchange.
+        An empty `routing_key` denies the whole exchange.
         """
         now = self._clock.monotonic()
         problem = Problem(Code.DENIED, reason)

@@ -214,7 +214,7 @@ def parse_call_error(response: HttpResponse) -> CallError | None:
 
 
 def no_sidecar_error(url: str, elapsed_seconds: float, cause: object) -> MeshError:
-    """Return the error for a sidecar that was not reachable within `elapsed_seconds` seconds."""
+    """Return the error for a sidecar that was not reachable within `elapsed_seconds`."""
     detail = f"no sidecar is reachable at {url} after {elapsed_seconds:g} s ({cause}): start it, or set MESHQ_URL to its address"
     return MeshError(Code.UNAVAILABLE, detail)
 

@@ -230,7 +230,7 @@ class Mesh:
     async def _attempt_call(
         self, request: HttpRequest, timeout: float | None, remaining_seconds: float
     ) -> HttpResponse:
-        """Make one attempt at a request-reply call. `remaining_seconds` is the seconds left for this and later attempts."""
+        """Make one attempt at a request-reply call. `remaining_seconds` is the time left for this and later attempts."""
         if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
             return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining_seconds))
         now = asyncio.get_running_loop().time

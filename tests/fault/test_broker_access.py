@@ -83,7 +83,7 @@ def test_sidecar_reports_non_amqp_server_and_exits_promptly_on_sigterm(
             server.shutdown(socket.SHUT_RDWR)  # ends the `accept`
 
 
-def test_sidecar_recovers_once_queue_with_conflicting_arguments_is_deleted(
+def test_sidecar_recovers_once_a_queue_with_conflicting_arguments_is_deleted(
     rabbitmq: Cluster, vhost: str, processes: ProcessMesh
 ) -> None:
     queue = "meshq.orders.v1.call"

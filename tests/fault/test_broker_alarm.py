@@ -184,7 +184,7 @@ async def _is_confirmed(client: AmqpBroker) -> bool:
     return await publish_all(client, message(ORDERS)) == [PublishOutcome.CONFIRMED]
 
 
-def test_silently_deleted_queue_is_redeclared_and_consumed_again(
+def test_queue_deleted_without_notifying_its_consumer_is_redeclared_and_consumed_again(
     node: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens to a quorum queue that is deleted while its members are unreachable."""

@@ -66,7 +66,7 @@ def test_no_message_is_lost_when_queue_follower_is_killed(
     deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_all_senders_make_progress_while_each_broker_node_is_killed(
+def test_all_senders_make_progress_while_broker_nodes_are_killed_one_at_a_time(
     deployment: Deployment, fault_cluster: Cluster, vhost: str
 ) -> None:
     """The node's clients publish on new channels while its queues have no leader.

@@ -330,7 +330,7 @@ class CrashRunner:
         )
     ],
 )
-async def test_delivery_guarantees_hold_at_every_injected_crash_point(
+async def test_delivery_guarantees_hold_when_a_sidecar_is_killed_at_any_step(
     harness: Harness, tmp_path: Path, name: str, victim: str
 ) -> None:
     scenario = SCENARIOS[name]

@@ -56,7 +56,7 @@ def test_other_calls_succeed_while_poison_request_crashes_app(service: str, tmp_
                 over.wait(1)
         line_count = len(shop.dev.lines)
         shop.dev.process.send_signal(signal.SIGINT)
-        tally = shop.dev.wait_for("calls, .* answered", line_count)
+        tally = shop.dev.wait_for("calls, .* responses", line_count)
         restarts = sum("exited with code 1" in line for line in shop.dev.lines)
         statuses = Counter(each.result() for each in requests)
         print(f"{service}: {dict(statuses)} to what crashes it, {restarts} crashes; {tally.partition('│')[2]}")

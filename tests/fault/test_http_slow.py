@@ -72,7 +72,7 @@ def test_idle_connection_is_closed_without_response(run) -> None:
     run(scenario())
 
 
-def test_client_timeouts_do_not_apply_while_app_is_processing(run) -> None:
+def test_connection_is_not_timed_out_while_the_app_is_processing_its_request(run) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -179,7 +179,7 @@ def test_header_timeout_of_pipelined_request_starts_after_previous_response() ->
     assert transport.written[written:].startswith(b"HTTP/1.1 408 ")
 
 
-def test_slow_large_body_does_not_block_other_uploads() -> None:
+def test_slow_upload_gets_408_when_another_upload_is_waiting_for_its_buffer_space() -> None:
     size = 4 * LARGE_BODY_BYTES
     head = HEAD + b"Content-Length: %d\r\n\r\n" % size
 

@@ -50,7 +50,7 @@ def wait_within_deadline(call: "Future[PodResponse]", started: float) -> PodResp
     return response
 
 
-def test_sigkill_of_callee_sidecar_retries_only_idempotent_call(
+def test_get_is_retried_but_post_fails_with_502_when_the_callee_sidecar_is_killed(
     cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
 ) -> None:
     """RabbitMQ redelivers both calls. The second instance must recognise the redelivery."""
@@ -71,7 +71,7 @@ def test_sigkill_of_callee_sidecar_retries_only_idempotent_call(
 
 
 @pytest.mark.long
-def test_in_flight_calls_complete_when_each_broker_node_is_killed(
+def test_in_flight_calls_get_a_response_in_time_when_any_one_broker_node_is_killed(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, threads: ThreadPoolExecutor
 ) -> None:
     """The killed nodes include the queue's leader and the nodes that the sidecars are connected to."""

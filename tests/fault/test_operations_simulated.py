@@ -20,7 +20,7 @@ CONTEXT_LINES = 60
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-async def test_simulated_week_of_cluster_operations_violates_no_invariant(harness: Harness) -> None:
+async def test_no_invariant_is_violated_during_simulated_rollouts_and_outages(harness: Harness) -> None:
     print(f"operations: SEED={SEED}, {DAYS} days")
     simulation = Simulation(harness, SERVICES)
 

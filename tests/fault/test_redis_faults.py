@@ -91,7 +91,7 @@ def persistent_node() -> Iterator[RedisNode]:
 
 @pytest.mark.long  # it must keep up with leases of 1.5 s; contract/registry/test_eviction.py has the same rules
 @pytest.mark.parametrize("count", [2, 20])
-def test_redis_restart_with_data_evicts_only_instances_that_stop_heartbeating(
+def test_only_instances_that_stop_heartbeating_are_evicted_after_a_redis_restart(
     persistent_node: RedisNode, redis_server: RedisDatabases, count: int
 ) -> None:
     async def test() -> None:
@@ -127,7 +127,7 @@ def test_redis_restart_with_data_evicts_only_instances_that_stop_heartbeating(
     run(test())
 
 
-def test_watcher_sees_no_instance_down_across_redis_restart(
+def test_no_instance_is_reported_as_down_during_a_redis_restart(
     persistent_node: RedisNode, redis_server: RedisDatabases
 ) -> None:
     async def test() -> None:
@@ -158,7 +158,7 @@ def test_watcher_sees_no_instance_down_across_redis_restart(
 
 
 @pytest.mark.long  # the next two tests cover failover
-def test_instance_whose_deregistration_is_lost_in_redis_failover_is_evicted_without_flapping(
+def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_failover(
     fault_sentinel: SentinelDeployment,
 ) -> None:
     async def test() -> None:

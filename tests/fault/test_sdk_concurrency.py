@@ -86,7 +86,9 @@ def test_closing_sync_mesh_fails_pending_calls_in_all_threads(sidecars: SidecarP
     wait_for_no_links(sidecars)
 
 
-def test_unclosed_sync_mesh_in_contextvar_stops_its_thread_when_garbage_collected(sidecars: SidecarPair) -> None:
+def test_unclosed_sync_mesh_stops_its_thread_when_its_request_context_is_garbage_collected(
+    sidecars: SidecarPair,
+) -> None:
     """A SyncMesh stored in `flask.g` lives in its request's context and is never closed."""
     kept: ContextVar[SyncMesh] = ContextVar("kept")
 
@@ -172,7 +174,7 @@ def test_forked_worker_opens_its_own_connections(
     output, _ = process.communicate(timeout=TIMEOUT_SECONDS)
     assert process.returncode == 0, output
     assert output.splitlines() == ["parent 1", "child 2", "child ended with 0", "parent 3"]
-    assert "given up" not in caplog.text  # the sidecar saw no garbage
+    assert "protocol error on the link" not in caplog.text  # the sidecar saw no garbage
     wait_for_no_links(sidecars)
 
 

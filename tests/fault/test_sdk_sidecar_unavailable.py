@@ -44,7 +44,7 @@ async def test_concurrent_calls_time_out_together_when_sidecar_is_unreachable(ha
             await mesh.ready()
 
 
-def test_call_timeout_limits_wait_for_unreachable_sidecar() -> None:
+def test_call_to_an_unreachable_sidecar_fails_when_the_call_timeout_expires() -> None:
     mesh = SyncMesh(f"http://127.0.0.1:{free_port()}", health_timeout=3600)
     with mesh, pytest.raises(MeshError, match="no sidecar is reachable"):
         mesh.call("orders", "/", timeout=0.3)
@@ -69,7 +69,7 @@ def test_closing_mesh_fails_calls_waiting_for_sidecar() -> None:
     asyncio.run(scenario())
 
 
-def test_call_fails_as_unavailable_when_port_is_not_a_sidecar() -> None:
+def test_call_fails_as_unavailable_when_another_program_listens_on_the_sidecar_port() -> None:
     async def scenario() -> None:
         async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(1)

@@ -162,7 +162,7 @@ def test_desired_replicas_never_drop_during_redis_and_management_api_outages(
 
 
 @pytest.mark.long
-def test_follower_replica_takes_over_when_leader_is_killed(
+def test_standby_signals_server_takes_over_when_the_leader_is_killed(
     rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
     urls = {"broker_url": broker_url, "registry_url": redis_url, "management_url": rabbitmq.management_url}

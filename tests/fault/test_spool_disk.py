@@ -145,7 +145,7 @@ def test_spool_appends_in_one_transaction_fail_together(disk: Disk) -> None:
     assert read_remaining(disk.path) == [0, 3]
 
 
-def test_appends_queued_behind_failed_write_fail_and_order_is_preserved(disk: Disk) -> None:
+def test_spool_keeps_record_order_after_concurrent_appends_fail_on_a_full_disk(disk: Disk) -> None:
     async def scenario(spool: DiskSpool) -> None:
         await fill(spool, 0)
         good: list[int] = []
@@ -176,7 +176,7 @@ def test_spool_error_clears_when_disk_space_is_freed_even_without_new_appends(di
     run_with_spool(disk.path, scenario)
 
 
-def test_spool_opens_and_drains_on_full_disk(disk: Disk) -> None:
+def test_spool_records_can_be_read_and_removed_on_a_full_disk(disk: Disk) -> None:
     run_with_spool(disk.path, lambda spool: fill(spool, 1, 2, 3))
 
     async def scenario(spool: DiskSpool) -> None:

@@ -47,7 +47,7 @@ def test_relative_links_in_markdown_resolve(page: Path) -> None:
     assert list(find_broken_links(page)) == []
 
 
-def test_example_service_in_sdk_docs_passes_example_test_in_testing_docs(tmp_path: Path) -> None:
+def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: Path) -> None:
     for page in ("sdk.md", "testing.md"):
         for name, text in extract_files(code_blocks(ROOT / "docs" / page)):
             (tmp_path / name).write_text(text)

@@ -126,7 +126,7 @@ def store(billing: str, orders: tuple[str, str]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("file", ["storefront.py", "orders.py", "orders.mjs", "billing.mjs"])
-def test_example_app_reports_health_and_version_and_exits_on_signal(file: str) -> None:
+def test_example_app_passes_its_health_check_and_exits_cleanly_on_sigterm_or_sigint(file: str) -> None:
     for stop_signal in (signal.SIGTERM, signal.SIGINT):
         with run_app(file) as app:
             url = app.url()
@@ -138,7 +138,7 @@ def test_example_app_reports_health_and_version_and_exits_on_signal(file: str) -
 
 
 @pytest.mark.parametrize("file", ["storefront.py", "billing.mjs"])
-def test_example_app_keeps_connections_alive_and_stops_despite_idle_ones(file: str) -> None:
+def test_example_app_exits_on_sigterm_despite_an_idle_keep_alive_connection(file: str) -> None:
     with run_app(file) as app:
         connection = http.client.HTTPConnection(app.url().removeprefix("http://"), timeout=DEADLINE_SECONDS)
         connection.request("GET", "/healthz")

@@ -24,7 +24,7 @@ def test_metrics_page_is_up_to_date() -> None:
     )
 
 
-def test_every_environment_variable_is_documented() -> None:
+def test_every_environment_variable_read_by_the_code_is_a_known_setting() -> None:
     shown = {*OTHER_COMPONENT_VARIABLES, *(f"MESHQ_{name.upper()}" for name in Settings.__dataclass_fields__)}
     assert set(reference.find_variable_readers()) <= shown
 
@@ -61,7 +61,7 @@ def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
 
 
 @pytest.mark.parametrize("page", ["docs/architecture.md", "docs/behaviour.md", "docs/deploying.md", "CONTRIBUTING.md"])
-def test_tests_functions_and_make_targets_named_in_docs_exist(page: str) -> None:
+def test_tests_code_symbols_and_make_targets_cited_in_the_docs_exist(page: str) -> None:
     """Checks names that follow a link to their file, and make targets. test_documents.py checks the links."""
     file = ROOT / page
     text = file.read_text()

@@ -70,7 +70,7 @@ def examples() -> Iterator[Any]:
 EXAMPLES = list(examples())
 
 
-def test_schemas_are_current() -> None:
+def test_json_schemas_are_up_to_date() -> None:
     assert {file: file.read_text() for file in schemas.DIRECTORY.glob("*.json")} == schemas.render_pages(), (
         "run `make docs`"
     )
@@ -86,7 +86,7 @@ def test_schema_is_valid_and_describes_every_key(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "text"), EXAMPLES)
-def test_example_passes_schema_and_parser(name: str, text: str) -> None:
+def test_yaml_example_is_accepted_by_both_the_schema_and_the_parser(name: str, text: str) -> None:
     assert schema_errors(name, text) == []
     PARSERS[name](text)
 

@@ -98,7 +98,7 @@ async def test_sidecar_connects_with_the_current_passwords_of_its_config_file(
     assert not harness.network.listening
 
 
-def test_urls_without_tls_ignore_the_tls_files(harness: Harness, adapters: Mock) -> None:
+def test_tls_files_are_used_only_for_urls_with_a_tls_scheme(harness: Harness, adapters: Mock) -> None:
     adapters.broker.side_effect = adapters.registry.side_effect = adapters.store.side_effect = None
     factory.create_broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
     factory.create_registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
@@ -226,7 +226,7 @@ def hook_settings(**more: str) -> Settings:
 
 
 @pytest.mark.parametrize(("token", "header"), [("", ("Meshq-api", "1")), ("s3cret", ("Meshq-token", "s3cret"))])
-def test_drain_hook_is_authorized_and_bypasses_the_http_proxy(
+def test_drain_hook_sends_its_auth_header_and_bypasses_the_http_proxy(
     monkeypatch: pytest.MonkeyPatch, token: str, header: tuple[str, str]
 ) -> None:
     set_environment(monkeypatch, {"http_proxy": "http://proxy:3128", "no_proxy": ""})

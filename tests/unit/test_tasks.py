@@ -13,7 +13,7 @@ def test_call_logging_errors_logs_exception_instead_of_raising(caplog: pytest.Lo
     assert [record.exc_info and record.exc_info[0] for record in caplog.records] == [ValueError]
 
 
-async def test_closed_timers_run_neither_pending_nor_new_callbacks(harness: Harness) -> None:
+async def test_closed_timer_group_runs_neither_pending_nor_new_callbacks(harness: Harness) -> None:
     timers, called = TimerGroup(), list[str]()
     timers.call_later(1, called.append, "due")
     timers.call_later(3, called.append, "pending")

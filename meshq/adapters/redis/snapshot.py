@@ -268,7 +268,7 @@ class SnapshotReader:
         return state.revision
 
     async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
-        """Wait for the next change, for at most `remaining_seconds` seconds, and return the mesh-wide state."""
+        """Wait for the next change, for at most `remaining_seconds`, and return the mesh-wide state."""
         if self.instance_count > POLLING_THRESHOLD_INSTANCES:
             await self._blocking_runner.connection.close_idle()
             await asyncio.sleep(min(remaining_seconds, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))

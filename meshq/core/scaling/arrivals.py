@@ -99,7 +99,7 @@ def interpolate_total(arrivals: ArrivalHistory, time: float) -> float:
 
 
 def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait: float) -> float | None:
-    """Forecast the arrival rate `horizon_seconds` seconds ahead.
+    """Forecast the arrival rate `horizon_seconds` ahead.
 
     The forecast is normally the smoothed rate, extrapolated if it is rising. If the rate in the recent window differs
     significantly (`Z_SCORE_THRESHOLD`), the recent rate is used instead, and a steep rise is extrapolated along its
@@ -149,7 +149,7 @@ def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait:
 
 
 def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon_seconds: float) -> float | None:
-    """Extrapolate a rising arrival rate linearly to `horizon_seconds` seconds after `now`.
+    """Extrapolate a rising arrival rate linearly to `horizon_seconds` after `now`.
 
     Returns:
         Messages per second, or None unless the last two `TREND_WINDOW_SECONDS` windows show a significant rise.

@@ -140,7 +140,7 @@ def _compute_replicas(
     draining_count: int,
     desired_replicas: int,
 ) -> int:
-    """Return the replica count to set on the Deployment, given the names of the `deletable_pod_names` pods.
+    """Return the replica count to set on the Deployment, given `deletable_pod_names`.
 
     New pods are started before any pod is deleted. The exception is unschedulable pods: they may need the node capacity
     that a deletion frees, so they are deleted too and requested again afterwards.
@@ -160,7 +160,7 @@ def _compute_replicas(
 
 
 def _count_deleted_first(live_pods: Sequence[Pod], deletable_pod_names: set[str]) -> int:
-    """Return how many `deletable_pod_names` pods a ReplicaSet would delete before any other, given a low deletion cost."""
+    """Return how many of the deletable pods a ReplicaSet would delete before any other, given a low deletion cost."""
     deletion_order = sorted(live_pods, key=lambda pod: (*_deletion_rank(pod), pod.name not in deletable_pod_names))
     return sum(1 for _ in takewhile(lambda pod: pod.name in deletable_pod_names, deletion_order))
 

@@ -108,7 +108,7 @@ class ServiceProvisioner:
         return build_frontend(f"{self._namespace}/{name}", merged_service, self._port_errors)
 
     def _assign_pod_ports(self, ports: set[int], previous_assignments: Mapping[int, int]) -> Mapping[int, int]:
-        """Map each Gateway port to a free pod port, keeping `previous_assignments` assignments. Omit ports if none is left."""
+        """Map each Gateway port to a free pod port, keeping `previous_assignments`. Omit ports if none is left."""
         assignments = {}
         for port in sorted(ports):
             target_port = previous_assignments.get(port)

@@ -49,7 +49,7 @@ class AddressingMode(NamedTuple):
     """The method by which an outbound request identifies its destination."""
 
     metric_label: str
-    """The value of the `metric_label` label in the metrics for calls that use this addressing mode."""
+    """The value of the `route` label in the metrics for calls that use this addressing mode."""
     transparent: bool
     """Whether the mode is meant for apps that are unaware of the mesh."""
 

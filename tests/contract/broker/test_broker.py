@@ -50,7 +50,7 @@ async def test_sent_message_arrives_with_its_properties(backend: BrokerBackend) 
 
 
 @pytest.mark.on_disk
-async def test_binary_bodies_of_any_size_arrive_unchanged(backend: BrokerBackend) -> None:
+async def test_empty_binary_and_large_bodies_arrive_unchanged(backend: BrokerBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
@@ -77,7 +77,7 @@ async def test_thousand_confirmed_messages_are_delivered_in_order(backend: Broke
     assert bodies(await inbox.wait_for_count(1000)) == [m.body for m in messages]
 
 
-async def test_sent_messages_keep_their_order(backend: BrokerBackend) -> None:
+async def test_messages_sent_without_confirms_keep_their_order(backend: BrokerBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
@@ -257,7 +257,9 @@ async def test_subscription_starts_when_its_queue_is_declared(backend: BrokerBac
     assert (await inbox.wait_for_count(1))[0].body == b"hello"
 
 
-async def test_open_applies_previously_requested_topology_and_subscriptions(backend: BrokerBackend) -> None:
+async def test_declarations_and_subscriptions_made_before_connecting_take_effect_on_connect(
+    backend: BrokerBackend,
+) -> None:
     client = backend.create_client()
     inbox, replies = Recorder[Delivery](), RecordingReplyHandler()
     await client.declare(queue(ORDERS))
@@ -277,7 +279,7 @@ async def test_open_applies_previously_requested_topology_and_subscriptions(back
 # --- time -----------------------------------------------------------------------------------------------------------------
 
 
-async def test_expired_message_is_dropped_at_queue_head(backend: BrokerBackend) -> None:
+async def test_expired_message_at_the_head_of_a_queue_is_dropped(backend: BrokerBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(ORDERS))
     short, long = (
@@ -295,7 +297,7 @@ async def test_expired_message_is_dropped_at_queue_head(backend: BrokerBackend) 
     assert bodies(await inbox.wait_for_count(1)) == [b"long"]
 
 
-async def test_message_that_expires_before_reaching_queue_head_is_not_delivered(backend: BrokerBackend) -> None:
+async def test_message_that_expires_while_the_consumer_is_busy_is_not_delivered(backend: BrokerBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
@@ -559,7 +561,7 @@ async def test_exchanges_route_by_topic_pattern_fanout_and_alternate_exchange(ba
 
 
 @pytest.mark.on_disk
-async def test_delete_queue_removes_messages_unless_queue_has_consumer(backend: BrokerBackend) -> None:
+async def test_delete_queue_deletes_a_non_empty_queue_but_not_one_with_a_consumer(backend: BrokerBackend) -> None:
     client, operator = await backend.connect(), await backend.connect()
     await client.declare(queue(ORDERS))
     subscription = client.subscribe(ORDERS, 1, lambda _: None)

@@ -33,7 +33,9 @@ def run_failing_check(environment: dict[str, str]) -> list[dict[str, str]]:
     return [row for row in json.loads(result.stdout) if row["status"] == "bad"]
 
 
-def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
+def test_preflight_check_passes_on_healthy_servers_and_fails_on_wrong_urls(
+    rabbitmq: Cluster, vhost: str, redis_url: str
+) -> None:
     environment = build_environment(rabbitmq, vhost, redis_url)
     result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
     assert result.exit_code == 0, result.stdout

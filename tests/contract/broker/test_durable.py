@@ -231,7 +231,7 @@ async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBa
 
 
 @pytest.mark.parametrize("end", ["closed", "cut"])
-async def test_next_single_active_consumer_receives_unsettled_messages_in_order(
+async def test_standby_consumer_gets_unacked_messages_in_order_when_the_active_one_disconnects(
     backend: BrokerBackend, end: str
 ) -> None:
     service = f"single-{end}"
@@ -256,7 +256,9 @@ async def test_next_single_active_consumer_receives_unsettled_messages_in_order(
     assert len(held.seen) == 5
 
 
-async def test_cancelled_single_active_consumer_is_replaced_after_settling_all_messages(backend: BrokerBackend) -> None:
+async def test_standby_consumer_takes_over_only_after_the_cancelled_one_settles_its_messages(
+    backend: BrokerBackend,
+) -> None:
     service = "handover"
     wanted = subscription_topology(service, "all", "sensor.read.v1", SubscriptionMode.EXCLUSIVE)
     first, second = await connect(backend, wanted), await connect(backend, wanted)
@@ -309,7 +311,7 @@ async def test_acks_sent_just_before_consumer_failover_are_not_lost(
     assert bodies(after.seen) == [b"next"]
 
 
-async def test_keyed_messages_go_to_their_partition_in_order(backend: BrokerBackend) -> None:
+async def test_events_with_the_same_ordering_key_arrive_in_order_in_one_partition_queue(backend: BrokerBackend) -> None:
     base, keys = topology.subscription_queue("keyed", "paid", "order.paid.v1"), ["a", "b", "c", "d", "e", "f"]
     sender = await connect(backend, subscription_topology("keyed", "paid", "order.paid.v1", SubscriptionMode.ORDERED))
     inbox = Recorder[Delivery]()
@@ -490,7 +492,7 @@ async def test_stream_is_readable_from_timestamp(backend: BrokerBackend) -> None
     assert bodies(await all_of_it.wait_for_count(6)) == numbered_bodies(0, 6)
 
 
-async def test_stream_consumer_restarts_at_its_offset_after_reconnect(backend: BrokerBackend) -> None:
+async def test_stream_consumer_restarts_at_its_initial_offset_after_reconnect(backend: BrokerBackend) -> None:
     topic = "price.again.v1"
     client = await connect(backend, log_topology(topic))
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 3)))
@@ -594,7 +596,7 @@ def _summarize(held: BrowseResult) -> tuple[list[bytes], int]:
 # --- undeclaring ------------------------------------------------------------------------------------------------------
 
 
-async def test_undeclare_deletes_queue_and_reconnect_does_not_restore_it(backend: BrokerBackend) -> None:
+async def test_undeclared_queue_is_deleted_once_unused_and_is_not_restored_on_reconnect(backend: BrokerBackend) -> None:
     topic, pattern = "leaver.v1", "user.left.v1"
     unwanted = subscription_topology("leaver", "left", pattern)
     queue = topology.subscription_queue("leaver", "left", pattern)
@@ -647,7 +649,7 @@ async def test_undeclare_keeps_non_empty_queue(backend: BrokerBackend) -> None:
     assert bodies(await consume_with_ack(client, queue).wait_for_count(1)) == [b"0"]
 
 
-async def test_queue_in_two_declarations_stays_until_both_are_undeclared(backend: BrokerBackend) -> None:
+async def test_queue_shared_by_two_topologies_is_kept_until_both_are_undeclared(backend: BrokerBackend) -> None:
     topic, pattern = "twice.v1", "user.twice.v1"
     one, other = (
         subscription_topology("twice", name, pattern) + dead_letter_topology(topic) for name in ("one", "other")
@@ -673,7 +675,7 @@ async def test_undeclare_keeps_non_empty_stream(backend: BrokerBackend) -> None:
     assert bodies(await consume_with_ack(client, topology.log_queue(topic), offset="first").wait_for_count(1)) == [b"0"]
 
 
-async def test_topology_undeclared_before_connect_is_not_declared(backend: BrokerBackend) -> None:
+async def test_topology_withdrawn_before_connecting_is_never_created(backend: BrokerBackend) -> None:
     topic = "never.v1"
     client = backend.create_client()
     for wanted in (EXCHANGES, dead_letter_topology(topic), dead_letter_topology("always.v1")):

@@ -474,7 +474,7 @@ PERMISSION_BYPASSES = {
 
 
 @pytest.mark.parametrize("bypass", PERMISSION_BYPASSES)
-async def test_message_that_bypasses_permissions_has_no_verified_user_id(
+async def test_message_that_bypasses_permissions_arrives_without_a_user_id(
     declared: RestrictedVhost, bypass: str, clients: "RestrictedClients"
 ) -> None:
     """No RabbitMQ permission prevents these bypasses, so the `user_id` of such a message must not be trusted."""
@@ -490,7 +490,7 @@ async def test_message_that_bypasses_permissions_has_no_verified_user_id(
     channel.queue_delete("meshq.orders.trick")
 
 
-async def test_direct_and_delayed_messages_have_verified_user_id(
+async def test_immediate_and_delayed_messages_carry_the_publishers_user_id(
     declared: RestrictedVhost, clients: "RestrictedClients"
 ) -> None:
     ledger, orders = await clients.connect("ledger"), await clients.connect("orders")
@@ -586,7 +586,7 @@ async def test_durable_traffic_works_with_service_permissions_only(
     assert orders.state == BrokerState(True, True, "")
 
 
-async def test_denied_publish_fails_and_later_publishes_succeed(
+async def test_publishing_recovers_after_the_broker_denies_a_publish(
     mesh: RestrictedVhost, clients: RestrictedClients
 ) -> None:
     orders = await clients.connect()

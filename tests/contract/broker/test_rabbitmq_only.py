@@ -120,7 +120,9 @@ async def test_shared_topology_is_declared_in_empty_vhost(rabbit: RabbitVhost) -
     await eventually(lost)
 
 
-async def test_restricted_user_needs_no_configure_permission_once_definitions_are_loaded(rabbit: RabbitVhost) -> None:
+async def test_restricted_user_can_declare_its_queues_once_the_shared_definitions_are_imported(
+    rabbit: RabbitVhost,
+) -> None:
     rabbit.load_definitions()
     client = rabbit.as_user("orders", ORDERS_PERMISSIONS)
     await client.declare(shared_topology())
@@ -211,7 +213,7 @@ async def test_deleted_queue_is_redeclared_and_consumed_again(rabbit: RabbitVhos
 # --- cancelled consumers ----------------------------------------------------------------------------------------------
 
 
-async def test_calls_in_transit_to_cancelled_consumer_are_not_marked_redelivered(rabbit: RabbitVhost) -> None:
+async def test_calls_in_transit_to_a_cancelled_consumer_are_not_marked_as_redelivered(rabbit: RabbitVhost) -> None:
     """A redelivered call may have been started before, so a non-idempotent call would be rejected."""
     calls = topology.call_queue("orders.v1")
     times, each_time, prefetch, concurrency = 20, 100, 16, 50
@@ -275,7 +277,7 @@ async def test_repeated_partial_browsing_preserves_messages_and_order(rabbit: Ra
         await browsed.release()
 
 
-async def test_concurrent_browse_calls_get_consecutive_messages_and_preserve_queue_order(
+async def test_second_browse_skips_the_messages_held_by_the_first_without_reordering_the_queue(
     rabbit: RabbitVhost,
 ) -> None:
     client = await rabbit.connect()
@@ -292,7 +294,7 @@ async def test_concurrent_browse_calls_get_consecutive_messages_and_preserve_que
     await again.release()
 
 
-async def test_releasing_browse_result_from_lost_channel_does_not_affect_later_browse(
+async def test_releasing_messages_browsed_on_a_closed_channel_does_not_affect_a_later_browse(
     rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every channel numbers its deliveries from 1."""
@@ -329,7 +331,7 @@ async def test_messages_acked_while_browsing_are_removed_after_release(rabbit: R
     assert [stats.ready for stats in await client.stats([ORDERS])] == [1500]
 
 
-async def test_acking_head_while_browsing_preserves_order_of_remaining_messages(
+async def test_acking_browsed_messages_one_at_a_time_preserves_queue_order(
     rabbit: RabbitVhost,
 ) -> None:
     client = await rabbit.connect()
@@ -379,7 +381,7 @@ async def test_stats_timeout_reports_unknown_counts_instead_of_missing_queue(
     assert [stats.ready for stats in await client.stats([ORDERS])] == [0]
 
 
-async def test_queue_stats_are_fetched_on_several_channels_until_deadline(
+async def test_queue_stats_are_fetched_in_parallel_and_are_unknown_after_the_timeout(
     rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, billing = await rabbit.connect(), "meshq.billing.v1.work"

@@ -221,7 +221,7 @@ def close_connections(policy_file: PolicyFile) -> None:
             assert admin.execute_command("CLIENT", "KILL", "USER", f"{policy_file.mesh}.{service}-{policy_file.mesh}")
 
 
-def test_apply_does_not_lock_out_administrator_named_like_a_service_user(policy_file: PolicyFile) -> None:
+def test_apply_does_not_lock_out_an_administrator_whose_name_matches_a_service(policy_file: PolicyFile) -> None:
     """In the chart's bundled RabbitMQ, the administrator is also the control API's user."""
     policy_file.write(orders={})
     name, management = f"orders-{policy_file.mesh}", policy_file.cluster.management

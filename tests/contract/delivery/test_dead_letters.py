@@ -84,7 +84,7 @@ def outcomes(report: dict[str, Any]) -> list[str]:
 
 
 @all_brokers
-async def test_dead_letters_are_listed_filtered_and_limited(harness: Harness) -> None:
+async def test_dead_letter_list_supports_reason_since_and_limit_parameters(harness: Harness) -> None:
     await start_orders(harness, *(make_dead_letter(number, reason) for number, reason in enumerate(REASONS)))
 
     response = await harness.control("GET /v1/dead/orders.v1")
@@ -134,7 +134,7 @@ async def test_dead_letter_is_shown_with_its_whole_body(harness: Harness) -> Non
 
 
 @all_brokers
-async def test_large_dead_letters_are_listed_in_part_and_the_rest_is_counted(harness: Harness) -> None:
+async def test_list_of_large_dead_letters_accounts_for_omitted_ones_in_the_remaining_header(harness: Harness) -> None:
     await start_orders(harness)
     for start in range(0, 200, 10):  # larger batches would fill the publisher's buffer
         await publish(harness, *(make_dead_letter(start + number, body=b"x" * 400_000) for number in range(10)))
@@ -158,7 +158,7 @@ async def test_unknown_topic_is_rejected_with_list_of_known_topics(harness: Harn
 
 
 @all_brokers_in_gate
-async def test_replayed_call_is_delivered_again_and_replaces_its_result(harness: Harness) -> None:
+async def test_replayed_call_is_delivered_again_and_its_new_result_replaces_the_failure(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_RETRY="2:0s")
     orders.app.respond_with(500)
     checkout = await harness.start_client("checkout")
@@ -197,7 +197,7 @@ async def test_replay_keeps_the_authenticated_caller_only_if_sent_to_the_same_se
 
 
 @all_brokers
-async def test_dead_letter_without_a_destination_queue_is_kept(harness: Harness) -> None:
+async def test_replay_keeps_a_dead_letter_whose_destination_queue_does_not_exist(harness: Harness) -> None:
     missing_queue = topology.subscription_queue("orders", "gone", "payments.settled.v1")
     await start_orders(
         harness, make_dead_letter(1, queue=missing_queue, event="payments.settled.v1"), make_dead_letter(2)
@@ -260,7 +260,7 @@ async def test_only_the_selected_dead_letters_are_dropped_or_replayed(harness: H
 
 
 @all_brokers
-async def test_replay_of_more_messages_than_the_unconfirmed_publish_limit_delivers_each_once(harness: Harness) -> None:
+async def test_replaying_1000_dead_letters_queues_each_exactly_once(harness: Harness) -> None:
     await pause(await start_orders(harness, *map(make_dead_letter, range(1000))))
 
     assert outcomes(await post_action(harness, "replay")) == ["replayed"] * 1000
@@ -321,7 +321,7 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
 
 
 @all_brokers
-async def test_delayed_result_without_a_queue_is_kept_as_unroutable_and_can_be_replayed(harness: Harness) -> None:
+async def test_delayed_result_for_a_missing_queue_can_be_replayed_once_the_queue_exists(harness: Harness) -> None:
     await start_orders(harness)
     result, queue = Response("r1", 200, [], b"done", "orders/1.0.0/host-b"), topology.results_queue("checkout")
     await publish(
@@ -342,7 +342,7 @@ async def test_delayed_result_without_a_queue_is_kept_as_unroutable_and_can_be_r
 
 
 @all_brokers
-async def test_retries_for_a_deleted_queue_are_listed_under_their_topic_and_block_nothing(harness: Harness) -> None:
+async def test_retries_for_a_deleted_queue_become_replayable_dead_letters_of_their_topic(harness: Harness) -> None:
     def retry(number: int, queue: str) -> Publication:
         body = encode(make_call(number, attempt=2))
         return Publication(
@@ -368,7 +368,7 @@ async def test_retries_for_a_deleted_queue_are_listed_under_their_topic_and_bloc
 
 
 @all_brokers
-async def test_delayed_event_without_subscribers_is_listed_under_its_topic(harness: Harness) -> None:
+async def test_delayed_event_without_subscribers_becomes_a_replayable_dead_letter(harness: Harness) -> None:
     payments, topic = await harness.start_client("payments"), "payments.settled.v1"
     await payments.publish(EVENT, body=b"1", headers={"Meshq-Delay": "1s"})
 

@@ -74,7 +74,7 @@ async def is_prefetched(harness: Harness) -> bool:
 
 
 @all_brokers
-async def test_accepted_calls_are_in_the_queue(harness: Harness) -> None:
+async def test_accepted_durable_calls_stay_queued_until_an_instance_starts(harness: Harness) -> None:
     await (await harness.start("orders")).terminate()
     checkout = await harness.start_client("checkout")
 
@@ -238,7 +238,7 @@ async def test_draining_instance_requeues_its_prefetched_calls_for_another_insta
 
 
 @rabbitmq_only
-async def test_dead_letters_and_results_wait_for_capacity_if_a_policy_limits_all_queues(
+async def test_no_dead_letter_or_result_is_lost_when_a_max_length_policy_limits_their_queues(
     harness: Harness, external: ExternalClient
 ) -> None:
     """Managed brokers set such a policy. By default, a full queue would drop its oldest messages."""
@@ -297,7 +297,7 @@ async def test_calls_with_the_same_key_stay_in_order_when_an_instance_is_lost(ha
 
 
 @all_brokers
-async def test_order_is_kept_through_retries_and_a_consumer_change(harness: Harness) -> None:
+async def test_calls_with_the_same_key_stay_in_order_when_the_consumer_changes_during_a_retry(harness: Harness) -> None:
     active, standby = await start_ordered_pair(harness, MESHQ_RETRY="5:30s")
     active.app.handler = lambda request: request.respond(500 if request.headers["Meshq-Key"] == KEYS[0] else 200)
     standby.app.respond_with(200)

@@ -150,7 +150,7 @@ async def test_subscriptions_with_the_same_name_but_different_events_are_indepen
     assert (get_numbers(v1), get_numbers(v2)) == ([1], [2])
 
 
-async def test_event_forwarded_to_another_version_uses_its_path_and_filter_and_keeps_the_publisher(
+async def test_event_forwarded_to_another_version_uses_that_versions_path_and_filter(
     harness: Harness,
 ) -> None:
     payments = await harness.start_client("payments")
@@ -169,7 +169,7 @@ async def test_event_forwarded_to_another_version_uses_its_path_and_filter_and_k
     assert await v1.metric("meshq_events_forwarded_total") == await v1.metric("meshq_events_filtered_total") == 5
 
 
-async def test_event_with_an_idempotency_key_is_processed_once_by_all_versions_together(harness: Harness) -> None:
+async def test_duplicate_event_is_skipped_even_if_it_is_routed_to_another_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 100, 0)
     await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
@@ -182,7 +182,7 @@ async def test_event_with_an_idempotency_key_is_processed_once_by_all_versions_t
     assert count_requests(v1, v2) == [1, 0]
 
 
-async def test_overlapping_subscriptions_with_the_same_name_have_separate_idempotency_records(harness: Harness) -> None:
+async def test_same_name_subscriptions_with_different_patterns_deduplicate_independently(harness: Harness) -> None:
     v1 = await start_version(harness, 1)
     v2 = await start_version(harness, 2, {"name": "settled", "events": "payments.*", "path": "/"})
 
@@ -204,7 +204,7 @@ async def test_events_with_the_same_sticky_header_value_go_to_the_same_version(h
 
 
 @all_brokers
-async def test_rollback_reclaims_events_forwarded_to_the_new_version(harness: Harness) -> None:
+async def test_old_version_processes_the_new_versions_queued_events_after_a_rollback(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 50, 50)
     await pause(v2)
@@ -218,7 +218,7 @@ async def test_rollback_reclaims_events_forwarded_to_the_new_version(harness: Ha
 
 
 @pytest.mark.parametrize("mode", ["shared", "ordered", "exclusive"])
-async def test_events_routed_to_a_version_without_instances_wait_30_seconds_for_it_to_start(
+async def test_events_for_a_stopped_version_fail_over_to_a_running_version_after_30_seconds(
     harness: Harness, mode: str
 ) -> None:
     v1 = await start_version(harness, 1, subscription(mode=mode))
@@ -239,7 +239,7 @@ async def test_events_routed_to_a_version_without_instances_wait_30_seconds_for_
     await wait_for_requests(harness, 3, v2)
 
 
-async def test_ordered_partition_moves_to_another_version_only_after_its_in_flight_event_is_settled(
+async def test_ordered_subscription_switches_version_only_after_the_in_flight_event_finishes(
     harness: Harness,
 ) -> None:
     v1 = await harness.start("shop", MESHQ_SUBSCRIBE=json.dumps([subscription(mode="ordered")]))
@@ -257,7 +257,7 @@ async def test_ordered_partition_moves_to_another_version_only_after_its_in_flig
     assert (get_numbers(v1), get_numbers(v2)) == ([0], [1, 2])
 
 
-async def test_retry_of_an_event_forwarded_between_versions_reaches_the_remaining_version(harness: Harness) -> None:
+async def test_pending_event_retry_goes_to_the_remaining_version_when_its_own_is_retired(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2, MESHQ_RETRY="2:20s")
     v2.app.respond_with(500)
     await set_weights(harness, 50, 50)
@@ -275,7 +275,7 @@ async def test_retry_of_an_event_forwarded_between_versions_reaches_the_remainin
     assert not await has_queue(harness, topology.version_queue(QUEUE, 2))
 
 
-async def test_versions_with_different_replay_start_offsets_share_one_stream_position(harness: Harness) -> None:
+async def test_new_version_continues_a_stream_replay_at_the_old_versions_position(harness: Harness) -> None:
     payments = await harness.start_client("payments", MESHQ_LOG_EVENTS=EVENT)
     v1 = await start_version(harness, 1, subscription(mode="replay", **{"from": 1}))
     await publish_numbers(payments, range(3))
@@ -289,7 +289,7 @@ async def test_versions_with_different_replay_start_offsets_share_one_stream_pos
     assert get_numbers(v1, v2) == [1, 2, 3]
 
 
-async def test_subscription_deleted_in_one_version_is_taken_over_by_the_other_version(harness: Harness) -> None:
+async def test_subscription_stays_active_until_every_version_has_deleted_it(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
 
     assert (await v2.api(f"DELETE {URL}")).status == 204
@@ -300,7 +300,7 @@ async def test_subscription_deleted_in_one_version_is_taken_over_by_the_other_ve
     assert (await v1.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
 
 
-async def test_subscription_update_takes_a_recent_update_by_another_version_into_account(harness: Harness) -> None:
+async def test_subscription_api_sees_another_versions_changes_before_the_snapshot_updates(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2, subscription("other", event="a.b"))
     for number in range(4):  # a busy registry delays snapshots
         assert (await v2.api(f"PUT {URL}-{number}", json={"event": "a.b", "path": "/"})).status == 201
@@ -317,7 +317,7 @@ async def test_subscription_update_takes_a_recent_update_by_another_version_into
     assert not await has_queue(harness, QUEUE)
 
 
-async def test_release_that_drops_a_subscription_leaves_its_events_to_the_other_version(harness: Harness) -> None:
+async def test_other_version_gets_all_events_when_a_new_release_drops_the_subscription(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 50, 50)
     await start_version(harness, 2, subscription("other", event="a.b"))

@@ -140,7 +140,7 @@ async def test_filter_delivers_only_events_that_match_every_header(harness: Harn
 
 
 @all_brokers
-async def test_rejected_event_is_dead_lettered_with_its_subscription_queue(harness: Harness) -> None:
+async def test_dead_letter_of_a_rejected_event_records_its_subscription_queue(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription())
     shop.app.respond_with(422, b"no such order")
 
@@ -222,7 +222,9 @@ async def test_event_is_dead_lettered_if_its_deadline_passes_in_the_queue(harnes
 
 
 @pytest.mark.parametrize(("mode", "service"), [("shared", "mail"), ("broadcast", "shop")])
-async def test_idempotency_key_is_deduplicated_per_receiver(harness: Harness, mode: str, service: str) -> None:
+async def test_duplicate_events_are_delivered_once_to_each_subscriber(
+    harness: Harness, mode: str, service: str
+) -> None:
     first = await start_subscriber(harness, subscription(mode=mode))
     second = await start_subscriber(harness, subscription(mode=mode), service=service)
 
@@ -316,7 +318,7 @@ async def test_ordered_batch_keeps_its_order_if_the_broker_rejects_one_publish(h
     assert get_numbers(shop) == [0, 1, 2, 3, 4]
 
 
-async def test_publish_fails_as_unavailable_if_the_broker_does_not_confirm(harness: Harness) -> None:
+async def test_publish_returns_503_during_a_broker_outage(harness: Harness) -> None:
     payments = await harness.start_client("payments")
     harness.faults.outage("broker", payments)
 
@@ -379,7 +381,7 @@ async def test_ordered_subscription_keeps_the_order_of_each_key_through_retries(
         assert [request.json() for request in requests if request.headers["Meshq-Key"] == f"key-{key}"] == expected
 
 
-async def test_exclusive_subscription_stays_with_its_instance_under_load(harness: Harness) -> None:
+async def test_exclusive_subscription_does_not_fail_over_under_load(harness: Harness) -> None:
     active = await start_subscriber(harness, subscription(mode="exclusive"), MESHQ_APP_CONCURRENCY="2")
     await wait_for_consumers(harness, QUEUE)
     standby = await start_subscriber(harness, subscription(mode="exclusive"))

@@ -39,7 +39,7 @@ async def test_publish_to_a_missing_exchange_fails_with_its_name_and_does_not_af
     assert (await checkout.publish("payments.settled")).status == 202
 
 
-async def test_publish_to_a_missing_exchange_does_not_close_the_channel_that_other_messages_use(
+async def test_publish_to_a_missing_exchange_does_not_close_the_shared_channel(
     harness: Harness,
 ) -> None:
     client = await harness.broker_client()
@@ -83,7 +83,9 @@ async def test_event_reaches_an_external_consumer_as_a_native_message(
     assert (missing.status, "no queue 'gone'" in missing.json()["detail"]) == (404, True)
 
 
-async def test_external_worker_replies_to_calls(harness: Harness, external: ExternalClient) -> None:
+async def test_call_to_an_external_worker_returns_its_reply_as_the_http_response(
+    harness: Harness, external: ExternalClient
+) -> None:
     external.declare_queue("images")
     checkout = await start_caller(harness, {"service": "thumbnails", "to": {"queue": "images"}}, MESHQ_MAX_BODY="100")
     headers = {"Content-Type": "text/plain", "X-Tenant": "berlin", "Meshq-Timeout": "60s"}
@@ -108,7 +110,9 @@ async def test_external_worker_replies_to_calls(harness: Harness, external: Exte
     assert (await checkout.status())["pending"] == 0
 
 
-async def test_call_that_no_external_worker_can_handle_is_rejected(harness: Harness) -> None:
+async def test_call_to_an_external_worker_is_rejected_for_a_missing_target_or_unsupported_option(
+    harness: Harness,
+) -> None:
     workers = {"service": "mail", "to": {"queue": "mail"}}, {"service": "shop", "to": {"exchange": "shop"}}
     checkout = await start_caller(harness, *workers)
 
@@ -141,7 +145,9 @@ async def test_durable_call_reaches_an_external_worker_as_a_native_message(
     assert (unbound.status, "image.crop" in unbound.json()["detail"]) == (404, True)
 
 
-async def test_celery_worker_gets_tasks_and_returns_results(harness: Harness, external: ExternalClient) -> None:
+async def test_call_to_a_celery_worker_is_sent_as_a_task_and_returns_the_task_result(
+    harness: Harness, external: ExternalClient
+) -> None:
     external.declare_queue("celery")
     checkout = await start_caller(harness, {"service": "tasks", "to": {"queue": "celery"}, "celery": True})
 

@@ -55,7 +55,7 @@ def fail_first_attempt(request: AppRequest) -> None:
 
 @rabbitmq_only
 @pytest.mark.parametrize("arguments", [{}, QUORUM], ids=["classic", "quorum"])
-async def test_native_message_becomes_a_request_and_the_external_topology_is_unchanged(
+async def test_message_from_an_external_queue_is_delivered_as_an_http_request(
     harness: Harness, external: ExternalClient, arguments: dict[str, str]
 ) -> None:
     external.declare_queue(arguments=arguments)
@@ -104,7 +104,7 @@ async def test_retries_and_replays_never_go_through_the_external_queue(
 
 
 @rabbitmq_only
-async def test_message_without_a_valid_path_is_dead_lettered_and_blocks_nothing(
+async def test_message_that_cannot_fill_the_path_template_is_dead_lettered(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue()
@@ -121,7 +121,7 @@ async def test_message_without_a_valid_path_is_dead_lettered_and_blocks_nothing(
 
 
 @rabbitmq_only
-async def test_celery_task_runs_when_it_is_due_and_returns_its_result(
+async def test_celery_task_is_processed_immediately_unless_its_eta_is_in_the_future(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue("celery")
@@ -175,7 +175,7 @@ async def test_dead_letter_goes_to_the_external_exchange_with_its_reason(
 
 @rabbitmq_only
 @pytest.mark.parametrize("target", [{"queue": "missing"}, {"exchange": "missing"}, {"exchange": "amq.direct"}], ids=str)
-async def test_dead_letter_stays_in_the_mesh_if_the_external_target_does_not_accept_it(
+async def test_dead_letter_falls_back_to_the_mesh_queue_if_its_external_target_is_unroutable(
     harness: Harness, external: ExternalClient, target: dict[str, str]
 ) -> None:
     external.declare_queue()
@@ -198,7 +198,7 @@ class EncodedProperties(pika.BasicProperties):
 
 
 @rabbitmq_only
-async def test_dead_letters_are_returned_to_their_queue_unchanged_except_for_user_id(
+async def test_dead_letters_returned_to_the_external_queue_are_unchanged_except_for_user_id(
     harness: Harness, external: ExternalClient
 ) -> None:
     assert harness.rabbitmq is not None
@@ -327,7 +327,7 @@ async def test_each_message_is_processed_once_when_an_external_consumer_shares_t
 
 @rabbitmq_only
 @pytest.mark.parametrize("reply_to", ["replies", "amq.rabbitmq.reply-to"])
-async def test_rpc_client_gets_every_response_as_a_native_reply(
+async def test_external_rpc_client_gets_an_amqp_reply_for_both_success_and_failure(
     harness: Harness, external: ExternalClient, reply_to: str
 ) -> None:
     replies: list[tuple[str, int, str, bytes]] = []
@@ -357,7 +357,7 @@ async def test_rpc_client_gets_every_response_as_a_native_reply(
 
 
 @rabbitmq_only
-async def test_reply_cannot_pose_as_a_mesh_message_or_reach_a_mesh_queue(
+async def test_reply_to_an_external_client_cannot_inject_a_message_into_the_mesh(
     harness: Harness, external: ExternalClient
 ) -> None:
     """A caller with a sidecar may still name the worker's queue in its settings, so its reply queue is allowed."""
@@ -377,7 +377,7 @@ async def test_reply_cannot_pose_as_a_mesh_message_or_reach_a_mesh_queue(
 
 
 @rabbitmq_only
-async def test_subscribing_to_a_missing_or_already_subscribed_external_source_is_a_conflict(
+async def test_subscribing_to_a_missing_or_already_subscribed_external_source_returns_409(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue("orders")
@@ -429,7 +429,7 @@ async def test_existing_queue_is_reported_for_autoscaling(harness: Harness) -> N
     assert [item.report.external_queues for item in await harness.registry.get_reports()] == [("invoices",)]
 
 
-async def test_orphaned_subscription_leaves_the_external_queue_alone(harness: Harness) -> None:
+async def test_removing_an_orphaned_subscription_does_not_delete_its_external_queue(harness: Harness) -> None:
     await declare_embedded_queue(harness)
     old = await start_billing(harness)
     await old.api(f"PUT {URL}", json=external_subscription(path="/.meshq/on/invoices"))

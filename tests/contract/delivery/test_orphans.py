@@ -69,7 +69,7 @@ async def test_instance_that_is_not_ready_removes_no_orphaned_subscription(harne
     assert not await has_queue(harness, QUEUE)
 
 
-async def test_subscription_of_another_major_version_is_left_alone(harness: Harness) -> None:
+async def test_subscription_of_another_major_version_is_not_removed_as_an_orphan(harness: Harness) -> None:
     await (await start_subscriber(harness, subscription())).kill()
     await harness.start("shop", "2.0.0")
 
@@ -148,7 +148,7 @@ async def test_orphaned_subscription_created_through_the_api_is_kept_for_ten_min
     assert not await has_queue(harness, QUEUE)
 
 
-async def test_sdk_application_gets_the_events_of_its_renamed_subscription(harness: Harness) -> None:
+async def test_events_queued_for_a_renamed_sdk_subscription_are_still_delivered(harness: Harness) -> None:
     old = await start_subscriber(harness)
     await old.api(f"PUT {URL}", json=subscription(path="/.meshq/on/settled"))
     await harness.settle()
@@ -169,7 +169,7 @@ async def test_sdk_application_gets_the_events_of_its_renamed_subscription(harne
 
 
 @pytest.mark.parametrize(("queued", "expected"), [(0, ["paid"]), (1, ["paid", "settled"])])
-async def test_deleted_subscription_stays_registered_only_if_it_has_events(
+async def test_deleted_subscription_stays_in_the_registry_only_if_it_has_queued_events(
     harness: Harness, queued: int, expected: list[str]
 ) -> None:
     shop = await start_subscriber(harness, subscription(), subscription("paid"))

@@ -61,7 +61,9 @@ async def test_subscription_to_a_forbidden_event_is_denied(harness: Harness) -> 
 
 
 @rabbitmq_only_extended
-async def test_permitted_subscriptions_work_in_every_mode_and_survive_a_denied_change(harness: Harness) -> None:
+async def test_restricted_user_can_subscribe_in_several_modes_and_a_denied_update_has_no_effect(
+    harness: Harness,
+) -> None:
     restrict(harness, SUBSCRIBER)
     payments = await harness.start_client("payments", MESHQ_LOG_EVENTS=EVENT)
     modes = ["broadcast", "ordered", "replay", "shared"]

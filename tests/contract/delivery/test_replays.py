@@ -65,7 +65,7 @@ async def test_stream_replay_delivers_both_stored_and_new_events(harness: Harnes
     assert {name: first.headers.get(name) for name in expected} == expected
 
 
-async def test_stream_replay_continues_past_its_in_flight_window_to_the_last_event(harness: Harness) -> None:
+async def test_stream_replay_reaches_the_end_of_a_log_longer_than_its_prefetch_window(harness: Harness) -> None:
     payments = await start_publisher(harness)
     batch = {"Content-Type": "application/cloudevents-batch+json"}
     await payments.publish(EVENT, json=[{"data": 0}] * 250 + [{"data": 1, "type": "last"}], headers=batch)
@@ -99,7 +99,7 @@ async def test_stream_replay_starts_at_the_given_time(harness: Harness) -> None:
 
 
 @all_brokers
-async def test_stream_replay_from_offset_next_skips_old_events_but_misses_none_during_a_restart(
+async def test_stream_replay_from_next_delivers_events_published_while_the_subscriber_restarts(
     harness: Harness,
 ) -> None:
     payments = await start_publisher(harness, 3)
@@ -216,7 +216,7 @@ async def test_stream_replay_leader_stops_when_its_lease_expires_during_a_store_
     assert [await replay_state(pod) for pod in (leader, standby)] == ["another instance is copying", "copying"]
 
 
-async def test_recreated_replay_subscription_starts_again_with_new_idempotency_records(harness: Harness) -> None:
+async def test_recreated_replay_subscription_delivers_already_processed_events_again(harness: Harness) -> None:
     payments = await start_publisher(harness)
     await publish_numbers(payments, [0, 0], {"Idempotency-Key": "k"})
     await publish_numbers(payments, [1])

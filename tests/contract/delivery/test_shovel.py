@@ -59,7 +59,9 @@ async def test_messages_stay_in_the_old_versions_queue_while_it_is_paused(harnes
     assert (new.app.requests, await harness.depth(OLD_QUEUE)) == ([], (1, 0))
 
 
-async def test_messages_move_to_the_current_version_when_the_old_one_has_lost_its_instances(harness: Harness) -> None:
+async def test_queued_call_moves_to_the_current_version_after_the_old_versions_instance_crashes(
+    harness: Harness,
+) -> None:
     checkout, old, new = await start_versions(harness)
     await resume(old)
     await harness.sync()
@@ -134,7 +136,7 @@ async def test_redelivered_call_moves_to_the_current_version_only_if_it_is_idemp
     assert len(new.app.requests) == is_moved
 
 
-async def test_message_stays_in_the_old_queue_if_the_sidecar_stops_before_its_move_is_confirmed(
+async def test_message_stays_in_the_old_versions_queue_if_its_move_is_interrupted(
     harness: Harness,
 ) -> None:
     checkout, old, new = await start_versions(harness)

@@ -121,7 +121,7 @@ async def test_spooled_call_without_a_target_queue_goes_to_the_callers_dead_lett
 
 
 @all_brokers
-async def test_call_waits_for_a_queue_that_is_declared_late(harness: Harness, tmp_path: Path) -> None:
+async def test_spooled_call_is_retried_until_its_target_queue_is_declared(harness: Harness, tmp_path: Path) -> None:
     shop = await start_spooling(harness, tmp_path)
     await (await harness.broker_client()).delete_queue(WORK_QUEUE)
     await send(shop, range(2))
@@ -133,7 +133,9 @@ async def test_call_waits_for_a_queue_that_is_declared_late(harness: Harness, tm
 
 
 @all_brokers
-async def test_spooled_events_are_delivered_or_counted_as_unrouted(harness: Harness, tmp_path: Path) -> None:
+async def test_spooled_events_are_delivered_and_those_without_subscribers_are_counted(
+    harness: Harness, tmp_path: Path
+) -> None:
     subscriber = await start_subscriber(harness, subscription(), service="mail")
     shop = await start_spooling(harness, tmp_path)
 
@@ -159,7 +161,7 @@ async def test_delay_of_a_spooled_message_starts_when_it_is_forwarded_to_the_bro
 
 
 @rabbitmq_only
-async def test_ordered_calls_keep_their_order_if_a_full_queue_rejects_some(
+async def test_spooled_calls_with_the_same_key_stay_in_order_when_a_full_queue_rejects_some(
     harness: Harness, external: ExternalClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool_forwarder, "MIN_BACKOFF_SECONDS", 0.05)
@@ -177,7 +179,7 @@ async def test_ordered_calls_keep_their_order_if_a_full_queue_rejects_some(
 
 
 @rabbitmq_only
-async def test_forbidden_call_is_dead_lettered_and_the_others_arrive(
+async def test_spooled_call_denied_by_the_broker_is_dead_lettered_without_blocking_later_calls(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool_forwarder, "MAX_REJECTION_SCORE", 4)

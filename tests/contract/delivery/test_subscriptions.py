@@ -52,7 +52,7 @@ async def test_repeated_put_of_the_same_subscription_changes_nothing(harness: Ha
 
 
 @all_brokers
-async def test_changed_subscription_keeps_its_queued_events_and_gets_only_the_new_event(harness: Harness) -> None:
+async def test_subscription_switched_to_another_event_still_delivers_its_queued_events(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription())
     await pause(shop)
     await publish_numbers(shop, [1])
@@ -185,7 +185,9 @@ async def test_unsupported_requests_to_the_subscriptions_api_are_rejected(harnes
         assert (await shop.api(f"DELETE {URL}")).status == 404
 
 
-async def test_number_of_subscriptions_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_creating_a_subscription_beyond_the_limit_returns_429(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(manager, "MAX_SUBSCRIPTIONS", 2)
     shop = await start_subscriber(harness)
 

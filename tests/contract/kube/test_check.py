@@ -44,7 +44,7 @@ def check(kubeconfig: Path, *arguments: str) -> tuple[int, dict[str, str]]:
         app, ["check", *arguments, "-o", "json"]
     )
     rows = [row for row in json.loads(result.stdout) if row["group"] == "Kubernetes"]
-    return result.exit_code, {f"{row['health']}: {row['what']}": row["hint"] for row in rows}
+    return result.exit_code, {f"{row['status']}: {row['message']}": row["hint"] for row in rows}
 
 
 def test_pre_install_check_reports_version_permissions_dns_and_unreachable_cluster(

@@ -38,7 +38,7 @@ async def test_pause_appears_in_snapshot_with_reason_and_expiry(registries: Regi
     assert renewal.revision == after.revision, "renewing is no change"
 
 
-async def test_paused_instance_keeps_sending_heartbeats(registries: RegistryBackend) -> None:
+async def test_heartbeats_of_a_paused_instance_update_its_load_but_keep_it_paused(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(make_instance())
     assert await owner.pause("orders", "a", "", None, generation)
@@ -130,7 +130,9 @@ async def test_instance_and_operator_cannot_resume_each_others_pause(registries:
     assert (actual.state, actual.pause, actual.commands) == (InstanceState.PAUSED, Pause("tired"), OperatorCommands())
 
 
-async def test_instance_stays_paused_until_both_pauses_end(registries: RegistryBackend) -> None:
+async def test_instance_stays_paused_until_both_its_own_pause_and_the_operators_pause_end(
+    registries: RegistryBackend,
+) -> None:
     owner, operator = await registries.connect(), await registries.connect()
     generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await owner.pause("orders", "a", "tired", TTL_MS, generation)
@@ -169,7 +171,7 @@ async def test_paused_state_overrides_all_states_except_draining_and_down(regist
     assert get_only_instance(await registry.snapshot()).state is InstanceState.PAUSED
 
 
-async def test_major_version_keeps_last_ready_semver_when_all_instances_are_paused(registries: RegistryBackend) -> None:
+async def test_advertised_semver_is_kept_when_the_last_ready_instance_is_paused(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(make_instance("low", "2.1.0", ttl_ms=LONG_TTL_MS))
     await registry.register(make_instance("high", "2.2.0", ttl_ms=LONG_TTL_MS))
@@ -264,7 +266,7 @@ async def test_reregistration_does_not_restore_pause_that_operator_has_ended(reg
 # --- drain ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_drain_request_is_visible_and_cleared_by_reregistration(registries: RegistryBackend) -> None:
+async def test_drain_request_stays_in_the_snapshot_until_the_instance_reregisters(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
     generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     before = await owner.snapshot()
@@ -286,7 +288,7 @@ async def test_drain_request_is_visible_and_cleared_by_reregistration(registries
     )
 
 
-async def test_drain_request_is_independent_of_pause(registries: RegistryBackend) -> None:
+async def test_resuming_an_instance_does_not_clear_its_drain_request(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "wait", None, None)

@@ -220,7 +220,9 @@ async def test_unknown_record_fields_are_ignored(backend: RedisServersRegistryBa
     assert get_instance_ids(await registry.snapshot()) == ["a", "later"]
 
 
-async def test_corrupt_instance_record_does_not_break_scripts(backend: RedisServersRegistryBackend) -> None:
+async def test_corrupt_instance_record_does_not_break_heartbeat_state_change_or_deregistration(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     async with backend.redis() as client:
         await registry.register(make_instance())
@@ -274,7 +276,9 @@ async def test_evicted_instance_is_eventually_deleted_but_its_operator_pause_is_
     assert get_only_instance(await registry.snapshot()).commands == OperatorCommands(Pause("broken disk"))
 
 
-async def test_retired_major_stays_retired_when_last_instance_is_deleted(backend: RedisServersRegistryBackend) -> None:
+async def test_retired_major_version_does_not_reappear_when_its_evicted_instance_is_deleted(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     await registry.register(make_instance("a", "1.0.0"))
     await registry.register(make_instance("b", "2.0.0", ttl_ms=LONG_TTL_MS))
@@ -294,7 +298,9 @@ async def test_retired_major_stays_retired_when_last_instance_is_deleted(backend
     assert (get_instance_ids(after), get_majors(after)) == (["b"], {2: "2.0.0"})
 
 
-async def test_generation_and_revision_increase_when_clock_goes_back(backend: RedisServersRegistryBackend) -> None:
+async def test_fencing_token_and_revision_keep_increasing_when_the_redis_clock_goes_back(
+    backend: RedisServersRegistryBackend,
+) -> None:
     registry = await backend.connect()
     await registry.register(make_instance())
     future = 2**51
@@ -412,7 +418,7 @@ async def test_gap_in_change_log_triggers_full_read(backend: RedisServersRegistr
     assert [i.id for i in snapshot.services["billing"].instances] == ["b"]
 
 
-async def test_new_epoch_ends_wait_for_change(backend: RedisServersRegistryBackend) -> None:
+async def test_wait_for_change_returns_after_redis_loses_its_data(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     await owner.register(make_instance("a"))
     before = await reader.snapshot()
@@ -482,7 +488,7 @@ async def simulate_lost_writes(
 
 
 @pytest.mark.parametrize("lost_keys", ["*", "mq:{test}*", "mq:{test:orders}*", "mq:{test:asleep}*"])
-async def test_data_rollback_starts_same_new_epoch_for_all_readers(
+async def test_all_readers_switch_to_the_same_new_epoch_after_redis_restores_older_data(
     backend: RedisServersRegistryBackend, lost_keys: str
 ) -> None:
     """Roll back either all keys (a restored backup) or those of one cluster node."""
@@ -505,7 +511,9 @@ async def test_data_rollback_starts_same_new_epoch_for_all_readers(
     assert after[0].partition("-")[0] == before
 
 
-async def test_retirement_and_log_trimming_do_not_start_new_epoch(backend: RedisServersRegistryBackend) -> None:
+async def test_retiring_a_version_and_trimming_the_change_log_is_not_mistaken_for_data_loss(
+    backend: RedisServersRegistryBackend,
+) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     for instance_id in "ab":
         generation = await owner.register(make_instance(instance_id))
@@ -551,7 +559,7 @@ async def test_operator_pause_lost_in_failover_is_restored_by_reregistration(
     assert (observed.state, observed.commands) == (InstanceState.PAUSED, commands)
 
 
-async def test_instance_must_reregister_but_is_not_fenced_when_redis_loses_its_registration(
+async def test_instance_must_reregister_when_redis_reverts_to_its_previous_registration(
     backend: RedisServersRegistryBackend,
 ) -> None:
     registry = await backend.connect()
@@ -578,7 +586,9 @@ async def test_heartbeat_restores_service_missing_from_service_list(backend: Red
     assert get_instance_ids(await reader.snapshot()) == ["a"]
 
 
-async def test_interrupted_update_is_appended_to_change_log_on_retry(backend: RedisServersRegistryBackend) -> None:
+async def test_watchers_are_notified_when_a_partially_failed_state_change_is_retried(
+    backend: RedisServersRegistryBackend,
+) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(ttl_ms=60_000))
     before = await reader.snapshot()
@@ -595,7 +605,9 @@ async def test_interrupted_update_is_appended_to_change_log_on_retry(backend: Re
     assert get_only_instance(await reader.snapshot()).state is InstanceState.PAUSED
 
 
-async def test_heartbeat_appends_operator_change_missing_from_change_log(backend: RedisServersRegistryBackend) -> None:
+async def test_next_heartbeat_notifies_watchers_of_a_partially_failed_operator_pause(
+    backend: RedisServersRegistryBackend,
+) -> None:
     owner, operator, reader = await backend.connect(), await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(ttl_ms=60_000))
     before = await reader.snapshot()
@@ -613,7 +625,7 @@ async def test_heartbeat_appends_operator_change_missing_from_change_log(backend
     assert await reader.wait_for_change(notified, 0) == notified, "once"
 
 
-async def test_next_lease_sweep_appends_interrupted_sweeps_changes_to_change_log(
+async def test_watchers_learn_of_an_expired_lease_even_if_the_lease_sweep_was_interrupted(
     backend: RedisServersRegistryBackend,
 ) -> None:
     owner, reader = await backend.connect(), await backend.connect()
@@ -663,7 +675,9 @@ async def test_unreadable_caller_entries_are_skipped(backend: RedisServersRegist
     assert await registry.get_callers("broken") == {}
 
 
-async def test_delayed_registration_does_not_fence_its_own_process(backend: RedisServersRegistryBackend) -> None:
+async def test_duplicate_registration_by_the_same_process_does_not_fence_that_process(
+    backend: RedisServersRegistryBackend,
+) -> None:
     owner, other = await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     await owner.register(make_instance(ttl_ms=LONG_TTL_MS))  # like a delayed registration whose reply was lost

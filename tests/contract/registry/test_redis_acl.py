@@ -236,7 +236,9 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         assert (await registry.snapshot()).policies["orders"].allow == {"shop"}
 
 
-async def test_only_user_with_mesh_wide_access_evicts_instances(users: ServiceUsers) -> None:
+async def test_expired_instances_are_evicted_by_the_control_plane_user_but_not_by_a_service_user(
+    users: ServiceUsers,
+) -> None:
     backend = RedisServersRegistryBackend(users.url, users.url)
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance())
@@ -299,7 +301,7 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
         assert "unreadable registry record (service=evil, record=huge)" in caplog.text
 
 
-async def test_watcher_still_sees_other_services_after_unreadable_change(users: ServiceUsers) -> None:
+async def test_watcher_still_sees_other_services_after_one_service_writes_corrupt_data(users: ServiceUsers) -> None:
     """The incremental read covers only the hostile service, whose data is unreadable."""
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
@@ -321,7 +323,7 @@ async def test_watcher_still_sees_other_services_after_unreadable_change(users: 
         assert "orders" in (await registry.snapshot()).services
 
 
-async def test_flood_of_fake_service_names_hides_no_service_and_is_cleaned_up(users: ServiceUsers) -> None:
+async def test_flood_of_fake_service_names_does_not_hide_real_services(users: ServiceUsers) -> None:
     """With more fake names than a snapshot can list, known services stay visible and the fake names are removed."""
     keys = RegistryKeys(MESH)
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):

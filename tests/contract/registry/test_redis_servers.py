@@ -104,7 +104,7 @@ async def exercise_all_operations(registry: Registry, store: Store) -> None:
 # --- restricted users -------------------------------------------------------------------------------------------------
 
 
-async def test_mesh_user_acl_allows_all_operations_and_denies_other_keys(redis_url: str) -> None:
+async def test_control_plane_acl_allows_all_mesh_operations_but_denies_keys_outside_the_mesh(redis_url: str) -> None:
     async with open_registry_and_store(operator_url(redis_url)) as (registry, store):
         await exercise_all_operations(registry, store)
     with redis.Redis.from_url(operator_url(redis_url)) as other:

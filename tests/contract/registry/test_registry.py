@@ -87,7 +87,9 @@ async def test_operations_on_unknown_instance_have_no_effect(registries: Registr
     assert [i.id for i in (await registry.snapshot()).services["orders"].instances] == ["a"]
 
 
-async def test_later_registration_fences_earlier_process(registries: RegistryBackend) -> None:
+async def test_earlier_process_is_fenced_when_another_registers_the_same_instance_id(
+    registries: RegistryBackend,
+) -> None:
     old, new = await registries.connect(), await registries.connect()
     first = await old.register(make_instance(version="2.3.1"))
     second = await new.register(make_instance(version="3.0.0"))
@@ -251,7 +253,9 @@ async def test_major_versions_appear_in_snapshot_as_soon_as_an_instance_register
     assert get_majors(await registry.snapshot()) == {1: "2.3.1", 2: "2.3.1"}
 
 
-async def test_major_version_maps_to_lowest_ready_semver_or_else_last_known_semver(registries: RegistryBackend) -> None:
+async def test_major_version_advertises_the_lowest_semver_among_its_ready_instances(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     old = await registry.register(make_instance("old", "2.3.1"))
     new = await registry.register(make_instance("new", "2.10.0"))
@@ -271,7 +275,7 @@ async def test_major_version_maps_to_lowest_ready_semver_or_else_last_known_semv
     assert get_majors(await registry.snapshot()) == {2: "2.4.0-rc.1", 3: "3.0.0"}
 
 
-async def test_reregistration_with_new_version_updates_major_version(registries: RegistryBackend) -> None:
+async def test_reregistering_with_a_new_version_updates_the_advertised_semver(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(make_instance("a", "2.1.0"))
     await registry.register(make_instance("b", "2.5.0"))

@@ -63,7 +63,7 @@ async def test_get_reports_returns_latest_report_of_each_instance_with_timestamp
     assert third.now_ms > first.now_ms
 
 
-async def test_load_report_changes_neither_revision_nor_snapshot(registries: RegistryBackend) -> None:
+async def test_load_report_does_not_change_the_snapshot(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     before = await registry.snapshot()
@@ -192,7 +192,7 @@ async def test_read_without_position_returns_only_new_broadcasts(registries: Reg
     assert topics == ("orders.v2",)
 
 
-async def test_broadcasts_between_two_reads_are_deduplicated(registries: RegistryBackend) -> None:
+async def test_repeated_broadcast_of_the_same_topic_is_returned_once_per_read(registries: RegistryBackend) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
     position, topics = await watcher.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
     assert topics == ()
@@ -206,7 +206,7 @@ async def test_broadcasts_between_two_reads_are_deduplicated(registries: Registr
     assert topics == ("stock.v1",)
 
 
-async def test_only_latest_scaling_decision_is_retained_for_followers(registries: RegistryBackend) -> None:
+async def test_late_reader_gets_only_the_latest_scaling_decision(registries: RegistryBackend) -> None:
     first, second = await registries.connect(), await registries.connect()
     assert (await second.read_broadcasts(BroadcastChannel.SCALING_DECISIONS, BROADCAST_START, 0))[1] == ()
     for text in ("[1]", "[2]"):
@@ -219,7 +219,7 @@ async def test_only_latest_scaling_decision_is_retained_for_followers(registries
     assert (await asyncio.wait_for(waiting, WATCH_TIMEOUT_SECONDS))[1] == ("[3]",)
 
 
-async def test_tap_authorization_broadcasts_are_readable_from_start_of_stream(registries: RegistryBackend) -> None:
+async def test_late_reader_gets_all_earlier_tap_permits(registries: RegistryBackend) -> None:
     control, sidecar = await registries.connect(), await registries.connect()
     assert (await sidecar.read_broadcasts(BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0))[1] == ()
     await control.broadcast(BroadcastChannel.TAP_PERMITS, ["a", "b"])
@@ -267,7 +267,7 @@ async def test_unreadable_reports_are_skipped_and_logged_once(
 
 
 @pytest.mark.redis
-async def test_load_report_without_instance_is_hidden_and_deleted_when_version_is_retired(
+async def test_orphaned_load_report_is_ignored_and_is_deleted_when_the_service_is_retired(
     backend: RedisServersRegistryBackend,
 ) -> None:
     registry = await backend.connect()

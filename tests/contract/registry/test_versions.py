@@ -298,7 +298,9 @@ async def test_evicted_instance_must_reregister_after_service_is_retired(registr
     assert get_only_instance(await registry.snapshot()).state is InstanceState.READY
 
 
-async def test_retired_major_is_not_revived_by_later_updates(registries: RegistryBackend) -> None:
+async def test_updating_an_evicted_instance_does_not_restore_its_retired_major_version(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     await registry.register(make_instance("a", "1.0.0"))
     await registry.register(make_instance("b", "2.0.0", ttl_ms=LONG_TTL_MS))
@@ -314,7 +316,9 @@ async def test_retired_major_is_not_revived_by_later_updates(registries: Registr
     assert get_majors(await registry.snapshot()) == {2: "2.0.0"}, "it has another version now"
 
 
-async def test_service_with_client_only_instance_survives_retiring_last_major(registries: RegistryBackend) -> None:
+async def test_retiring_the_last_major_version_keeps_a_service_that_has_a_client_only_instance(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     await registry.register(make_instance("calls", majors=(), ttl_ms=LONG_TTL_MS))
     generation = await registry.register(make_instance("serves", ttl_ms=LONG_TTL_MS))

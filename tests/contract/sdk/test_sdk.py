@@ -128,7 +128,9 @@ async def test_large_body_round_trips_and_oversized_body_is_rejected(sdk: SdkCli
         assert await mesh.call("orders", "POST /raw", b"ab", returns=bytes) == b"ba"
 
 
-async def test_headers_reach_handler_and_caller(sdk: SdkClients, run: str) -> None:
+async def test_custom_headers_reach_the_handler_and_response_headers_reach_the_caller(
+    sdk: SdkClients, run: str
+) -> None:
     async with sdk.mesh() as mesh:
         call = mesh.call("orders", "POST /fields", headers={"X-There": "grün", "X-Empty": ""}, returns=Reply)
         reply = await call
@@ -301,7 +303,7 @@ async def test_invalid_durable_call_is_dead_lettered_with_validation_errors(sdk:
         assert (dead_letter["reason"], dead_letter["status"], dead_letter["attempts"]) == ("rejected", 422, 1)
 
 
-async def test_rejected_durable_call_is_dead_lettered_immediately(sdk: SdkClients, run: str) -> None:
+async def test_durable_call_rejected_by_its_handler_is_dead_lettered_without_retry(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /wrong/{run}")
         problem = await expect_call_error(ticket.result(timeout=60))
@@ -361,7 +363,7 @@ async def test_nested_calls_inherit_deadline_and_trace(sdk: SdkClients, run: str
 # --- events -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_events_reach_handler_and_old_versions_are_upgraded(sdk: SdkClients, run: str) -> None:
+async def test_v2_event_handler_receives_both_v2_events_and_upgraded_v1_events(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         published = await mesh.publish(
             "payments.settled@2", SettledV2(payment=run, amount=2.5), subject="grün & so", id="e-1"
@@ -446,7 +448,7 @@ async def test_service_discovery_lists_services_and_versions(sdk: SdkClients) ->
         assert (result.ready, result.stale) == (1, False)
 
 
-async def test_instance_can_update_its_own_state_and_watchers_see_the_changes(sdk: SdkClients) -> None:
+async def test_watcher_sees_an_instance_pause_and_resume_itself(sdk: SdkClients) -> None:
     async with sdk.mesh("orders") as own, sdk.mesh() as mesh:
         await own.describe(metadata={"zone": "a"}, capacity=8)
         status = await own.self()

@@ -116,7 +116,7 @@ async def silent_server() -> AsyncIterator[str]:
         await server.wait_closed()
 
 
-async def test_calls_fail_immediately_after_redis_timed_out() -> None:
+async def test_store_operations_fail_immediately_after_a_redis_timeout() -> None:
     async with silent_server() as url:
         store = RedisStore(url, "test", timeout=2)
         try:
@@ -181,7 +181,9 @@ async def test_lua_functions_are_reloaded_after_function_flush(stores: RedisStor
     assert outcomes[5] == RequestRecord(b"result", "orders")
 
 
-async def test_full_redis_rejects_new_data_but_allows_reads_and_releasing_claims(fault_redis: RedisServer) -> None:
+async def test_redis_at_maxmemory_rejects_new_results_but_allows_reads_and_key_release(
+    fault_redis: RedisServer,
+) -> None:
     backend = RedisStoreBackend(fault_redis.url)
     store = await backend.connect()
     try:
@@ -202,7 +204,7 @@ async def test_full_redis_rejects_new_data_but_allows_reads_and_releasing_claims
         await backend.close()
 
 
-async def test_key_eviction_is_logged_and_evicted_key_is_not_treated_as_new(
+async def test_idempotency_key_evicted_by_redis_is_not_treated_as_new(
     fault_redis: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     backend = RedisStoreBackend(fault_redis.url)
@@ -228,7 +230,7 @@ async def test_key_eviction_is_logged_and_evicted_key_is_not_treated_as_new(
             await backend.close()
 
 
-async def test_failed_call_does_not_affect_other_calls_in_batch(stores: RedisStoreBackend) -> None:
+async def test_failed_operation_does_not_affect_the_others_in_its_batch(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     async with stores.redis() as client:
         await client.rpush("meshq:test:once:{orders}:k", "not what is there")
@@ -247,7 +249,9 @@ async def count_function_calls(client: Any) -> int:
     return sum(int(stats.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in ("fcall", "fcall_ro"))
 
 
-async def test_concurrent_calls_are_batched_into_one_round_trip(stores: RedisStoreBackend) -> None:
+async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_function_call(
+    stores: RedisStoreBackend,
+) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     async with stores.redis() as client:
@@ -271,7 +275,7 @@ async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> 
         assert await count_function_calls(client) == 3
 
 
-async def test_calls_are_rejected_when_pending_bytes_exceed_limit(stores: RedisStoreBackend) -> None:
+async def test_writes_are_rejected_when_the_write_queue_exceeds_its_byte_limit(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     result = bytes(LARGE_RESPONSE_BYTES)
     calls = [
@@ -284,7 +288,7 @@ async def test_calls_are_rejected_when_pending_bytes_exceed_limit(stores: RedisS
     assert await store.get_request("shop", "r0") == RequestRecord(result, "orders")
 
 
-async def test_idempotency_key_stores_only_status_when_redis_rejects_large_response(stores: RedisStoreBackend) -> None:
+async def test_only_the_status_is_stored_when_redis_rejects_a_large_response(stores: RedisStoreBackend) -> None:
     store, key = await stores.connect(), IdempotencyKey("orders", "k", "d")
     async with stores.redis() as client:
         limit = await client.config_get("proto-max-bulk-len")
@@ -313,7 +317,7 @@ async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBac
 # --- keys -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_service_keys_share_a_hash_slot_and_all_but_offset_and_quota_keys_expire(
+async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_ttl(
     stores: RedisStoreBackend,
 ) -> None:
     store = await stores.connect()

@@ -103,7 +103,7 @@ async def test_claim_takeover_succeeds_only_if_claim_was_not_renewed(stores: Sto
     assert await claim(store, "a") == RUNNING
 
 
-async def test_response_is_stored_even_if_idempotency_claim_was_lost(stores: StoreBackend) -> None:
+async def test_response_is_stored_even_if_the_idempotency_key_is_not_claimed(stores: StoreBackend) -> None:
     store = await stores.connect()
     await complete(store, "a")
     assert await claim(store, "b") == done_claim(b"yes")
@@ -207,7 +207,7 @@ async def test_one_service_cannot_exhaust_shared_quota(stores: StoreBackend) -> 
     assert await claim(store, "b") == done_claim(bytes(400))
 
 
-async def test_large_responses_leave_quota_for_small_ones(stores: StoreBackend) -> None:
+async def test_small_response_is_still_stored_after_large_responses_reach_their_quota(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=400_000)  # one service alone may use 300,000 bytes
     store = await stores.connect()
     for scope in ("k1", "k2", "k3"):
@@ -238,7 +238,7 @@ async def test_only_status_is_stored_when_quota_is_exhausted(stores: StoreBacken
     assert await b.get_request("shop", "r2") == RequestRecord(bytes(150), "orders")
 
 
-async def test_unstored_response_does_not_use_quota(stores: StoreBackend) -> None:
+async def test_ignored_duplicate_writes_do_not_use_storage_quota(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=1200)
     store = await stores.connect()
     await claim(store, "somebody", "taken")
@@ -325,7 +325,7 @@ async def test_failed_result_is_replaced_by_later_result(stores: StoreBackend) -
     assert await store.get_request("shop", "r1") == RequestRecord(b"done", "orders")
 
 
-async def test_failed_attempt_record_is_replaced_by_next_one_and_removed_by_result_or_ttl(stores: StoreBackend) -> None:
+async def test_latest_failed_attempt_is_kept_until_a_result_is_stored_or_it_expires(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.get_failed_attempt("orders", "r1") is None
     await a.record_failed_attempt("orders", "r1", FailedAttempt(1, 503, 7), LONG_TTL_SECONDS)
@@ -337,7 +337,7 @@ async def test_failed_attempt_record_is_replaced_by_next_one_and_removed_by_resu
     assert [await a.get_failed_attempt("orders", message_id) for message_id in ("r1", "r2")] == [None, None]
 
 
-async def test_expired_result_leaves_tombstone(stores: StoreBackend) -> None:
+async def test_expired_result_is_reported_as_expired_instead_of_unknown(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS, tombstone_ttl=LONG_TTL_SECONDS)
     store = await stores.connect()
     await store.put_result("shop", "r1", "orders", b"result", 200)
@@ -377,7 +377,7 @@ async def test_result_of_maximum_size_is_stored_and_larger_one_keeps_only_status
     assert await store.get_request("shop", "r2") == RequestRecord(None, "orders", status=201)
 
 
-async def test_result_larger_than_default_body_limit_is_returned_to_all_concurrent_readers(
+async def test_large_result_is_returned_to_all_concurrent_readers(
     stores: StoreBackend,
 ) -> None:
     store, result = await stores.connect(), bytes(5 * 2**20)

@@ -59,7 +59,7 @@ def check(project: Path, replacements: dict[str, str]) -> "subprocess.CompletedP
     return shell(CHECK, project)
 
 
-def test_makefile_installs_the_documented_version() -> None:
+def test_makefile_installs_the_oasdiff_version_given_in_the_docs() -> None:
     assert f"{INSTALL.strip()} " in (ROOT / "Makefile").read_text()
 
 
@@ -72,14 +72,16 @@ def test_makefile_installs_the_documented_version() -> None:
     ],
     ids=["removed route", "required request field", "event payload"],
 )
-def test_breaking_change_fails_the_check(project: Path, replacements: dict[str, str], rule: str) -> None:
+def test_breaking_api_change_fails_the_oasdiff_check_without_a_new_major_version(
+    project: Path, replacements: dict[str, str], rule: str
+) -> None:
     result = check(project, {**replacements, "1.4.0": "1.5.0"})
 
     assert result.returncode == 1, result.stderr
     assert f"[{rule}]" in result.stdout
 
 
-def test_compatible_changes_pass_the_check(project: Path) -> None:
+def test_compatible_api_changes_pass_the_oasdiff_check(project: Path) -> None:
     additions = {
         "    item: str\n": "    item: str\n    count: int = 1\n",
         "    order_id: int\n": "    order_id: int\n    note: str | None = None\n",
@@ -91,7 +93,7 @@ def test_compatible_changes_pass_the_check(project: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_breaking_change_passes_with_a_new_major_version(project: Path) -> None:
+def test_breaking_api_change_passes_the_oasdiff_check_with_a_new_major_version(project: Path) -> None:
     result = check(project, {**REMOVE_ROUTE, "1.4.0": "2.0.0"})
 
     assert result.returncode == 0, result.stdout + result.stderr

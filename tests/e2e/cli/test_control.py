@@ -41,7 +41,7 @@ def run_control_api(*arguments: str, **env: str) -> Iterator[str]:
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-def test_control_api_replicas_share_the_registry_and_an_exposed_replica_requires_tokens(
+def test_control_api_replicas_share_registrations_and_require_a_token_for_writes(
     tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:
     secret = {"MESHQ_MESH": "trial", "MESHQ_CONTROL_SECRET": "0123456789abcdef"}

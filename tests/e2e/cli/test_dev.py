@@ -45,7 +45,7 @@ def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path:
     assert "good never" not in dev.output
 
 
-def test_dev_exits_when_an_app_is_not_ready_in_time(tmp_path: Path) -> None:
+def test_dev_run_fails_when_an_app_is_not_ready_in_time(tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("deaf", free_port_block(), command="sleep 600"))
     with running_dev(tmp_path / "mesh", "--control-port", "0", "--ready-within", "1s") as dev:
         assert dev.wait_exit() == 1
@@ -87,7 +87,7 @@ def test_node_client_calls_a_service_through_its_url_variable(tmp_path: Path) ->
         assert dev.stop() == 0
 
 
-def test_nonzero_exit_code_of_a_client_only_app_fails_the_run(tmp_path: Path) -> None:
+def test_dev_run_fails_when_a_client_only_app_exits_with_a_nonzero_code(tmp_path: Path) -> None:
     unhappy = "trap 'echo unhappy; exit 5' TERM; echo trapped; while :; do sleep 0.1; done"
     write_mesh(tmp_path / "mesh", echo_app("unhappy", free_port_block(), command=unhappy, port=0))
     with running_dev(tmp_path / "mesh", "--control-port", "0", "--for", "10m") as dev:
@@ -125,7 +125,7 @@ def test_ctrl_c_lets_in_flight_request_finish_and_leaves_no_process(tmp_path: Pa
     wait_for_exit(pids)
 
 
-def test_command_that_exits_successfully_does_not_fail_the_run(tmp_path: Path) -> None:
+def test_app_that_exits_with_code_0_does_not_fail_the_dev_run(tmp_path: Path) -> None:
     first = free_port_block()
     once = echo_app("once", first, command="echo done")
     again = echo_app("again", first + 10, command="echo more", restart="always", port=0)
@@ -175,7 +175,7 @@ def test_second_ctrl_c_kills_an_app_that_ignores_sigterm(tmp_path: Path) -> None
     wait_for_exit(pids)
 
 
-def test_killed_run_terminates_its_apps_and_keeps_state_for_the_next_run(tmp_path: Path) -> None:
+def test_dev_restarted_after_sigkill_keeps_dead_letters_and_leaves_no_old_app_running(tmp_path: Path) -> None:
     first = free_port_block()
     write_mesh(tmp_path / "mesh", echo_app("alpha", first, port=first + 7))
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:

@@ -113,7 +113,7 @@ def test_order_events_of_both_versions_reach_the_subscriber(shop: Shop) -> None:
     wait_for(lambda: ordered("kettle 1") == ordered("kettle 2") == 3, 60, "the storefront to hear of both")
 
 
-def test_killed_app_is_restarted_and_calls_succeed(shop: Shop) -> None:
+def test_call_succeeds_after_dev_restarts_a_killed_app(shop: Shop) -> None:
     before = len(shop.dev.lines)
     first = shop.dev.pids()["orders@2"]
     os.kill(first, signal.SIGKILL)
@@ -126,14 +126,14 @@ def test_killed_app_is_restarted_and_calls_succeed(shop: Shop) -> None:
     assert after["restarts"] >= 1
 
 
-def test_second_run_in_the_same_folder_is_rejected(shop: Shop) -> None:
+def test_second_dev_run_in_the_same_folder_is_rejected(shop: Shop) -> None:
     second = run_meshq("dev", cwd=shop.dev.folder)
     assert second.returncode == 64
     assert "is already running" in second.stderr
     assert f"(process {shop.dev.process.pid}" in second.stderr
 
 
-def test_port_conflict_names_the_owning_process_and_the_setting(shop: Shop, tmp_path: Path) -> None:
+def test_port_conflict_error_names_the_owning_process_and_the_setting_to_change(shop: Shop, tmp_path: Path) -> None:
     taken = int(shop.sidecar.rpartition(":")[2])
     write_mesh(tmp_path / "other", echo_app("alpha", taken))
     result = run_meshq("dev", "--control-port", "0", cwd=tmp_path / "other")

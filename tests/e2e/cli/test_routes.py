@@ -196,7 +196,7 @@ def test_route_pause_and_drain_commands_work_on_rabbitmq_and_redis(
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.long
-def test_version_is_retired_only_when_unused_on_rabbitmq_and_redis(
+def test_retire_command_fails_until_the_version_is_unused_on_rabbitmq_and_redis(
     tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:
     first = free_port_block()

@@ -178,7 +178,7 @@ def check_tap(mesh: TracedDevMesh) -> None:
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.long
-def test_trace_command_span_export_and_tap_work_with_real_sidecars_rabbitmq_and_redis(
+def test_trace_span_export_and_tap_work_on_rabbitmq_and_redis(
     tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:
     env = {"MESHQ_MANAGEMENT_URL": rabbitmq.management_url}

@@ -78,9 +78,7 @@ def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, script
 
 
 @pytest.mark.parametrize("scripts", [True, False])
-def test_status_page_is_replaced_by_final_response_and_back_button_returns_to_form(
-    tmp_path: Path, scripts: bool
-) -> None:
+def test_browser_replaces_the_status_page_with_the_apps_response(tmp_path: Path, scripts: bool) -> None:
     def visit(page: "Page", send_response: Responder) -> None:
         page.reload()
         page.wait_for_selector(PENDING_HEADING)
@@ -107,7 +105,7 @@ def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
     browse(tmp_path, visit, scripts=True)
 
 
-def test_status_page_shows_finished_when_response_is_download(tmp_path: Path) -> None:
+def test_status_page_shows_finished_when_the_response_is_a_file_download(tmp_path: Path) -> None:
     def visit(page: "Page", send_response: Responder) -> None:
         with page.expect_download() as saved:
             send_response(HttpResponse(200, [(b"Content-Disposition", b'attachment; filename="report.csv"')], b"a,b\n"))

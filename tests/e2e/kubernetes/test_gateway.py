@@ -249,7 +249,7 @@ def test_service_per_gateway_gives_each_gateway_its_own_address(
     run(scenario())
 
 
-def test_gateway_class_supported_features_match_installed_crd_schema(
+def test_gateway_writes_supported_features_in_the_format_of_the_installed_crd(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)

@@ -95,7 +95,7 @@ def helm_template(values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_helm_template_output_equals_install_output(name: str) -> None:
+def test_helm_and_meshq_install_render_the_same_manifests(name: str) -> None:
     made = helm_template(VALUES[name])
     assert made.returncode == 0, made.stderr
     assert parse_objects(render_manifests("meshq", VALUES[name])) == parse_objects(made.stdout)
@@ -113,7 +113,7 @@ def test_helm_template_output_equals_install_output(name: str) -> None:
         ({**URLS, "gateway": {"enabled": True, "config": "{}", "servicePerGateway": True}}, "kubernetes"),
     ],
 )
-def test_helm_and_install_reject_invalid_values(values: dict[str, Any], expected: str) -> None:
+def test_helm_and_meshq_install_both_reject_invalid_values(values: dict[str, Any], expected: str) -> None:
     with pytest.raises(InvalidSettingsError, match=expected) as raised:
         render_manifests("meshq", values)
     assert "secret@" not in str(raised.value)
@@ -306,7 +306,7 @@ def test_webhook_injects_same_sidecar_as_inject_command(kube: KubernetesCluster,
     assert pods[0] == pods[1]
 
 
-def test_check_reports_working_webhook(
+def test_post_install_check_reports_that_the_webhook_injects_the_sidecar(
     kube: KubernetesCluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kube.kubeconfig))

@@ -24,7 +24,7 @@ METRICS = "/apis/external.metrics.k8s.io/v1beta1/namespaces/autoscaled"
 MANIFEST = "scale manifest orders@2 --for hpa --with-apiservice --namespace autoscaled --address signals.autoscaled:1"
 
 
-def test_generated_hpa_scales_deployment_and_metrics_api_errors_are_shown_by_kubectl(kube: KubernetesCluster) -> None:
+def test_generated_hpa_scales_a_deployment_through_the_external_metrics_api(kube: KubernetesCluster) -> None:
     signals = FakeSignals(make_signal("orders", 2, 3), make_stale_signal("billing", 1))
 
     def scenario(port: int) -> None:

@@ -184,7 +184,7 @@ def test_sdk_subscriber_gets_an_event_published_right_after_meshq_dev_reports_re
 
 
 @pytest.mark.long
-def test_app_with_zero_min_replicas_keeps_its_first_replica_if_called_during_startup(tmp_path: Path) -> None:
+def test_app_with_min_replicas_0_is_not_scaled_to_zero_if_called_during_dev_startup(tmp_path: Path) -> None:
     folder = tmp_path / "mesh"
     sidecar = write_scaled_mesh(folder, 0.0, {"max": 1})
     with running_dev(folder, "--control-port", "0") as dev:

@@ -195,7 +195,7 @@ def test_service_scales_from_zero_handles_message_and_returns_to_zero(
         pod.kill()
 
 
-def test_three_replicas_elect_one_leader_and_agree_on_decisions(replicas: SignalsReplicas) -> None:
+def test_three_signals_servers_elect_one_leader_and_report_the_same_desired_replicas(replicas: SignalsReplicas) -> None:
     rows = [
         server.scale_rows()["parked.v1"]
         for server in (replicas.leader, replicas.via_management_api, replicas.via_prometheus)
@@ -265,7 +265,7 @@ def test_scale_status_is_identical_via_signals_server_control_api_and_direct_acc
         assert row["policy"]["idle"] == "2s"
 
 
-def test_scale_command_reports_unknown_service_unknown_version_and_unreachable_server(
+def test_scale_command_fails_for_an_unknown_service_or_version_or_an_unreachable_server(
     replicas: SignalsReplicas,
 ) -> None:
     nowhere = f"http://{LOOPBACK}:{free_port()}"
@@ -327,7 +327,9 @@ def test_startup_error_message_names_the_missing_dependency(replicas: SignalsRep
         assert result.stderr.splitlines()[-1] == f"meshq: {missing} is not installed: pip install 'meshq[signals]'"
 
 
-def test_server_exits_when_sampler_crashes(replicas: SignalsReplicas, tmp_path: Path) -> None:
+def test_signals_server_exits_with_1_when_reading_queue_statistics_raises_unexpectedly(
+    replicas: SignalsReplicas, tmp_path: Path
+) -> None:
     """Otherwise the server would keep serving its last decisions as if they were fresh."""
     result = run_signals(replicas, tmp_path, "--grpc-port=0", "--http-port=0", prelude=CRASH_SAMPLER_SCRIPT)
     assert result.returncode == 1

@@ -20,7 +20,7 @@ from tests.support.servers.processes import ServerProcess, wait_for
 UVICORN = f"exec {sys.executable} -m uvicorn tests.e2e.sdk.uvicorn_app:app --port $PORT --log-level warning"
 
 
-def test_service_under_uvicorn_accepts_calls_and_events_only_from_its_sidecar(tmp_path: Path) -> None:
+def test_service_under_uvicorn_accepts_events_and_caller_identity_only_from_its_sidecar(tmp_path: Path) -> None:
     first = free_port_block()
     port, sidecar = f"http://127.0.0.1:{first + 90}", f"http://127.0.0.1:{first + 10}"
     orders = echo_app(

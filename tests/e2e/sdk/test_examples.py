@@ -33,7 +33,7 @@ def test_fastapi_example_serves_direct_and_mesh_requests(tmp_path: Path) -> None
         booked = post(app_url, "/bookings", {"show": "hamlet", "count": 2})
         assert (booked.status, booked.body) == (201, {"booking": 1, "left": 1})
         rejected = post(app_url, "/bookings", {"show": "hamlet", "count": 2})
-        assert (rejected.status, rejected.body) == (409, {"detail": "of hamlet 1 seats are left"})
+        assert (rejected.status, rejected.body) == (409, {"detail": "hamlet has only 1 seats left"})
         assert post(app_url, "/bookings", {"show": "faust", "count": 1}).status == 404
 
         response = http_request(mesh, "GET", "/v1/call/boxoffice/bookings?show=hamlet")
@@ -114,7 +114,7 @@ def test_shop_example_calls_return_expected_results(tmp_path: Path) -> None:
     assert summary[1] == summary[2]
 
 
-def test_sdk_app_completes_sale_by_calling_non_sdk_apps(shop: RunningExample) -> None:
+def test_sdk_storefront_example_completes_a_sale_by_calling_other_services(shop: RunningExample) -> None:
     sale = post(
         shop.sidecar_urls["billing"], "/v1/call/storefront/buy", {"customer": "ada", "item": "teapot", "quantity": 2}
     )

@@ -97,7 +97,7 @@ def pod(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Pod]:
 
 
 @pytest.mark.parametrize("pod", [EMBEDDED, SERVERS], indirect=True)
-def test_killed_app_loses_no_in_flight_durable_messages(pod: Pod) -> None:
+def test_in_flight_durable_calls_are_redelivered_after_the_app_is_killed(pod: Pod) -> None:
     first = pod.app("hold")
     pod.wait_ready()
     sent = [pod.send(f"n{n}") for n in range(20)]

@@ -91,7 +91,7 @@ def test_dig_gets_aaaa_record_only_if_sidecar_listens_on_ipv6(services: Services
     assert ("SOA" in output) is not listens
 
 
-def test_dig_gets_nxdomain_for_unknown_names_and_nodata_for_other_types(services: Services) -> None:
+def test_dig_gets_nxdomain_for_an_unknown_name_and_nodata_for_an_unsupported_record_type(services: Services) -> None:
     for name in ("unknown.mesh", "v9.orders.mesh", "nobody.orders.mesh"):
         output = dig(services.port, name)
         assert "status: NXDOMAIN" in output
@@ -165,7 +165,7 @@ def test_dns_queries_are_counted_in_metrics(services: Services) -> None:
 # --- by Host ----------------------------------------------------------------------------------------------------------------------
 
 
-def test_host_ports_route_by_service_host_header(services: Services) -> None:
+def test_host_port_routes_a_request_to_the_service_named_in_its_host_header(services: Services) -> None:
     for host, version in (("orders.mesh", "2.3.1"), ("v1.orders.mesh:80", "1.4.0"), ("orders", "2.3.1")):
         response = http_request(services.host_port, "/", headers={"Host": host})
         assert response.status == 200

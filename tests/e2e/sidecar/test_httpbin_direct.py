@@ -59,7 +59,7 @@ def test_response_comparison_finds_no_difference_between_identical_requests(http
     assert compare(first, second, AddressingMode.DIRECT) == []
 
 
-def test_httpbin_case_names_are_unique() -> None:
+def test_httpbin_has_at_least_90_test_cases_with_unique_names() -> None:
     assert len({case.name for case in CASES}) == len(CASES) >= 90
 
 
@@ -179,7 +179,7 @@ def test_response_comparison_reports_dropped_header(httpbin: int) -> None:
     ]
 
 
-def test_response_comparison_reports_lost_content_length(httpbin: int) -> None:
+def test_response_comparison_reports_a_changed_content_length_in_a_head_response(httpbin: int) -> None:
     response = request_directly(httpbin, "/html", "HEAD")
     assert len(compare(response, with_header(response, b"content-length", lambda _: b"0"), AddressingMode.DIRECT)) == 1
 

@@ -9,7 +9,7 @@ from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, SidecarProcess, e
 SETTINGS = "brokerUrl: 'embedded:'\nregistryUrl: 'embedded:'\napiToken: secret\n"
 
 
-def test_wait_command_returns_once_sidecar_is_up_and_drain_command_drains_the_sidecar(tmp_path: Path) -> None:
+def test_wait_and_drain_hooks_succeed_against_a_sidecar_that_requires_an_api_token(tmp_path: Path) -> None:
     """The hooks also work when the sidecar requires an API token that comes from its Secret."""
     secret = tmp_path / "sidecar.yaml"
     secret.write_text(SETTINGS)

@@ -101,7 +101,7 @@ def test_registry_url_selects_the_database(start: Start, redis_url: str) -> None
 
 
 @pytest.mark.redis
-def test_mesh_is_the_prefix_of_registry_keys(start: Start, redis_url: str) -> None:
+def test_mesh_name_appears_in_every_registry_key(start: Start, redis_url: str) -> None:
     start(MESHQ_REGISTRY_URL=redis_url, MESHQ_MESH="blue").wait_ready()
     with redis.Redis.from_url(redis_url) as client:
         assert client.keys("*") == client.keys("*blue*") != []
@@ -118,7 +118,7 @@ def test_tls_cert_authenticates_to_the_broker_and_the_registry(
         assert http_request(sidecar.port, f"/v1/requests/{'0' * 48}").status == 404
 
 
-def test_tls_ca_rejects_servers_with_certificates_of_another_authority(
+def test_sidecar_rejects_server_certificates_not_signed_by_the_configured_ca(
     start: Start, authority: trustme.CA, tls_settings: dict[str, str]
 ) -> None:
     trustme.CA().cert_pem.write_to_path(tls_settings["MESHQ_TLS_CA"])
@@ -143,7 +143,7 @@ def test_log_level_hides_less_severe_lines(start: Start) -> None:
     assert {json.loads(line)["level"] for line in sidecar.output.splitlines()} == {"warning"}
 
 
-def test_log_format_text_replaces_json(start: Start) -> None:
+def test_log_format_setting_switches_logs_from_json_to_text(start: Start) -> None:
     sidecar = start(MESHQ_LOG_FORMAT="text").wait_ready()
     sidecar.stop()
     assert "INFO" in {line.split()[2] for line in sidecar.output.splitlines()}

@@ -115,7 +115,7 @@ def test_concurrent_callers_each_get_their_own_responses(services: Services) -> 
     assert services.shop.metric("outbound_in_flight") == 0
 
 
-def test_results_and_registrations_are_shared_only_within_one_mesh(services: Services) -> None:
+def test_call_results_and_registrations_are_not_visible_from_another_mesh(services: Services) -> None:
     accepted = services.shop.call("orders", "/status/201", "POST", ASYNC)
     assert wait_for_result(services.shop, accepted).status == 201
 

@@ -85,7 +85,7 @@ def test_selector_agrees_with_reference_implementation(parts: list[tuple[str, st
 
 
 @given(st.sampled_from(GRID))
-def test_version_matches_inclusive_selectors_built_from_that_version(version: Version) -> None:
+def test_version_matches_inclusive_but_not_strict_comparisons_with_itself(version: Version) -> None:
     for operator in ("", "=", "^", "~", ">=", "<="):
         assert parse_selector(f"{operator}{version}").matches(version)
     for operator in (">", "<"):

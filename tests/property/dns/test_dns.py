@@ -116,12 +116,14 @@ LONG_RESPONSE = txt_response(*["x" * 250] * 20)
     stream=True,
     upstream_response=None,
 )
-def test_responder_handles_arbitrary_packets(packet: bytes, stream: bool, upstream_response: Message | None) -> None:
+def test_responder_sends_valid_response_or_none_for_arbitrary_packets(
+    packet: bytes, stream: bool, upstream_response: Message | None
+) -> None:
     check_responder(packet, stream, upstream_response)
 
 
 @pytest.mark.long
-def test_responder_handles_many_mutated_queries() -> None:
+def test_responder_sends_valid_response_or_none_for_mutated_queries() -> None:
     """Mutate queries directly, because Hypothesis takes several milliseconds per example."""
     rng = random.Random(7)
     names = [
@@ -166,7 +168,7 @@ def check_responder(packet: bytes, stream: bool, upstream_response: Message | No
 
 @given(text=st.text(alphabet=st.sampled_from("nameservrchdoi 0123456789.:%#;\n\tfe"), max_size=200))
 @example(text="nameserver 10.0.0.1\nsearch .. a..b .\n")
-def test_resolv_conf_parser_handles_arbitrary_text(text: str) -> None:
+def test_resolv_conf_parser_does_not_raise_on_arbitrary_text(text: str) -> None:
     conf = parse_resolv_conf(text)
     cluster = detect_cluster_zone(conf.search_domains)
     for name in (*conf.search_domains, "orders", ""):

@@ -26,7 +26,7 @@ def test_mesh_time_starts_at_wall_clock_time_and_ignores_later_wall_clock_change
     assert clock.mesh_ms() == began + 2000
 
 
-def test_mesh_time_follows_synchronized_value(system: ManualClock) -> None:
+def test_mesh_time_advances_from_the_last_time_received_from_the_registry(system: ManualClock) -> None:
     clock = SystemClock()
     clock.synchronize(NOW_MS)
     system.advance(2)

@@ -13,7 +13,7 @@ def scrape(metrics: PrometheusMetrics) -> dict[tuple[str, tuple[tuple[str, str],
     return {(s.name, tuple(sorted(s.labels.items()))): s.value for family in families for s in family.samples}
 
 
-def test_calls_are_counted_by_service_route_and_code_and_timed_by_service() -> None:
+def test_outbound_call_is_recorded_in_request_counter_and_duration_histogram() -> None:
     metrics = PrometheusMetrics()
     metrics.record_call("orders", "host", "200", 0.0004)
     metrics.record_call("orders", "host", "200", 0.003)

@@ -52,7 +52,7 @@ def get_cache_path(file: SnapshotCache) -> Path:
     return file._path
 
 
-def test_cached_snapshot_is_loaded_as_stale(file: SnapshotCache) -> None:
+def test_snapshot_loaded_from_cache_is_marked_stale(file: SnapshotCache) -> None:
     assert file.load() is None
     file.save(SNAPSHOT, 1234)
     assert file.load() == CachedSnapshot(STALE_SNAPSHOT, 1234)

@@ -51,7 +51,7 @@ def test_spool_survives_restart_and_appends_after_existing_messages(tmp_path: Pa
     assert read_remaining(tmp_path) == [1, 2, 3, 4, 5], "taking is not removing"
 
 
-def test_only_unremoved_messages_return_after_rewind_or_restart(tmp_path: Path) -> None:
+def test_removed_messages_are_not_read_again_after_rewind_or_restart(tmp_path: Path) -> None:
     async def scenario(spool: DiskSpool) -> None:
         await fill(spool, *range(6))
         records = take_all(spool)
@@ -190,7 +190,7 @@ def test_recreating_spool_file_loses_no_messages(tmp_path: Path, monkeypatch: py
     run_with_spool(tmp_path, scenario, limit=64 * 1024)
 
 
-def test_spool_is_full_at_limit_and_accepts_more_after_removal(tmp_path: Path) -> None:
+def test_full_spool_rejects_appends_until_messages_are_removed(tmp_path: Path) -> None:
     limit, body = 2**20, bytes(20_000)
 
     async def scenario(spool: DiskSpool) -> None:
@@ -228,7 +228,7 @@ def test_large_message_is_rejected_only_if_it_exceeds_spool_limit(tmp_path: Path
 # --- callbacks --------------------------------------------------------------------------------------------------------------
 
 
-def test_append_callbacks_run_in_order_after_sync(tmp_path: Path) -> None:
+def test_append_callbacks_run_in_order_and_only_after_the_disk_write(tmp_path: Path) -> None:
     async def scenario(spool: DiskSpool) -> None:
         completed: list[int] = []
         last = Recorder[SpoolOutcome]()

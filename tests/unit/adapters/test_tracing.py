@@ -40,7 +40,7 @@ def get_trace_flags(spans: Tracer, *headers: tuple[bytes, bytes]) -> str:
         ("always_on", True, True, True),
     ],
 )
-def test_sampling_follows_configured_sampler_and_parent(
+def test_trace_sampling_follows_configured_sampler_and_parent_span(
     monkeypatch: pytest.MonkeyPatch, sampler: str, new: bool, of_sampled: bool, of_unsampled: bool
 ) -> None:
     if sampler:

@@ -168,7 +168,9 @@ def test_unreachable_broker_exits_with_69(monkeypatch: pytest.MonkeyPatch, free_
     assert f"nothing listens on 127.0.0.1:{free_port}" in result.stderr
 
 
-def test_missing_registry_url_is_reported(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+def test_command_without_registry_url_exits_with_69_and_names_the_variable(
+    monkeypatch: pytest.MonkeyPatch, free_port: int
+) -> None:
     monkeypatch.setenv("MESHQ_BROKER_URL", f"amqp://127.0.0.1:{free_port}")
     result = run(app, ["services"])
     assert result.exit_code == 69
@@ -247,7 +249,7 @@ def test_dev_accepts_external_broker_without_external_registry(empty_folder: Pat
     assert run(app, ["dev", "--check", "--broker", "amqp://h/v", "--registry", "redis://r"]).exit_code == 0
 
 
-def test_cli_runs_as_subprocess() -> None:
+def test_python_m_meshq_prints_version_help_and_usage_errors() -> None:
     def meshq(*arguments: str) -> "subprocess.CompletedProcess[str]":
         command = [sys.executable, "-m", "meshq", *arguments]
         return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
@@ -393,14 +395,14 @@ def test_empty_table_prints_message_to_stderr(
     assert captured.err.startswith(expected)
 
 
-def test_json_and_yaml_output_equal_response_body(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_and_yaml_output_contain_the_unchanged_api_response(capsys: pytest.CaptureFixture[str]) -> None:
     output.write_output(QUEUES, tables.queues_table, OutputFormat.JSON)
     assert json.loads(capsys.readouterr().out) == QUEUES
     output.write_output(QUEUES, tables.queues_table, OutputFormat.YAML)
     assert YAML(typ="safe").load(capsys.readouterr().out) == QUEUES
 
 
-def test_watch_prints_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_prints_one_json_line_per_response_until_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
     def bodies() -> Iterator[Any]:
         yield from [SERVICES] * 3
         raise KeyboardInterrupt

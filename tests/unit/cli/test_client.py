@@ -131,7 +131,7 @@ def test_token_is_not_sent_to_dev_mesh_found_in_parent_folder(
         ("", False),
     ],
 )
-def test_dev_mesh_is_trusted_only_for_same_user_and_loopback(
+def test_discovered_dev_mesh_is_used_only_if_owned_by_this_user_and_on_loopback(
     url: str, is_loopback: bool, owner: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     file = write_dev_mesh_state(tmp_path, url)
@@ -149,7 +149,7 @@ def test_dev_mesh_is_trusted_only_for_same_user_and_loopback(
 # --- Timeouts ---
 
 
-def test_direct_client_request_times_out() -> None:
+def test_direct_client_request_times_out_if_the_registry_never_responds() -> None:
     """The registry accepts the connection but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mesh_client = DirectClient("", f"redis://127.0.0.1:{silent.getsockname()[1]}", {})

@@ -54,7 +54,7 @@ def test_typical_dead_letter_row_fits_80_columns() -> None:
     assert max(len(line) for line in str(render_table(cli_dead.dead_letters_table([row], NOW))).splitlines()) <= 80
 
 
-def test_terminal_control_characters_are_removed_from_output() -> None:
+def test_terminal_control_characters_are_removed_from_dead_letter_output() -> None:
     evil = "\x1b[2J\x9b2J\u202egnp"
     shown = str(render_table(cli_dead.dead_letters_table([{**DEAD_LETTER, "path": evil, "reason": evil}], NOW)))
     assert not set(shown) & set("\x1b\x9b\u202e")

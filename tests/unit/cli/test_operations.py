@@ -73,7 +73,7 @@ async def test_route_show_prints_a_file_that_route_set_accepts(harness: Harness)
 # --- pause, resume and drain ------------------------------------------------------------------------------------------
 
 
-async def test_pause_holds_calls_until_resume(harness: Harness) -> None:
+async def test_paused_instance_receives_no_calls_until_it_is_resumed(harness: Harness) -> None:
     orders, shop = await start_orders(harness), await harness.start_client("shop")
 
     assert (await run(harness, "pause orders-1 --reason", "new disk")).startswith("orders/orders-1 is paused")
@@ -88,7 +88,7 @@ async def test_pause_holds_calls_until_resume(harness: Harness) -> None:
     assert (await call).status == 200
 
 
-async def test_pause_for_a_duration_ends_by_itself(harness: Harness) -> None:
+async def test_pause_with_a_duration_ends_when_the_duration_expires(harness: Harness) -> None:
     orders = await start_orders(harness)
     await run(harness, "pause orders-1 --for 30s")
     await asyncio.sleep(25)
@@ -111,7 +111,7 @@ async def test_drain_with_wait_returns_when_the_running_call_has_finished(harnes
 # --- retire -----------------------------------------------------------------------------------------------------------
 
 
-async def test_retire_lists_blockers_and_removes_version_once_they_are_resolved(harness: Harness) -> None:
+async def test_retire_removes_a_version_only_after_its_blockers_are_resolved(harness: Harness) -> None:
     old = await start_orders(harness, "1.4.0", 404, MESHQ_SUBSCRIBE="settled:payments.settled@1=/on/settled")
     await start_orders(harness, "2.0.0")
     shop = await harness.start_client("shop")
@@ -144,7 +144,7 @@ async def test_retire_lists_blockers_and_removes_version_once_they_are_resolved(
 # --- dead -------------------------------------------------------------------------------------------------------------
 
 
-async def test_dead_letter_is_shown_replayed_and_dropped(harness: Harness) -> None:
+async def test_rejected_durable_call_can_be_shown_replayed_and_dropped_as_a_dead_letter(harness: Harness) -> None:
     await start_orders(harness, status=404)
     accepted = await run_json(harness, "call orders /missing --async", "-d", '{"a": 1}', "-H", "X-Extra: yes")
     assert (accepted["status"], accepted["topic"]) == ("accepted", "orders.v2")
@@ -313,7 +313,7 @@ async def test_call_reports_a_mesh_error_in_one_line_with_its_code(harness: Harn
     assert result.err.endswith(f"({error})\n")
 
 
-async def test_publish_delivers_event_and_warns_without_subscribers(harness: Harness) -> None:
+async def test_publish_delivers_the_event_and_warns_if_it_has_no_subscribers(harness: Harness) -> None:
     shop = await harness.start("shop", MESHQ_SUBSCRIBE="settled:payments.settled=/on/settled")
 
     result = await harness.cli("publish", "payments.settled", "-d", "typed", "-H", "Ce-Id: 7")

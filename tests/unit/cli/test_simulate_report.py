@@ -48,7 +48,7 @@ def test_simulate_prints_one_row_per_trace(file: str, tmp_path: Path) -> None:
     assert re.findall(r"^(\S+) +5s +\d", result.stdout, re.MULTILINE) == ["small", "more"]
 
 
-def test_simulate_json_and_yaml_output_match(file: str) -> None:
+def test_simulate_json_and_yaml_output_contain_the_same_rows(file: str) -> None:
     rows = json.loads(run_simulate(file, "-o", "json").stdout)
     assert YAML(typ="safe").load(run_simulate(file, "-o", "yaml").stdout) == rows
     assert rows[0]["trace"] == "small"

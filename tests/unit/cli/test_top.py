@@ -153,7 +153,7 @@ def test_sparkline_has_constant_width(values: tuple[int | None, ...]) -> None:
     assert len(views.format_sparkline(values)) == views.SPARKLINE_WIDTH
 
 
-def test_overview_applies_changes_and_keeps_stale_data_when_disconnected() -> None:
+def test_overview_keeps_its_last_data_when_the_control_api_becomes_unreachable() -> None:
     overview = Overview()
     topics = {name: {"waiting": 1} for name in ("a", "b")}
     overview.apply_event(
@@ -166,7 +166,7 @@ def test_overview_applies_changes_and_keeps_stale_data_when_disconnected() -> No
     assert (overview.connection_error, list(overview.get_records("topics"))) == ("no response", ["a"])
 
 
-def test_fields_missing_from_other_control_api_version_show_as_unknown() -> None:
+def test_fields_missing_from_the_control_api_response_are_shown_as_dashes() -> None:
     overview = Overview()
     records: dict[str, Any] = {
         "services": {"orders": {"versions": [{"version": "2.1.0"}]}, "shop": {}},

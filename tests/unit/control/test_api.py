@@ -249,7 +249,7 @@ def test_failed_call_returns_the_mesh_error_code() -> None:
     with_control(scenario)
 
 
-def test_created_event_log_stores_later_events() -> None:
+def test_event_log_stores_events_published_after_its_creation() -> None:
     async def scenario(get: Get, _: EmbeddedRegistryHub) -> None:
         csrf = {"Meshq-Api": "1"}
         assert (await get("/v1/logs/payments.settled@2", "PUT")).status == 403, "a web page could send that"
@@ -312,7 +312,7 @@ def test_invalid_host_origin_method_or_path_gets_the_matching_http_error_status(
     with_control(scenario)
 
 
-def test_unavailable_registry_returns_503_but_queues_are_still_listed() -> None:
+def test_registry_outage_makes_services_endpoint_return_503_but_not_queues_endpoint() -> None:
     async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
         response = await get("/v1/services")
         assert (response.status, response.json["code"]) == (503, "unavailable")
@@ -322,7 +322,7 @@ def test_unavailable_registry_returns_503_but_queues_are_still_listed() -> None:
     with_control(scenario, registry=UnavailableRegistry())
 
 
-def test_response_body_is_json() -> None:
+def test_services_endpoint_responds_with_json() -> None:
     async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
         response = await get("/v1/services")
         assert response.content_type == "application/json"

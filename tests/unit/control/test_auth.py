@@ -40,7 +40,7 @@ OPERATOR_REQUESTS = [
 
 
 @pytest.mark.parametrize("access", [EXPOSED, EXPOSED_WITH_TOKEN, LOOPBACK_WITH_TOKEN])
-async def test_reads_need_no_token(harness: Harness, access: ApiAccessRules) -> None:
+async def test_reads_need_no_token_if_no_read_token_is_configured(harness: Harness, access: ApiAccessRules) -> None:
     harness.control_options["access"] = access
     await register(harness, "orders", "host-a")
     for path in READ_PATHS:
@@ -100,7 +100,7 @@ async def test_operator_token_is_required_and_sufficient_for_operator_routes(
             assert (await harness.control(f"{method} {path}", json={}, headers=TOKEN, csrf=False)).status != 403
 
 
-async def test_head_is_authorized_like_get_and_service_token_grants_no_operator_access(harness: Harness) -> None:
+async def test_head_and_post_on_operator_routes_are_denied_with_a_service_token(harness: Harness) -> None:
     harness.control_options["tokens"] = RegistrationTokens("shop", [SECRET])
     harness.control_options["access"] = EXPOSED_WITH_TOKEN
     await register(harness, "orders", "host-a")
@@ -142,7 +142,7 @@ async def test_cli_reads_the_operator_token_from_the_environment(
         (EXPOSED, "orders.mesh", False),
     ],
 )
-async def test_host_header_must_name_this_server(
+async def test_host_header_outside_the_allowed_hosts_gets_421(
     harness: Harness, access: ApiAccessRules, host: str, is_allowed: bool
 ) -> None:
     harness.control_options["access"] = access
@@ -186,7 +186,7 @@ def test_secrets_are_split_on_commas_and_short_ones_are_rejected() -> None:
         parse_secrets(f"{SECRET},short")
 
 
-def test_token_is_bound_to_service_mesh_and_secret() -> None:
+def test_registration_token_is_specific_to_its_service_mesh_name_and_secret() -> None:
     tokens = RegistrationTokens("shop", [SECRET])
     token = tokens.issue("orders")
     assert len(token) == 64
@@ -198,7 +198,7 @@ def test_token_is_bound_to_service_mesh_and_secret() -> None:
     assert not RegistrationTokens("shop", []).is_valid("orders", token.encode())
 
 
-async def test_read_token_is_required_for_reads_and_allows_no_changes(harness: Harness) -> None:
+async def test_configured_read_token_is_required_for_reads_and_allows_no_changes(harness: Harness) -> None:
     harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     await register(harness, "orders", "host-a")
     for path in [*READ_PATHS, "/v1/overview"]:
@@ -229,7 +229,7 @@ async def test_every_route_except_the_public_ones_is_denied_without_a_token(harn
     assert {each for each in OPERATIONS if (await harness.control(each, body=b"{")).status != 403} == PUBLIC
 
 
-async def test_read_token_allows_only_get_and_no_access_to_messages(harness: Harness) -> None:
+async def test_read_token_is_denied_for_non_get_requests_and_for_message_contents(harness: Harness) -> None:
     harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     for operation in OPERATIONS:
         if not operation.startswith("GET ") or operation.startswith(
@@ -258,7 +258,7 @@ async def test_route_without_a_permission_is_denied(harness: Harness, monkeypatc
         assert (await harness.control(f"GET {path}")).json()["code"] == "denied"
 
 
-async def test_every_change_on_loopback_needs_the_csrf_header(harness: Harness) -> None:
+async def test_operator_changes_on_loopback_require_the_csrf_header(harness: Harness) -> None:
     for operation in OPERATIONS:
         if not operation.startswith("GET ") and not re.search("/v1/(call|publish|services)/", operation):
             for headers in ({}, {"Meshq-Api": "0"}, {"Content-Type": "text/plain"}):

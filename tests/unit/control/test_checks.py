@@ -181,7 +181,7 @@ def test_certificate_expiry_warning_depends_on_its_lifetime_and_remaining_days(
     assert is_renewal_overdue(end - timedelta(days=life), end, NOW) is late
 
 
-async def test_mesh_check_passes_only_once_failure_rates_are_known(harness: Harness) -> None:
+async def test_mesh_check_warns_until_the_failure_rate_of_a_service_is_known(harness: Harness) -> None:
     generation = await register(harness, "billing", "host-a")
 
     async def get_findings() -> list[Finding]:

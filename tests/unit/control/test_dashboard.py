@@ -29,7 +29,7 @@ async def test_paths_other_than_dashboard_assets_are_not_served(harness: Harness
     assert (await harness.control("POST /", csrf=False)).status == 405
 
 
-async def test_every_change_is_written_to_the_audit_log(harness: Harness) -> None:
+async def test_accepted_and_rejected_changes_are_written_to_the_audit_log_but_reads_are_not(harness: Harness) -> None:
     await register(harness, "shop", "shop-1")
     await harness.control("POST /v1/instances/shop-1/pause", json={"reason": "new\ndisk"})
     await harness.control("POST /v1/instances/shop-1/pause", json={"reason": "new disk"})

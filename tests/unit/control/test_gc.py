@@ -90,7 +90,7 @@ async def test_gc_deletes_a_subscription_queue_only_with_force(harness: Harness)
     assert await existing_queues(harness, queue) == []
 
 
-async def test_gc_deletes_only_the_per_version_subscription_queue_of_an_unregistered_version(harness: Harness) -> None:
+async def test_gc_deletes_subscription_queue_of_unregistered_version_and_keeps_the_shared_one(harness: Harness) -> None:
     await register(harness, "orders", "host-a", "2.0.0")
     queue = topology.subscription_queue("orders", "settled", "payments.settled.v1")
     retired, current = (topology.version_queue(queue, major) for major in (1, 2))

@@ -43,7 +43,7 @@ async def test_json_null_body_is_rejected_and_blank_body_counts_as_empty_object(
     assert (await harness.control(f"POST {PAUSE}", body=b"\n")).status == 200
 
 
-async def test_drain_request_sets_the_drain_command(harness: Harness) -> None:
+async def test_drain_request_stores_a_drain_command_for_the_instance_in_the_registry(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     assert (await harness.control(f"POST {DRAIN}")).status == 200
     assert (await get_instance(harness, "orders", "host-a")).commands.drain
@@ -175,7 +175,9 @@ async def test_blocking_query_waits_for_a_registry_change(harness: Harness, path
     assert behind.headers.get("Meshq-Index", "") != index, "who is behind does not wait"
 
 
-async def test_disconnect_ends_a_blocking_query(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_disconnect_frees_its_blocking_query_slot(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("meshq.control.registry_cache.MAX_BLOCKING_QUERIES", 1)
     index = (await harness.control("GET /v1/services")).headers.get("Meshq-Index", "")
     waiting = harness.spawn(harness.control(f"GET /v1/services?index={index}&wait=10m"))

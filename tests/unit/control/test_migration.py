@@ -58,7 +58,7 @@ def test_queue_check_reports_whether_a_sidecar_can_consume_it(
         ({"x-dead-letter-exchange": ""}, {}, ""),
     ],
 )
-def test_queue_check_suggests_a_dead_letters_setting_for_an_existing_dead_letter_exchange(
+def test_queue_check_suggests_dead_letters_setting_if_the_queue_has_a_dead_letter_exchange(
     arguments: dict[str, str], policy: dict[str, str], destination: str
 ) -> None:
     *_, last = check_queue(queue(arguments=arguments, effective_policy_definition=policy))
@@ -74,7 +74,7 @@ def test_queue_check_suggests_a_dead_letters_setting_for_an_existing_dead_letter
         (0, 50, "the sidecars get all messages", "start one first"),
     ],
 )
-def test_migration_plan_computes_sidecar_and_old_consumer_counts_for_a_traffic_percentage(
+def test_migration_plan_computes_consumer_counts_for_a_target_traffic_percentage(
     old: int, percent: int, message: str, hint: str
 ) -> None:
     found = check_sidecar_traffic_share(queue(consumer("sidecar", "meshq"), *[consumer("old")] * old), percent)

@@ -23,7 +23,7 @@ async def test_undocumented_method_gets_405_that_lists_the_allowed_methods(harne
                 assert (response.status, set(response.headers.get("Allow", "").split(", "))) == (405, allowed), path
 
 
-async def test_no_documentation_page_loads_scripts_from_a_cdn(harness: Harness) -> None:
+async def test_swagger_and_redoc_pages_are_not_served(harness: Harness) -> None:
     assert [(await harness.control(f"GET {path}")).status for path in ("/docs", "/redoc")] == [404, 404]
 
 
@@ -56,7 +56,7 @@ async def test_pagination_skips_no_row_when_rows_are_removed_between_pages(harne
         assert (response.status, response.json()["code"]) == (400, "bad-request")
 
 
-async def test_routing_errors_are_problem_json(harness: Harness) -> None:
+async def test_http_404_and_405_responses_are_problem_json(harness: Harness) -> None:
     for method, target, status in (("POST", "/v1/services", 405), ("GET", "/v1/nothing", 404)):
         response = await harness.control(f"{method} {target}", csrf=False)
         assert (response.status, response.json()["status"]) == (status, status)

@@ -37,7 +37,7 @@ def _shop_snapshot(*instances: Instance) -> Snapshot:
     return Snapshot(1, {"shop": ServiceRecord("shop", {1: Version(1, 0, 0)}, instances)})
 
 
-def test_rate_needs_two_load_reports_and_covers_the_last_30_seconds() -> None:
+def test_rate_needs_two_load_reports_and_drops_to_zero_when_idle() -> None:
     rates = RateTracker()
     snapshot = _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY))
     rates.on_reports([_report(0, 100, 0, 50, 5.0)])
@@ -223,7 +223,7 @@ def test_problem_details_include_the_not_ready_reason() -> None:
         assert found.detail == detail
 
 
-async def test_not_ready_reason_and_start_time_appear_in_api_and_cli(harness: Harness) -> None:
+async def test_api_and_cli_show_why_an_instance_is_not_ready(harness: Harness) -> None:
     unready = NotReadyStatus("GET /healthz\nanswered 503", 40.0)
     for instance_id, state in (("sick", InstanceState.UNHEALTHY), ("well", InstanceState.READY)):
         generation = await register(harness, "orders", instance_id, state=state)

@@ -67,7 +67,7 @@ async def test_registered_container_is_discoverable_but_receives_no_calls(harnes
     assert (response.status, response.json()["code"]) == (404, "unknown-service")
 
 
-async def test_changing_state_metadata_or_capacity_keeps_the_registration_generation(harness: Harness) -> None:
+async def test_changing_container_state_or_metadata_updates_the_existing_registration(harness: Harness) -> None:
     await put(harness)
     generation = (await get_instance(harness, "orders", "pod-7")).generation
     changed = await put(harness, state="unhealthy", metadata={"zone": "b"}, capacity=4)
@@ -81,7 +81,7 @@ async def test_changing_state_metadata_or_capacity_keeps_the_registration_genera
 
 
 @pytest.mark.parametrize("changed", [{"version": "2.2.0"}, {"endpoints": {"http": "10.0.0.8:8080"}}, {"ttl": "1m"}])
-async def test_changing_version_endpoints_or_ttl_starts_a_new_registration_generation(
+async def test_changing_container_version_or_endpoints_or_ttl_replaces_the_registration(
     harness: Harness, changed: dict[str, Any]
 ) -> None:
     await put(harness)
@@ -91,7 +91,7 @@ async def test_changing_version_endpoints_or_ttl_starts_a_new_registration_gener
     assert len((await get_service(harness, "orders")).instances) == 1
 
 
-async def test_registration_response_carries_operator_commands(harness: Harness) -> None:
+async def test_registration_response_includes_pause_and_drain_commands_from_the_operator(harness: Harness) -> None:
     await put(harness)
     assert (await harness.cli("pause", "pod-7", "--reason", "new disk")).code == 0
     paused = await put(harness)
@@ -125,7 +125,7 @@ async def test_container_is_registered_again_after_registry_data_loss(harness: H
     assert (await get_instance(harness, "orders", "pod-7")).state is InstanceState.READY
 
 
-async def test_instance_id_owned_by_a_sidecar_is_a_conflict(harness: Harness) -> None:
+async def test_container_gets_409_for_an_instance_id_registered_by_a_sidecar(harness: Harness) -> None:
     generation = await register(harness, "orders", "pod-7", "2.1.0")
     for response in (
         await put(harness),

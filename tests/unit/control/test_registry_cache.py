@@ -58,7 +58,7 @@ async def test_snapshot_is_read_again_only_after_the_registry_changes(harness: H
     assert ((await cache.fetch_if_changed()).revision, calls.count("snapshot")) == (revision, 2)
 
 
-async def test_blocking_queries_share_one_read_for_each_change(harness: Harness) -> None:
+async def test_blocking_queries_share_one_registry_read_per_change(harness: Harness) -> None:
     cache, calls = connect(harness)
     queries = [harness.spawn(cache.wait_for_change(0, 600)) for _ in range(50)]
     await harness.settle()
@@ -73,7 +73,9 @@ async def test_blocking_queries_share_one_read_for_each_change(harness: Harness)
     assert calls.count("snapshot") == 2
 
 
-async def test_blocking_query_during_an_outage_returns_stale_data_or_waits_for_recovery(harness: Harness) -> None:
+async def test_blocking_query_returns_stale_data_only_if_the_registry_outage_outlasts_its_wait(
+    harness: Harness,
+) -> None:
     cache, _ = connect(harness)
     with harness.faults.outage("registry"), pytest.raises(UnavailableError):
         await cache.wait_for_change(0, 600)
@@ -139,7 +141,7 @@ async def test_blocking_queries_beyond_the_limit_are_rejected(
         assert [snapshot.revision for snapshot in await asyncio.gather(*queries)] == [index] * 3
 
 
-async def test_fetch_complete_fails_after_registry_data_loss_or_during_an_outage(harness: Harness) -> None:
+async def test_complete_snapshot_is_unavailable_after_registry_data_loss_or_during_an_outage(harness: Harness) -> None:
     await control.register(harness, "billing", "host-a")
     cache, _ = connect(harness)
     cache.start_polling()
@@ -174,7 +176,7 @@ def register_again_before(harness: Harness, monkeypatch: pytest.MonkeyPatch, met
     monkeypatch.setattr(harness.registry, method, overtaken)
 
 
-async def test_container_is_registered_again_if_its_heartbeat_is_fenced(
+async def test_container_is_registered_again_if_its_heartbeat_races_with_another_registration(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache, calls = connect(harness)
@@ -187,7 +189,9 @@ async def test_container_is_registered_again_if_its_heartbeat_is_fenced(
     assert writes(calls) == ["heartbeat", "register", "heartbeat"]
 
 
-async def test_fenced_deregistration_is_retried(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deregistration_is_retried_if_it_races_with_another_registration(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cache, _ = connect(harness)
     await harness.registry.register(container())
     register_again_before(harness, monkeypatch, "deregister")
@@ -216,7 +220,9 @@ async def test_evicted_container_is_registered_again(harness: Harness) -> None:
         InstanceState.PAUSED,
     ],
 )
-async def test_heartbeat_of_a_suspect_container_stores_its_state(harness: Harness, state: InstanceState) -> None:
+async def test_late_heartbeat_before_eviction_stores_the_state_reported_by_the_container(
+    harness: Harness, state: InstanceState
+) -> None:
     cache, calls = connect(harness)
     await harness.registry.register(container())
     await asyncio.sleep(16)
@@ -227,7 +233,7 @@ async def test_heartbeat_of_a_suspect_container_stores_its_state(harness: Harnes
     assert writes(calls) == (["heartbeat"] if state is InstanceState.READY else ["heartbeat", "set_state"])
 
 
-async def test_registration_fails_during_an_outage(harness: Harness) -> None:
+async def test_registration_fails_during_a_registry_outage(harness: Harness) -> None:
     harness.faults.outage("registry")
 
     with pytest.raises(UnavailableError):

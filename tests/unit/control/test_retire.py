@@ -186,7 +186,9 @@ async def test_retire_deletes_the_unused_version_and_its_queues(harness: Harness
     assert (gone.code, gone.err) == (1, "meshq: orders has no v1; it has v2\n")
 
 
-async def test_forced_retire_overrides_obstacles_only_if_no_data_would_be_lost(harness: Harness) -> None:
+async def test_forced_retire_succeeds_despite_recent_callers_empty_subscriptions_and_route_weights(
+    harness: Harness,
+) -> None:
     await set_up_stopped_version(harness)
     await harness.registry.record_calls("checkout", [OLD])
     await subscribe(harness, "orders", SETTLED, 1)

@@ -156,7 +156,7 @@ async def test_route_set_merges_options_and_prints_the_changes(harness: Harness)
     assert sorted(result.json()["deprecated"]) == ["1", "2"]
 
 
-async def test_route_set_enables_fallback_or_warns_that_it_has_no_effect(harness: Harness) -> None:
+async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_also_given(harness: Harness) -> None:
     await register(harness, "orders", "host-a", "1.0.0")
 
     async def stored() -> tuple[tuple[int, ...], WhenAbsent]:

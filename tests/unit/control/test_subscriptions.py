@@ -106,7 +106,7 @@ async def test_subscription_shared_by_two_versions_is_listed_once_with_their_tra
 
 
 @pytest.mark.parametrize("listing", [True, False])
-async def test_queues_of_a_subscription_split_between_versions_are_listed_by_consuming_version(
+async def test_subscription_queues_are_listed_under_the_version_that_consumes_them(
     harness: Harness, listing: bool
 ) -> None:
     if not listing:
@@ -127,7 +127,7 @@ async def test_queues_of_a_subscription_split_between_versions_are_listed_by_con
     assert [row["ready"] for row in (await harness.control("GET /v1/subscriptions")).json()] == [3]
 
 
-async def test_queued_events_of_an_unregistered_service_are_reported(harness: Harness) -> None:
+async def test_check_suggests_removing_a_backlogged_subscription_of_an_unregistered_service(harness: Harness) -> None:
     await (await harness.broker_client()).declare(shared_topology() + subscription_topology("orders", "settled", EVENT))
     await publish(harness, topology.event_routing_key(EVENT), topology.EVENTS_EXCHANGE)
 

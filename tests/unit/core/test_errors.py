@@ -62,13 +62,13 @@ def test_http_error_helpers_render_problem_documents() -> None:
         assert (body["status"], body["code"], body["retryable"]) == (response.status, "bad-request", False)
 
 
-def test_problem_overrides_default_retryable_and_retry_after() -> None:
+def test_problem_response_can_override_the_default_retryable_flag_and_retry_after() -> None:
     problem = Problem(Code.DEADLINE, "late", retryable=True)
     assert json.loads(problem.as_response().body)["retryable"] is True
     assert (b"Retry-After", b"7") in Problem(Code.OVERLOADED, "", retry_after=7).as_response().headers
 
 
-def test_problem_error_carries_its_problem() -> None:
+def test_problem_error_exposes_the_problem_and_uses_its_detail_as_message() -> None:
     error = problem_error(Code.DENIED, "not you")
     assert error.problem == Problem(Code.DENIED, "not you")
     assert str(error) == "not you"

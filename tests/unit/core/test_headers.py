@@ -43,7 +43,7 @@ def test_connection_header_cannot_strip_identity_or_content_headers(name: bytes)
     assert split_headers([(b"Connection", name), (name, b"x")]).headers == [(name, b"x")]
 
 
-def test_meshq_headers_are_collected_and_not_forwarded() -> None:
+def test_meshq_control_headers_are_extracted_and_not_forwarded() -> None:
     forwarded, control, _ = split_headers(
         [(b"Meshq-Timeout", b"1s"), (b"MESHQ-CALLER", b"admin"), (b"meshq-timeout", b"2s"), (b"Meshqx", b"y")]
     )
@@ -57,7 +57,7 @@ def test_cgi_aliases_of_meshq_headers_are_stripped(name: bytes) -> None:
     assert split_headers([(b"X_Y", b"1"), (name, b"admin")]) == ([(b"X_Y", b"1")], {}, {})
 
 
-def test_headers_that_sidecar_reads_are_both_collected_and_forwarded() -> None:
+def test_host_origin_traceparent_and_idempotency_key_are_inspected_and_still_forwarded() -> None:
     headers = [
         (b"HOST", b"a"),
         (b"Origin", b"b"),

@@ -29,7 +29,7 @@ def _no_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
         "[::1]", "[::1]:3600", "[0:0:0:0:0:0:0:1]", "[::ffff:127.0.0.1]", "[::ffff:7f00:1]:3600", "localhost:",
     ],
 )  # fmt: skip
-def test_loopback_is_local(host: str) -> None:
+def test_loopback_host_is_classified_as_local(host: str) -> None:
     assert classify_host(host, "mesh") is HostKind.LOCAL
 
 
@@ -88,7 +88,7 @@ def test_invalid_mesh_host_name_is_rejected(host: str, message: str) -> None:
         "http://v2.orders.localhost:3600",
     ],
 )
-def test_local_origin_is_not_foreign(origin: str) -> None:
+def test_loopback_or_mesh_origin_is_not_cross_origin(origin: str) -> None:
     assert not is_foreign_origin(origin, "mesh")
 
 
@@ -100,5 +100,5 @@ def test_local_origin_is_not_foreign(origin: str) -> None:
         "//localhost", "http://reply.mesh", "http://169.254.169.254", "http://2130706433", "http://localhost, http://evil.com",
     ],
 )  # fmt: skip
-def test_remote_or_malformed_origin_is_foreign(origin: str) -> None:
+def test_remote_or_malformed_origin_is_cross_origin(origin: str) -> None:
     assert is_foreign_origin(origin, "mesh")

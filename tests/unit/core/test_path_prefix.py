@@ -35,7 +35,9 @@ MOUNT = PathMount(PREFIX, HOST, HOST, b"/a/x?b=/c")
     ],
 )
 @pytest.mark.parametrize("name", [b"Location", b"content-location"])
-def test_location_headers_get_mount_prefix(name: bytes, url: bytes, rewritten: bytes | None) -> None:
+def test_location_header_pointing_to_the_app_gets_the_call_path_prefix(
+    name: bytes, url: bytes, rewritten: bytes | None
+) -> None:
     other = (b"X", url)
     assert add_mount_prefix([other, (name, url)], MOUNT) == [other, (name, url if rewritten is None else rewritten)]
 
@@ -43,7 +45,7 @@ def test_location_headers_get_mount_prefix(name: bytes, url: bytes, rewritten: b
 @pytest.mark.parametrize(
     "url", [b"/a/b?c", b"http://localhost:3600/a", b"/v1/call/billing/a", b"http://login.example/v1/call/x/"]
 )
-def test_stripping_mount_prefix_restores_original_location(url: bytes) -> None:
+def test_stripping_the_call_path_prefix_restores_the_original_location_header(url: bytes) -> None:
     sent = [(b"Location", url), (b"X", b"/v1/call/items/a")]
     assert strip_mount_prefix(add_mount_prefix(sent, MOUNT)) == sent
 
@@ -58,7 +60,7 @@ def test_stripping_mount_prefix_restores_original_location(url: bytes) -> None:
         (b"path=/a", None),
     ],
 )
-def test_cookie_paths_get_mount_prefix(cookie: bytes, rewritten: bytes | None) -> None:
+def test_cookie_path_gets_the_call_path_prefix(cookie: bytes, rewritten: bytes | None) -> None:
     assert add_mount_prefix([(b"Set-Cookie", cookie)], MOUNT) == [(b"Set-Cookie", rewritten or cookie)]
 
 
@@ -69,7 +71,7 @@ def test_cookie_paths_get_mount_prefix(cookie: bytes, rewritten: bytes | None) -
         ("/a", "items.mesh", "/of/another", "/b"),
     ],
 )
-async def test_only_a_path_based_call_sets_the_prefix_and_rewrites_locations(
+async def test_only_a_path_based_call_sets_x_forwarded_prefix_and_rewrites_the_location_header(
     harness: Harness, target: str, host: str, prefix: str, location: str
 ) -> None:
     items, shop = await harness.start("items"), await harness.start_client("shop")

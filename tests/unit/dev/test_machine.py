@@ -85,7 +85,7 @@ def test_get_listening_ports_finds_ports_opened_by_process_session() -> None:
 
 
 @pytest.mark.needs_linux
-def test_port_conflict_names_owning_process(tmp_path: Path) -> None:
+def test_port_conflict_message_names_the_process_that_holds_the_port(tmp_path: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         port = listener.getsockname()[1]
         (message,) = [

@@ -291,7 +291,7 @@ def test_environment_variables_that_work_only_in_pods_are_rejected(variable: str
     assert build_plan(TWO_AND_A_CALLER, {"MESHQ_DNS_CAPTURE": "0"})
 
 
-def test_app_with_explicit_sidecar_port_still_reserves_default_ports() -> None:
+def test_explicit_sidecar_port_does_not_shift_the_default_ports_of_later_apps() -> None:
     specs = build_plan(
         "apps:\n"
         "  - {service: a, version: 1.0.0, command: x, replicas: 2, sidecarPort: 5000}\n"
@@ -449,7 +449,7 @@ def test_external_queue_subscription_is_rejected_with_embedded_broker() -> None:
     assert error.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: connect to")
 
 
-def test_service_versions_must_use_same_subscription_mode() -> None:
+def test_versions_of_a_service_cannot_use_one_subscription_in_both_shared_and_ordered_mode() -> None:
     def mesh_file(second: str) -> str:
         subscriptions = ("{name: paid, event: paid, path: /x}", second)
         return "apps:\n" + "".join(
@@ -500,7 +500,7 @@ def test_sidecar_block_applies_to_its_app_and_overrides_the_environment() -> Non
     assert (values, result.max_drain_seconds, result.warnings) == ([(600, 3, 2), (5, 3, 5)], 120, ())
 
 
-def test_sidecar_block_settings_also_set_equivalent_app_keys() -> None:
+def test_sidecar_block_keys_give_the_same_settings_as_the_equivalent_app_keys() -> None:
     block = "service: orders, port: 4000, appPort: 8001, appHealth: /h, intercept: {81: orders}, subscribe: ['s:x=/x']"
     keys = "sidecarPort: 4000, port: 8001, health: /h, intercept: {81: orders}, subscribe: ['s:x=/x']"
 
@@ -633,7 +633,7 @@ def _collapse_spaces(line: str) -> str:
     return line
 
 
-def test_banner_call_example_uses_running_sidecar() -> None:
+def test_banner_call_example_never_uses_a_sidecar_that_may_be_scaled_to_zero() -> None:
     def call_examples(text: str) -> list[str]:
         lines = banner.format_banner(build_plan(text), Path("/shop/mesh.yaml"), "http://127.0.0.1:9", str)
         return [line for line in lines if line.startswith("call one:")]
@@ -662,12 +662,12 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_app_timeout() -> None:
         ("scale: {}, subscribe: [{event: x, path: /x, mode: replay}]", "scale: a subscription with mode replay needs a running replica"),
     ],
 )  # fmt: skip
-def test_autoscaling_is_rejected_for_client_only_app_or_stream_replay_with_min_zero(more: str, error: str) -> None:
+def test_autoscaling_is_rejected_for_apps_that_messages_cannot_scale_from_zero(more: str, error: str) -> None:
     (found,) = plan_errors(mesh_with_app(more))
     assert found.startswith(f"apps[0] (orders).{error}")
 
 
-def test_scale_block_overrides_replica_count_and_only_first_replica_gets_fixed_port() -> None:
+def test_autoscaled_app_gives_its_fixed_port_only_to_the_first_replica() -> None:
     result = build_plan(mesh_with_app("port: 8001, replicas: 1, scale: {min: 0, max: 3, wait: 10s}"))
     assert [(spec.port, spec.environment["PORT"], spec.is_initial) for spec in result.replicas] == [
         (8001, "8001", False), (3615, "3615", False), (3625, "3625", False),
@@ -675,7 +675,7 @@ def test_scale_block_overrides_replica_count_and_only_first_replica_gets_fixed_p
     assert result.warnings == ("replicas of orders: has no effect, because scale determines the replica count",)
 
 
-def test_autoscaling_is_rejected_when_two_apps_serve_same_topic() -> None:
+def test_autoscaling_is_rejected_when_two_apps_serve_the_same_major_version() -> None:
     (found,) = plan_errors(f"apps:\n{APP}, scale: {{}}}}\n  - {{service: orders, version: 1.2.0, command: run}}\n")
     assert found.startswith("apps[0] (orders).scale: apps[1] (orders).version also serves orders.v1")
     assert build_plan(

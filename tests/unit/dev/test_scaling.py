@@ -199,7 +199,7 @@ def test_scale_down_removes_idle_replica_first(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_port_conflict_is_reported_once_and_start_is_retried(tmp_path: Path) -> None:
+def test_replica_port_conflict_is_reported_once_and_the_start_is_retried(tmp_path: Path) -> None:
     async def scenario() -> None:
         first = free_port_block()
         async with scaled_worker(tmp_path, sidecarPort=first) as harness:
@@ -217,7 +217,7 @@ def test_port_conflict_is_reported_once_and_start_is_retried(tmp_path: Path) -> 
     asyncio.run(scenario())
 
 
-def test_scaler_can_close_while_replicas_start_and_terminate(tmp_path: Path) -> None:
+def test_closing_the_scaler_during_scaling_lets_the_in_flight_call_finish(tmp_path: Path) -> None:
     async def scenario() -> list[int]:
         async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
             harness.set_desired(2)
@@ -238,7 +238,7 @@ def test_scaler_can_close_while_replicas_start_and_terminate(tmp_path: Path) -> 
     wait_for_exit(asyncio.run(scenario()))
 
 
-def test_replica_serving_shared_ports_is_removed_last(tmp_path: Path) -> None:
+def test_replica_that_serves_intercepted_ports_for_all_replicas_is_removed_last(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with scaled_worker(tmp_path, intercept={free_port_block() + 99: "worker@1"}) as harness:
             harness.set_desired(3)

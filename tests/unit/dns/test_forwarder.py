@@ -118,7 +118,7 @@ def test_nxdomain_response_is_cached() -> None:
     asyncio.run(run())
 
 
-def test_response_with_zero_ttl_is_queried_again() -> None:
+def test_upstream_is_queried_again_if_its_response_had_zero_ttl() -> None:
     async def run() -> None:
         async with (
             fake_resolver(partial(respond_with_a_records, ttl=0)) as (upstream, server),

@@ -38,7 +38,7 @@ def assert_negative_response(response: Message, status: str, zone: str = "mesh")
 
 
 @pytest.mark.parametrize("name", ["orders.mesh", "v2.orders.mesh", "v1.orders.mesh", "billing.mesh", "v1.billing.mesh"])
-def test_service_name_resolves_to_loopback_in_any_instance_state(name: str) -> None:
+def test_service_name_resolves_to_loopback_even_without_ready_instances(name: str) -> None:
     assert record_texts(resolve(name)) == ["127.0.0.1"]
     assert record_texts(resolve(name, Kind.AAAA)) == ["::1"]
 

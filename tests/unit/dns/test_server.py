@@ -132,7 +132,7 @@ def test_responses_reflect_latest_snapshot() -> None:
 # --- invalid queries --------------------------------------------------------------------------------------------------
 
 
-def test_non_internet_class_is_rejected() -> None:
+def test_query_for_class_other_than_in_gets_refused() -> None:
     async def scenario(harness: RunningDnsServer) -> None:
         response = await harness.send(dns.message.make_query("version.bind", "TXT", "CH"))
         assert rcode(response) == "REFUSED"
@@ -142,7 +142,7 @@ def test_non_internet_class_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("kind", ["AXFR", "IXFR", "TSIG", "MAILB"])
-def test_meta_query_types_are_rejected(kind: str) -> None:
+def test_zone_transfer_and_other_meta_queries_get_refused(kind: str) -> None:
     async def scenario(harness: RunningDnsServer) -> None:
         query = dns.message.make_query("mesh", "A").to_wire()
         packet = query[:-4] + int(dns.rdatatype.from_text(kind)).to_bytes(2, "big") + query[-2:]
@@ -336,7 +336,7 @@ def test_write_buffer_is_bounded_when_tcp_client_does_not_read() -> None:
 
 
 @pytest.mark.parametrize("bytes_", [b"\0\0", b"\xff\xff" + bytes(100), b"\0\3abc"])
-def test_invalid_tcp_length_closes_connection_and_short_message_is_ignored(bytes_: bytes) -> None:
+def test_tcp_connection_is_closed_on_invalid_length_prefix_but_not_on_short_message(bytes_: bytes) -> None:
     async def scenario(harness: RunningDnsServer) -> None:
         reader, writer = await asyncio.open_connection(LOOPBACK, harness.port)
         writer.write(bytes_ + (framed(build_query(5)) if bytes_ == b"\0\3abc" else b""))
@@ -407,7 +407,7 @@ def test_missing_resolv_conf_yields_no_servers(tmp_path: Any) -> None:
 # --- forwarding -------------------------------------------------------------------------------------------------------
 
 
-def test_external_names_are_rejected_without_upstream_servers() -> None:
+def test_query_for_external_name_gets_refused_if_no_upstream_server_is_configured() -> None:
     async def scenario(harness: RunningDnsServer) -> None:
         assert rcode(await harness.query("example.com")) == "REFUSED"
 

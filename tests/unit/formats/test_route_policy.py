@@ -272,21 +272,21 @@ def test_all_validation_errors_are_reported_together() -> None:
     }
 
 
-def test_link_scheme_is_case_insensitive() -> None:
+def test_deprecation_link_accepts_an_upper_case_url_scheme() -> None:
     assert build_policy(deprecated={1: {"link": "HTTPS://a/b"}}).deprecated[1].link == "HTTPS://a/b"
 
 
-def test_percentage_must_be_finite() -> None:
+def test_mirror_percentage_of_nan_is_rejected() -> None:
     assert list(validation_errors({"mirror": {"to": 3, "percent": float("nan")}})) == ["mirror.percent"]
 
 
-def test_policy_of_another_service_is_rejected() -> None:
+def test_policy_whose_service_key_names_another_service_is_rejected() -> None:
     with pytest.raises(ValueError, match="does not match 'orders'"):
         build_policy(service="billing")
 
 
 @pytest.mark.parametrize(("unit", "limit"), [("ms", 86_400_000), ("s", 86_400), ("m", 1440), ("h", 24), ("d", 1)])
-def test_durations_are_accepted_exactly_up_to_the_limit(unit: str, limit: int) -> None:
+def test_timeout_is_accepted_up_to_24_hours_in_every_unit(unit: str, limit: int) -> None:
     for number in (limit, f"{limit}.0", f"{limit - 1}.999", limit // 2 + 1, limit // 10 + 1, "01"):
         assert SCHEMA.is_valid({"timeout": f"{number}{unit}"})
         assert build_policy(timeout=f"{number}{unit}").timeout_ms
@@ -325,11 +325,11 @@ def test_scaling_settings_from_cli_options_accept_numbers_as_strings() -> None:
         {"scale": {"wait": "0s"}},
     ],
 )
-def test_decoder_skips_corrupt_keys(corrupt: dict[str, Any]) -> None:
+def test_policy_decoder_skips_corrupt_keys_and_keeps_valid_ones(corrupt: dict[str, Any]) -> None:
     assert decode_policy("orders", corrupt | {"allow": ["shop"]}) == (build_policy(allow=["shop"]), "")
 
 
-def test_empty_allow_list_allows_no_caller() -> None:
+def test_empty_allow_list_stays_empty_after_a_round_trip() -> None:
     policy = build_policy(allow=[])
     assert policy.allow == frozenset()
     assert parse_policy("orders", policy_as_json(policy)) == policy
@@ -394,7 +394,9 @@ def test_policy_from_a_newer_release_keeps_the_keys_this_release_understands() -
         ("[" * 50_000, {}),
     ],
 )
-def test_unreadable_allow_list_allows_only_the_operator(stored: str, understood: dict[str, Any]) -> None:
+def test_stored_policy_with_an_unreadable_allow_list_allows_only_the_control_api(
+    stored: str, understood: dict[str, Any]
+) -> None:
     policy, error = decode_route_policy("orders", stored.encode())
     assert policy == parse_policy("orders", {**understood, "allow": ["meshq-control"]})
     assert error

@@ -75,7 +75,7 @@ routes:
     run(scenario())
 
 
-def test_api_key_is_accepted_as_basic_bearer_or_header_and_app_gets_client_name(tmp_path: Path) -> None:
+def test_api_key_is_accepted_as_basic_auth_or_bearer_token_or_x_api_key_header(tmp_path: Path) -> None:
     digest = sha256(b"k2").hexdigest()
     (tmp_path / "clients").write_text(f"# partners\nacme: k1\n\nglobex: sha256:{digest}\n")
     access_guard = create_guard(tmp_path, clients="clients")
@@ -306,7 +306,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         guards.create(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
 
 
-def test_truncated_jwks_response_is_retried_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_jwks_response_neither_raises_nor_causes_an_immediate_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     class Later(FakeTime):
         now = 5.0
 
@@ -406,7 +406,7 @@ def test_async_result_owner_is_identified_by_token_subject_and_issuer(tmp_path: 
     assert ann not in (owner("https://a.example/", sub="bob"), owner("https://b.example/"))
 
 
-def test_token_cannot_inject_headers_and_needs_the_bearer_scheme(tmp_path: Path) -> None:
+def test_token_claim_with_a_line_break_is_not_forwarded_as_a_header(tmp_path: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     write_keys(tmp_path / "jwks.json", k1=key)
     rules = {"issuer": "https://login.example/", "jwks": "jwks.json", "claims": {"sub": "X-User"}}

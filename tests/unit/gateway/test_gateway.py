@@ -129,7 +129,7 @@ def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redirects(tm
     run(scenario())
 
 
-def test_gateway_tolerates_missing_peer_address_of_connection_reset_before_accept() -> None:
+def test_gateway_accepts_a_connection_whose_peer_address_is_unavailable() -> None:
     """Load balancers probe ports like this, and uvloop cannot provide such a client's address."""
     peers: list[Peer] = []
 
@@ -200,7 +200,7 @@ def test_api_key_is_required_except_for_cors_preflight(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_requests_are_queued_while_service_is_unavailable(tmp_path: Path) -> None:
+def test_request_waits_in_the_queue_until_its_stopped_service_starts_again(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with RunningGateway(tmp_path, ROUTES) as gateway:
             first = await gateway.start_service("orders")
@@ -219,7 +219,7 @@ def test_requests_are_queued_while_service_is_unavailable(tmp_path: Path) -> Non
     run(scenario())
 
 
-def test_pending_requests_are_limited_by_memory_budget(tmp_path: Path) -> None:
+def test_requests_get_503_when_pending_requests_use_up_the_memory_budget(tmp_path: Path) -> None:
     held: list[HttpExchange] = []
     responding = asyncio.Event()
 
@@ -287,7 +287,7 @@ routes: [{rules: [{filters: [{requestMirror: {backendRef: orders@2}}], backendRe
 """
 
 
-def test_mirrored_request_does_not_claim_idempotency_key_of_original(tmp_path: Path) -> None:
+def test_mirrored_request_with_an_idempotency_key_reaches_both_versions(tmp_path: Path) -> None:
     mirrored: list[bytes | None] = []
 
     def shadow(exchange: HttpExchange) -> None:
@@ -679,7 +679,7 @@ def test_proxy_protocol_address_is_used_only_from_trusted_proxies(tmp_path: Path
     run(scenario())
 
 
-def test_config_change_during_startup_is_applied(tmp_path: Path) -> None:
+def test_config_change_immediately_after_startup_is_applied(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with RunningGateway(
             tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: []}]}]"
@@ -696,7 +696,9 @@ def test_config_change_during_startup_is_applied(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_gateway_drains_cleanly_after_port_changes_protocol(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_gateway_drains_without_error_after_proxy_protocol_is_enabled_on_its_port(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
 
     async def scenario() -> None:

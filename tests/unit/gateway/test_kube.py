@@ -308,7 +308,7 @@ def get_target_ports(service: Mapping[str, Any]) -> dict[int, int]:
     return {each["port"]: each["targetPort"] for each in service["spec"]["ports"]}
 
 
-def test_service_per_gateway_gives_each_gateway_its_own_address() -> None:
+def test_service_per_gateway_setting_gives_each_gateway_its_own_address() -> None:
     first = translate_yaml(GATEWAY, INNER, settings=SERVICE_PER_GATEWAY)
     edge, inner = first.services_to_apply
     assert [get_namespaced_name(each)[0] for each in (edge, inner)] == ["infra", "infra"]
@@ -359,7 +359,7 @@ def test_gateway_keeps_its_service_when_template_service_is_deleted_or_renamed(n
     assert (later.listeners, later.services_to_apply, later.services_to_delete) == (first.listeners, [], [])
 
 
-def test_service_is_deleted_only_when_its_gateway_is_deleted_or_reassigned() -> None:
+def test_gateway_service_is_deleted_only_if_the_gateway_is_deleted_or_moved_to_another_controller() -> None:
     (service,) = translate_yaml(GATEWAY, settings=SERVICE_PER_GATEWAY).services_to_apply
     there = with_addresses(service)
     assert translate_yaml("GATEWAY: []", there, settings=SERVICE_PER_GATEWAY).services_to_delete == [
@@ -451,7 +451,7 @@ def test_invalid_rule_returns_500_while_valid_rules_are_served() -> None:
     )
 
 
-def test_rule_with_unsupported_filter_rejects_its_requests() -> None:
+def test_requests_matching_a_rule_with_an_unsupported_filter_get_500() -> None:
     """Otherwise the catch-all rule would let requests for /admin bypass the filter."""
     general = "{backendRefs: [{name: orders}]}"
     unknown = "{type: ExtensionRef, extensionRef: {group: a, kind: B, name: c}}"
@@ -493,7 +493,7 @@ def test_malformed_object_is_skipped_without_affecting_others() -> None:
     assert [each.name for each in result.routes] == ["shop/orders"]
 
 
-def test_route_status_keeps_parents_of_other_controllers_and_drops_stale_ones() -> None:
+def test_route_status_keeps_parents_of_other_controllers_and_drops_own_stale_parents() -> None:
     other = {"controllerName": "example.com/other", "parentRef": {"name": "edge"}, "conditions": []}
     old = {"controllerName": "meshq.io/gateway", "parentRef": {"name": "gone"}, "conditions": []}
     text = route("rules: []") + f"    status: {{parents: [{other}, {old}]}}\n"
@@ -612,7 +612,7 @@ def ingress(
         "auth-type=basic",
     ],
 )
-def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annotation: str) -> None:
+def test_ingress_with_an_unsupported_security_or_routing_annotation_returns_500_and_warns(annotation: str) -> None:
     key, value = annotation.split("=")
     result = translate_yaml(ingress("site"), ingress("staff", "/admin", {key: value}), ingress("login", "/admin/login"))
     assert [outcome(result, path) for path in ("/", "/admin/users", "/admin/login")] == ["orders", 500, "orders"]
@@ -621,7 +621,7 @@ def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annota
     ]
 
 
-def test_harmless_annotations_are_ignored_with_warning_unless_from_well_known_tool() -> None:
+def test_harmless_ingress_annotations_cause_a_warning_unless_they_are_on_the_ignore_list() -> None:
     known = ("meta.helm.sh/release-name", "checksum/secret", "corp.example/auth")
     unknown = ("internal.example.ca/build-id", "example.com/author", "note", "security.example.com/owner")
     tuning = {NGINX + "proxy-read-timeout": "60", NGINX + "whitelist-source-range": "0.0.0.0/0,::/0"}
@@ -631,7 +631,7 @@ def test_harmless_annotations_are_ignored_with_warning_unless_from_well_known_to
     assert {each.message.split()[1] for each in result.warnings} == {*unknown, *tuning}
 
 
-def test_https_only_annotation_never_serves_plain_http() -> None:
+def test_ingress_with_force_ssl_redirect_is_never_served_over_plain_http() -> None:
     annotations = {NGINX + "force-ssl-redirect": "true"}
     result = translate_yaml(ingress("site", "/", annotations, tls=TLS))
     assert (outcome(result, "/"), outcome(result, "/", port=8443), result.warnings) == (308, "orders", [])
@@ -667,7 +667,9 @@ def test_default_backend_does_not_shadow_paths_of_another_ingress() -> None:
         ("/api/v1/admin", "ImplementationSpecific", LOGIN, "/api/v1/admin.php"),
     ],
 )
-def test_ingress_path_pattern_is_rejected_and_reported(path: str, kind: str, annotations: Any, target: str) -> None:
+def test_ingress_path_with_a_regex_or_wildcard_returns_500_and_warns(
+    path: str, kind: str, annotations: Any, target: str
+) -> None:
     result = translate_yaml(ingress("api", "/api/v1"), ingress("staff", path, annotations, kind=kind))
     assert (outcome(result, target), outcome(result, "/api/v1/items")) == (500, "orders")
     assert {get_namespaced_name(each.ingress)[1] for each in result.warnings} == {"staff"}
@@ -685,7 +687,7 @@ def test_ingress_tls_host_without_rule_is_reported() -> None:
     )
 
 
-def test_ingress_class_is_selected_by_controller_or_annotation_and_parameters_are_rejected() -> None:
+def test_ingress_is_served_with_legacy_class_annotation_but_not_with_ingress_class_parameters() -> None:
     legacy = translate_yaml(ingress("site", "/", {"kubernetes.io/ingress.class": "meshq"}, ingressClassName=None))
     assert (outcome(legacy, "/"), legacy.warnings) == ("orders", [])
     inner = "INGRESS_CLASS: [{metadata: {name: inner}, spec: {controller: meshq.io/gateway, parameters: {name: a}}}]"
@@ -716,7 +718,7 @@ def test_service_annotations_block_requests_only_if_meant_for_ingress_controller
         ("path: {value: /api/v1/admin}, headers: [{name: Role}]", "/api/v1/admin", "orders"),
     ],
 )  # fmt: skip
-def test_requests_for_unsupported_match_are_rejected_even_if_longer_prefix_matches(
+def test_request_for_an_unsupported_match_gets_500_even_if_a_longer_prefix_matches(
     match: str, target: str, others: object
 ) -> None:
     rules = f"[{{matches: [{{path: {{value: /api/v1}}}}], {TO_ORDERS}}}, {{matches: [{{{match}}}], {TO_ORDERS}}}]"
@@ -868,7 +870,7 @@ def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: p
     run(clock, scenario())
 
 
-def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
+def test_ingress_warning_events_are_emitted_again_periodically() -> None:
     messages: list[str] = []
 
     class RecordingApi(TlsIngressApi):
@@ -933,7 +935,7 @@ class GatewayAddingApi(EmptyApi):
             self.statuses.put_nowait(status)
 
 
-def test_listener_is_never_programmed_when_its_port_cannot_be_opened() -> None:
+def test_listener_reports_programmed_false_when_its_port_cannot_be_opened() -> None:
     closed: dict[int, str] = {}
 
     async def apply_config(sources: LoadedConfig) -> None:

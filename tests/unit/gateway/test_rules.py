@@ -55,7 +55,7 @@ def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
     assert (listener.port, listener.http2) == (8443, True)
 
 
-def test_httproute_rules_parse_unchanged_in_config_file() -> None:
+def test_config_file_accepts_gateway_api_httproute_rule_syntax() -> None:
     first, second = parse_config(HTTP_ROUTE).routes[0].rules
     assert first.timeouts.effective_ms == 2000
     assert [str(each.name) for each in first.backend_refs or ()] == ["orders@1", "orders@2"]
@@ -130,7 +130,7 @@ def test_conflicting_listeners_are_reported() -> None:
     ]
 
 
-def test_http2_defaults_to_tls_listeners_and_must_match_within_port() -> None:
+def test_http2_is_enabled_by_default_only_on_tls_listeners() -> None:
     tls = "tls: {cert: a, key: b}"
     rest = "\nroutes: [{rules: [{backendRefs: [a]}]}]"
     listeners = (

@@ -123,7 +123,7 @@ def test_topic_permissions_cover_only_declared_calls() -> None:
     assert replies["orders"].startswith(r"^(meshq-control|orders|store)\.")
 
 
-def test_rabbitmq_definitions_diff_ignores_non_mesh_users_and_removes_obsolete_permissions() -> None:
+def test_definitions_diff_removes_permissions_of_obsolete_mesh_users_and_ignores_other_users() -> None:
     expected = build_broker_definitions(build_policy(), PASSWORDS)
     others = {"vhosts": [{"name": "/"}], "users": [{"name": "admin", "tags": "administrator"}]}
     has = {kind: [*items, *others.get(kind, [])] for kind, items in expected.items()}

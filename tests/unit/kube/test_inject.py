@@ -168,7 +168,7 @@ def test_annotations_override_sidecar_settings() -> None:
         ),
     ],
 )
-def test_inject_reports_why_pod_cannot_have_sidecar(text: str, expected: str) -> None:
+def test_inject_reports_why_a_pod_cannot_get_a_sidecar(text: str, expected: str) -> None:
     if expected:
         assert expected in get_injection_error(text)
     else:
@@ -209,7 +209,7 @@ def test_inject_skips_pod_with_disabled_annotation() -> None:
     assert inject(text, SidecarDefaults()).text == text
 
 
-def test_classic_sidecar_is_regular_container_and_rejected_for_jobs() -> None:
+def test_classic_sidecar_is_injected_as_a_regular_container_but_not_into_jobs() -> None:
     job = ORDERS.split("---")[0].replace("apps/v1", "batch/v1").replace("Deployment", "Job")
     assert "a classic sidecar never completes" in get_injection_error(job, native=False)
     pod = get_pod_spec(inject(ORDERS, SidecarDefaults(native=False)))

@@ -118,7 +118,7 @@ def get_first_container(workload: str, **values: Any) -> Any:
     raise AssertionError(f"there is no {workload}")
 
 
-def test_every_chart_pod_is_hardened_and_tolerates_node_loss() -> None:
+def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes() -> None:
     values = {"password": "0" * 16, **BUNDLED_SERVERS, "gateway": {"enabled": True, "config": ROUTES}}
     found = [each for each in yaml.safe_load_all(render_manifests("meshq", values)) if each]
     named = {(each["kind"], each["metadata"]["name"]) for each in found}
@@ -191,7 +191,7 @@ def test_autoscaler_deployment_gets_only_secret_keys_it_uses(values: dict[str, A
 
 
 @pytest.mark.needs_linux
-def test_redis_keeps_its_users_and_its_password_when_the_disk_is_full(tmp_path: Path) -> None:
+def test_redis_startup_script_leaves_the_acl_file_intact_when_the_disk_is_full(tmp_path: Path) -> None:
     script = get_first_container("meshq-redis", password="0" * 16, **BUNDLED_SERVERS)["command"][-1].replace(
         "/data", str(tmp_path)
     )

@@ -48,7 +48,7 @@ def summarize_outcomes(outcomes: OutcomeRecorder) -> list[FailureKind | int]:
 # --- requests and responses -------------------------------------------------------------------------------------------
 
 
-def test_both_peers_send_requests_and_responses_arrive_in_any_order() -> None:
+def test_both_peers_can_send_requests_and_receive_responses_out_of_order() -> None:
     async def scenario() -> None:
         one, two = RecordingLinkHandler(), RecordingLinkHandler()
         left, right, joined = await connect_links(one, two)
@@ -282,7 +282,7 @@ def test_cancel_completes_request_once_and_notifies_peer() -> None:
     run_scenario(scenario)
 
 
-def test_cancel_racing_with_response_keeps_link_usable() -> None:
+def test_link_stays_usable_when_request_is_cancelled_while_its_response_is_in_transit() -> None:
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
         left, right, joined = await connect_links(RecordingLinkHandler(), served)
@@ -317,7 +317,7 @@ def test_request_cancelled_while_queued_is_never_sent() -> None:
     run_scenario(scenario)
 
 
-def test_timeout_fails_queued_request_as_refused_and_frees_in_flight_slot() -> None:
+def test_timeout_is_reported_as_connection_refused_only_if_request_was_never_sent() -> None:
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
         left, _, joined = await connect_links(RecordingLinkHandler(), served, right_grant=1)
@@ -415,7 +415,7 @@ def test_draining_link_closes_after_requests_finish_in_both_directions() -> None
     run_scenario(scenario)
 
 
-def test_idle_link_closes_immediately_after_goodbye() -> None:
+def test_idle_link_closes_immediately_after_goodbye_frame() -> None:
     async def scenario() -> None:
         left, right, joined = await connect_links(RecordingLinkHandler(), RecordingLinkHandler())
         left.send_goodbye()
@@ -426,7 +426,7 @@ def test_idle_link_closes_immediately_after_goodbye() -> None:
     run_scenario(scenario)
 
 
-def test_request_racing_with_goodbye_fails_with_connection_refused() -> None:
+def test_request_sent_just_as_peer_starts_draining_fails_with_connection_refused() -> None:
     """The request can then be retried elsewhere without counting against the retry limit."""
 
     async def scenario() -> None:
@@ -442,7 +442,7 @@ def test_request_racing_with_goodbye_fails_with_connection_refused() -> None:
     run_scenario(scenario)
 
 
-def test_queued_requests_are_rejected_on_goodbye() -> None:
+def test_queued_requests_are_rejected_when_peer_starts_draining() -> None:
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
         left, right, joined = await connect_links(RecordingLinkHandler(), served, right_grant=1)
@@ -462,7 +462,7 @@ def test_queued_requests_are_rejected_on_goodbye() -> None:
     run_scenario(scenario)
 
 
-def test_simultaneous_goodbyes_finish_open_requests_and_close() -> None:
+def test_open_requests_complete_when_both_peers_drain_simultaneously() -> None:
     async def scenario() -> None:
         one, two, outcomes = RecordingLinkHandler(), RecordingLinkHandler(), OutcomeRecorder()
         left, right, joined = await connect_links(one, two)
@@ -533,7 +533,7 @@ def test_hello_goodbye_and_disconnect_callbacks_run_once_in_order() -> None:
 # --- link timeouts ----------------------------------------------------------------------------------------------------
 
 
-def test_peer_without_hello_is_disconnected_after_timeout() -> None:
+def test_peer_that_sends_no_hello_frame_is_disconnected_after_timeout() -> None:
     async def scenario() -> None:
         left = Link(RecordingLinkHandler())
         TransportPair(left, RawLinkPeer(None))

@@ -46,7 +46,7 @@ async def test_call_to_a_version_without_instances_signals_scale_from_zero(
 @pytest.mark.parametrize(
     ("policy", "status"), [({"whenAbsent": "fail"}, 503), ({"fallback": [1], "whenAbsent": "fallback"}, 200)]
 )
-async def test_rejected_or_redirected_call_signals_scale_from_zero_for_the_requested_version(
+async def test_called_version_gets_a_scale_from_zero_signal_even_if_the_call_fails_or_uses_a_fallback(
     harness: Harness, policy: dict[str, Any], status: int
 ) -> None:
     (await harness.start("orders", "1.0.0")).app.respond_with(200)
@@ -59,7 +59,7 @@ async def test_rejected_or_redirected_call_signals_scale_from_zero_for_the_reque
 
 @pytest.mark.parametrize("when_absent", ["wait", "fail"])
 @pytest.mark.parametrize("state", ["starting", "ready", "paused", "unhealthy", "draining", "down"])
-async def test_scale_from_zero_is_signalled_only_if_no_instance_will_consume_messages(
+async def test_scale_from_zero_is_signalled_only_if_all_instances_are_draining_or_down(
     harness: Harness, state: str, when_absent: str
 ) -> None:
     checkout, activated = await start_caller(harness, "orders")

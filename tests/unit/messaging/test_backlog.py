@@ -92,7 +92,9 @@ async def test_calls_are_accepted_if_the_queue_length_is_unknown(harness: Harnes
     await checkout.send("orders")
 
 
-async def test_only_recently_used_queues_are_polled(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backlog_limiter_polls_only_recently_used_queues(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(backlog_limiter, "MAX_TRACKED_QUEUES", 2)
     _, checkout = await start_pods(harness)
     polls = fake_statistics(checkout, {})

@@ -54,7 +54,7 @@ async def test_call_batch_size_is_limited_by_the_instance_with_the_lowest_capaci
     assert [len(batch) for batch in batches(checkout)] == [4, 2, 2]
 
 
-async def test_under_load_calls_of_consecutive_loop_iterations_share_a_batch(harness: Harness) -> None:
+async def test_under_load_calls_made_in_consecutive_event_loop_iterations_share_a_batch(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     for target in ("/first", "/a", "/b", "/c"):
@@ -117,7 +117,9 @@ async def test_nacked_batch_is_resent_even_if_its_first_caller_has_disconnected(
     assert sorted(batches(checkout)[21:]) == [["/1"], ["/2"]]
 
 
-async def test_call_is_removed_from_its_batch_if_its_caller_disconnects_before_sending(harness: Harness) -> None:
+async def test_call_is_removed_from_its_batch_if_its_caller_disconnects_before_the_batch_is_sent(
+    harness: Harness,
+) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.handler = None
     checkout.call("orders", "GET /pending")  # under load, a batch stays open for another iteration
@@ -136,7 +138,7 @@ async def test_call_is_removed_from_its_batch_if_its_caller_disconnects_before_s
         writer.close()
 
 
-async def test_batch_that_the_broker_does_not_accept_is_sent_later(harness: Harness) -> None:
+async def test_call_batch_is_sent_once_broker_backpressure_ends(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     with harness.faults.block_sends(checkout):

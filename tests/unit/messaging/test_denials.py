@@ -22,7 +22,7 @@ def test_broker_denial_of_one_reply_applies_to_all_reply_addresses_of_that_servi
     assert denials.find(REPLIES_EXCHANGE, "evil.results") is None
 
 
-def test_replies_to_unverified_callers_are_denied_after_repeated_denials() -> None:
+def test_repeated_broker_denials_temporarily_block_replies_to_all_unauthenticated_callers() -> None:
     clock = ManualClock()
     denials = DenialCache(clock)
     for number in range(MAX_REPLY_DENIALS):
@@ -34,7 +34,7 @@ def test_replies_to_unverified_callers_are_denied_after_repeated_denials() -> No
     assert denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY) is None
 
 
-def test_cached_denial_covers_one_destination_regardless_of_message_delay_until_it_expires() -> None:
+def test_cached_broker_denial_blocks_only_the_denied_destination_until_it_expires() -> None:
     clock = ManualClock()
     denials = DenialCache(clock)
     denials.add(CALLS_EXCHANGE, "orders.v1.call", "no right")

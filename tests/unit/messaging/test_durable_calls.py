@@ -34,7 +34,7 @@ async def test_durable_call_is_accepted_with_202_and_a_status_url(harness: Harne
     assert await checkout.metric("meshq_outbound_requests_total", service="orders", code="202") == 1
 
 
-async def test_durable_call_message_carries_the_deadline_header_but_ignores_the_timeout_header(
+async def test_queued_durable_call_expires_by_its_deadline_header_but_not_by_its_timeout_header(
     harness: Harness,
 ) -> None:
     orders, checkout = await start_pods(harness)
@@ -73,7 +73,7 @@ async def test_delayed_call_is_delivered_after_its_delay(harness: Harness, key: 
     assert (await orders.app.next_request()).received_at - started_at == pytest.approx(5, abs=0.1)
 
 
-async def test_lookup_of_a_missing_queue_for_a_delayed_call_is_cached_for_30_s(harness: Harness) -> None:
+async def test_delayed_call_to_a_missing_queue_is_rejected_for_30_s_even_if_the_queue_appears(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     headers = DELAYED | {"Meshq-Key": "a"}
     assert (await checkout.call("orders", headers=headers)).error == "bad-header"
@@ -106,7 +106,9 @@ async def test_caller_without_durable_queues_cannot_make_durable_calls(harness: 
     assert (response.error, "MESHQ_DURABLE" in response.json()["detail"]) == ("bad-header", True)
 
 
-async def test_durable_call_with_a_callback_is_rejected_if_no_app_is_connected(harness: Harness) -> None:
+async def test_durable_call_with_a_callback_is_rejected_if_the_caller_has_no_app_to_receive_it(
+    harness: Harness,
+) -> None:
     orders, checkout = await start_pods(harness)
     billing = await harness.start("billing")
     orders.app.respond_with(201, b"made")
@@ -119,7 +121,7 @@ async def test_durable_call_with_a_callback_is_rejected_if_no_app_is_connected(h
     assert (request.target, request.body) == ("/done", b"made")
 
 
-async def test_broker_denial_rejects_durable_calls_to_one_destination_regardless_of_their_delay(
+async def test_broker_denial_of_one_delayed_call_also_rejects_calls_to_that_queue_with_other_delays(
     harness: Harness,
 ) -> None:
     _, checkout = await start_pods(harness)

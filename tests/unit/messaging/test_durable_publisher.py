@@ -62,7 +62,7 @@ async def test_durable_call_gets_202_only_after_the_publisher_confirm_by_default
 
 
 @pytest.mark.parametrize("kind", ["call", "ordered call", "event"])
-async def test_ack_spool_setting_returns_202_after_the_disk_write_without_a_publisher_confirm(
+async def test_message_gets_202_without_a_publisher_confirm_in_spool_ack_mode(
     harness: Harness, tmp_path: Path, kind: str
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
@@ -80,9 +80,7 @@ async def test_ack_spool_setting_returns_202_after_the_disk_write_without_a_publ
     assert await spooled(checkout) == 0
 
 
-async def test_message_accepted_with_the_ack_spool_setting_survives_a_sidecar_crash(
-    harness: Harness, tmp_path: Path
-) -> None:
+async def test_message_accepted_in_spool_ack_mode_survives_a_sidecar_crash(harness: Harness, tmp_path: Path) -> None:
     orders, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
     harness.faults.hold_publishes(checkout)
     calls = [start_call(checkout, f"/{number}", key="a") for number in range(3)]
@@ -149,7 +147,7 @@ async def test_failed_publish_is_retried_for_a_limited_time(
     assert (await checkout.result(response.headers["Meshq-Message-Id"])).status == 404
 
 
-async def test_retry_backoff_doubles_from_100_ms_to_1_s(harness: Harness) -> None:
+async def test_publish_retry_backoff_doubles_from_100_ms_to_1_s(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     hold = harness.faults.hold_publishes(checkout)
     start_call(checkout)
@@ -205,7 +203,7 @@ async def test_durable_call_gets_503_after_30_s_without_a_publisher_confirm(harn
 
 
 @pytest.mark.parametrize("kind", ["call", "event"])
-async def test_rejected_message_delays_only_messages_with_the_same_ordering_key(harness: Harness, kind: str) -> None:
+async def test_nacked_publish_delays_only_messages_with_the_same_ordering_key(harness: Harness, kind: str) -> None:
     _, checkout = await start_pods(harness)
     harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout, times=1)
 
@@ -348,7 +346,7 @@ async def test_unconfirmed_message_is_spooled_after_10_s_and_only_once(
 
 
 @pytest.mark.parametrize("kind", ["call", "event"])
-async def test_message_whose_confirm_never_arrives_is_accepted_by_the_spool(
+async def test_message_is_spooled_and_gets_202_if_its_publisher_confirm_never_arrives(
     harness: Harness, tmp_path: Path, kind: str
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path)
@@ -362,7 +360,7 @@ async def test_message_whose_confirm_never_arrives_is_accepted_by_the_spool(
     assert "spooled" in [step["step"] for step in trace.json()["steps"]]
 
 
-async def test_rejected_message_is_spooled_only_once_even_if_the_spool_write_is_slow(
+async def test_nacked_message_is_spooled_only_once_even_if_the_spool_write_is_slow(
     harness: Harness, tmp_path: Path
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path)

@@ -92,7 +92,9 @@ async def test_external_worker_reply_is_limited_by_the_max_body_setting(harness:
 
 
 @both_kinds
-async def test_call_that_cannot_be_delivered_is_rejected(harness: Harness, mode: dict[str, str]) -> None:
+async def test_expired_invalid_or_unroutable_call_to_an_external_worker_is_rejected(
+    harness: Harness, mode: dict[str, str]
+) -> None:
     checkout = await start_caller(harness)
     expired = {"Meshq-Deadline": str(harness.now_ms)}
 
@@ -103,7 +105,9 @@ async def test_call_that_cannot_be_delivered_is_rejected(harness: Harness, mode:
     assert (missing.error, "missing" in missing.json()["detail"]) == ("unknown-service", True)
 
 
-async def test_durable_call_to_an_external_worker_supports_no_result_or_callback_or_delay(harness: Harness) -> None:
+async def test_durable_call_to_an_external_worker_cannot_request_a_result_a_callback_or_a_delay(
+    harness: Harness,
+) -> None:
     checkout = await start_caller(harness)
 
     for headers in ({"Meshq-Async": "wait=5"}, {"Meshq-Callback": "/done"}, {"Meshq-Delay": "5s"}):
@@ -188,7 +192,7 @@ async def test_durable_call_is_not_sent_if_its_deadline_has_passed(harness: Harn
 
 
 @pytest.mark.parametrize(("service", "reply_to"), [("thumbnails", "meshq.nobody"), ("tasks", "")])
-async def test_durable_call_has_a_placeholder_reply_address_except_for_celery(
+async def test_durable_call_has_a_placeholder_reply_address_unless_it_is_a_celery_task(
     harness: Harness, service: str, reply_to: str
 ) -> None:
     checkout = await start_caller(harness)

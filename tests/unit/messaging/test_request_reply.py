@@ -62,7 +62,9 @@ async def test_call_returns_the_response_of_the_app(harness: Harness) -> None:
     assert await checkout.metric("meshq_outbound_request_duration_seconds_sum") == pytest.approx(3)
 
 
-async def test_calls_and_events_start_and_end_their_spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_and_events_start_and_end_their_tracing_spans(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     parent = (b"traceparent", f"00-{'1' * 32}-{'2' * 16}-01".encode())
     tracer = Mock(close=AsyncMock())
     tracer.start_call = lambda call, call_id: call._replace(headers=[*call.headers, parent])
@@ -234,7 +236,7 @@ async def test_call_is_not_sent_at_or_after_its_deadline(harness: Harness, mode:
     assert not checkout.broker.published
 
 
-async def test_client_disconnect_frees_the_pending_call(harness: Harness) -> None:
+async def test_call_stops_counting_as_in_flight_when_its_client_disconnects(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     call = checkout.call("orders")
     request = await orders.app.next_request()
@@ -319,7 +321,7 @@ async def test_call_larger_than_the_broker_limit_gets_413(harness: Harness) -> N
     assert await checkout.metric("meshq_outbound_in_flight") == 0
 
 
-async def test_broker_denial_rejects_only_calls_to_that_queue_for_5_s(harness: Harness) -> None:
+async def test_broker_denial_blocks_calls_for_5_s_and_only_to_the_denied_queue(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_ORDERED="1")
     other = checkout.call("orders")
     request = await orders.app.next_request()
@@ -463,7 +465,7 @@ async def test_idempotent_call_is_resent_with_its_remaining_time_after_a_reconne
     assert await checkout.metric("meshq_broker_reconnects_total") == 1
 
 
-async def test_post_gets_502_if_the_connection_is_lost_before_its_reply(harness: Harness) -> None:
+async def test_post_call_gets_502_if_the_broker_connection_is_lost_before_the_reply(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     call = checkout.call("orders", "POST /")
     await orders.app.next_request()
@@ -557,7 +559,7 @@ async def test_buffered_call_is_not_sent_after_its_deadline_or_a_client_disconne
     assert "injected broker outage" in response.json()["detail"]
 
 
-async def test_buffered_call_is_not_sent_if_mesh_time_has_jumped_to_its_deadline(harness: Harness) -> None:
+async def test_buffered_call_is_not_sent_if_the_clock_jumps_forward_to_its_deadline(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("broker", checkout):

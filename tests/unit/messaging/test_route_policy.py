@@ -52,7 +52,7 @@ async def route_all(pod: Pod, requests: list[Headers]) -> list[int | str]:
 
 
 @both_kinds
-async def test_selector_chooses_the_version_and_overrides_weights(harness: Harness, kind: Headers) -> None:
+async def test_version_selector_in_the_address_overrides_route_weights(harness: Harness, kind: Headers) -> None:
     *_, checkout = await start_versions(harness, "1.4.0", "2.3.0", "3.0.0")
     await harness.set_route("orders", weights={1: 1})
     expected = {
@@ -109,9 +109,7 @@ async def test_new_major_version_gets_unversioned_calls_only_once_it_is_current(
 
 
 @both_kinds
-async def test_version_weights_split_calls_and_a_version_with_weight_0_gets_no_calls(
-    harness: Harness, kind: Headers
-) -> None:
+async def test_calls_are_split_between_versions_in_proportion_to_their_weights(harness: Harness, kind: Headers) -> None:
     *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
 
     await harness.set_route("orders", weights={1: 80, 2: 20, 3: 0})
@@ -199,7 +197,9 @@ async def test_call_waits_in_the_queue_by_default_if_its_version_has_no_ready_in
 
 
 @both_kinds
-async def test_policy_when_absent_fail_rejects_calls_if_no_instance_is_ready(harness: Harness, kind: Headers) -> None:
+async def test_calls_get_503_if_no_instance_is_ready_and_the_route_policy_is_to_fail(
+    harness: Harness, kind: Headers
+) -> None:
     _, v2, checkout = await start_versions(harness, "1.0.0", "2.0.0")
     await harness.set_route("orders", weights={2: 1}, whenAbsent="fail")
     assert await routed_to(checkout, headers=kind) == 2
@@ -281,7 +281,7 @@ async def test_every_response_from_a_deprecated_version_has_deprecation_headers(
     assert (timeout.error, is_deprecated(timeout)) == ("deadline", True)
 
 
-async def test_sunset_and_link_headers_of_the_app_are_kept(harness: Harness) -> None:
+async def test_deprecated_version_keeps_the_sunset_and_link_headers_that_its_app_sets(harness: Harness) -> None:
     orders, checkout = await start_versions(harness, "1.0.0")
     await harness.set_route("orders", deprecated=DEPRECATED)
     sunset = "Mon, 01 Feb 2027 00:00:00 GMT"
@@ -349,7 +349,7 @@ async def test_mirrored_durable_call_has_no_result_or_callback(harness: Harness)
 
 @both_kinds
 @pytest.mark.parametrize(("percent", "tolerance"), [(0, 0), (25, 10), (100, 0)])
-async def test_mirror_percent_selects_a_share_of_the_calls(
+async def test_only_the_configured_percentage_of_calls_is_mirrored(
     harness: Harness, kind: Headers, percent: int, tolerance: int
 ) -> None:
     v1, v2, checkout = await start_mirror(harness, percent)
@@ -396,7 +396,7 @@ async def test_rejected_mirror_request_does_not_affect_original_call(
 
 
 @pytest.mark.parametrize("headers", [{}, ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["call", "durable", "delayed"])
-async def test_mirror_request_with_ordering_key_is_dropped_if_mirror_version_has_no_ordered_queues(
+async def test_call_with_an_ordering_key_is_not_mirrored_to_a_version_without_ordered_queues(
     harness: Harness, headers: Headers
 ) -> None:
     (await harness.start("orders", "1.0.0", MESHQ_ORDERED="1")).app.respond_with(200)
@@ -412,7 +412,7 @@ async def test_mirror_request_with_ordering_key_is_dropped_if_mirror_version_has
 
 
 @pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])
-async def test_mirror_request_has_delay_of_original_call(harness: Harness, key: Headers) -> None:
+async def test_mirrored_call_has_the_same_delay_as_the_original(harness: Harness, key: Headers) -> None:
     v1, v2, checkout = await start_mirror(harness, MESHQ_ORDERED="1")
 
     await checkout.send("orders", headers=key | {"Meshq-Delay": "65s"})  # longer than the lifetime of a copy

@@ -26,7 +26,7 @@ def test_topic_usage_is_reported_again_after_one_minute_if_the_topic_was_called_
     assert usage.get_due_topics(70.0) == ["orders.v1"]
 
 
-def test_unused_topics_are_pruned() -> None:
+def test_usage_tracking_drops_topics_that_are_no_longer_called() -> None:
     usage = TopicUsage()
     for number in range(5):
         usage.record(f"orders.v{number}", float(number))

@@ -59,7 +59,7 @@ async def complete_one(checkout: Pod, orders: Pod, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("kind", ["request-reply", "durable", "ordered", "event"])
-async def test_service_scales_to_zero_only_once_idle_for_the_idle_time_following_a_long_request(
+async def test_service_scales_to_zero_only_after_its_long_request_ends_and_the_idle_time_passes(
     harness: Harness, kind: str
 ) -> None:
     orders = await start_orders(harness, MESHQ_ORDERED="1", MESHQ_SUBSCRIBE="closed:cart.closed@1=/closed")
@@ -98,7 +98,7 @@ async def test_message_in_flight_at_a_draining_instance_keeps_the_service_from_b
 
 
 @pytest.mark.parametrize("service_time_is_known", [False, True])
-async def test_one_replica_is_requested_while_the_last_draining_instance_has_a_message_in_flight(
+async def test_desired_replicas_stay_at_one_while_the_last_instance_drains_a_message(
     harness: Harness, service_time_is_known: bool
 ) -> None:
     orders = await start_orders(harness)
@@ -119,7 +119,9 @@ async def test_one_replica_is_requested_while_the_last_draining_instance_has_a_m
 
 
 @pytest.mark.parametrize("kind", ["request-reply", "durable"])
-async def test_instance_is_busy_while_it_handles_a_request_for_another_version(harness: Harness, kind: str) -> None:
+async def test_version_is_not_scaled_to_zero_while_it_handles_a_request_for_another_version(
+    harness: Harness, kind: str
+) -> None:
     """Only the load report shows this work: the message is in a queue of v1, which has its own instance."""
     old, new = await start_orders(harness), await start_orders(harness, "2.0.0", MESHQ_SERVES="1")
     checkout = await harness.start_client("checkout")

@@ -49,7 +49,7 @@ def work_by_topic(
     return result
 
 
-def test_messages_count_toward_version_that_serves_their_topic() -> None:
+def test_backlog_counts_toward_the_version_that_consumes_the_queue() -> None:
     old = queues_with_backlog(f"meshq.{OLD}.work")
     both, new = [instance("1.4.0"), instance("2.0.0", 1, 2)], [instance("2.0.0", 1, 2)]
     assert work_by_topic(both, old) == {OLD: (1, ""), NEW: (0, "")}
@@ -64,7 +64,7 @@ def test_messages_count_toward_version_that_serves_their_topic() -> None:
     ("present", "owner"),
     [(NO_INSTANCES, NEW), ([instance("1.4.0")], OLD), ([instance("1.4.0"), instance("2.0.0")], NEW)],
 )
-def test_pending_results_count_toward_exactly_one_version(present: Sequence[Instance], owner: str) -> None:
+def test_queued_call_results_count_as_work_for_exactly_one_version(present: Sequence[Instance], owner: str) -> None:
     result = work_by_topic(present, queues_with_backlog("meshq.orders.results"))
     assert {topic for topic, (_, other) in result.items() if other == "results of its calls are waiting"} == {owner}
 
@@ -82,7 +82,7 @@ def test_service_has_pending_work_while_another_service_waits_for_it_to_start() 
 
 
 @pytest.mark.parametrize(("present", "description"), [(7, ""), (8, "has events"), (3, "has events"), (None, None)])
-def test_unreplayed_stream_events_count_as_work(present: int | None, description: str | None) -> None:
+def test_unread_events_of_a_replay_subscription_count_as_work(present: int | None, description: str | None) -> None:
     log, replay_queue = "meshq.log.paid.v1", topology.subscription_queue("orders", "again", "paid.v1")
     reports = {("orders", f":{replay_queue}"): LoadReport(replay_progress={log: 7})}
     queues = [*queues_with_backlog(log, present), QueueStats(replay_queue, 0, 0, dequeued_total=0.0)]
@@ -113,7 +113,7 @@ def test_broadcast_spooled_retrying_and_in_flight_messages_count_as_work() -> No
     )
 
 
-def test_unreplayed_external_stream_events_count_as_work() -> None:
+def test_unread_events_in_an_external_stream_count_as_work() -> None:
     replay_queue = topology.subscription_queue("orders", "audit", "stream audit")
     queues = [*queues_with_backlog("audit", 8), QueueStats(replay_queue, 0, 0, dequeued_total=0.0)]
     reports = {("orders", f":{replay_queue}"): LoadReport(replay_progress={"audit": 7})}
@@ -127,5 +127,5 @@ def test_unknown_backlog_is_reported_as_none_rather_than_zero() -> None:
 
 
 @pytest.mark.parametrize("queue", [f"meshq.{NEW}.dead", "meshq.delay.3", "meshq.lost", "meshq.log.paid.v1"])
-def test_dead_letter_delay_and_stream_queues_do_not_count_as_work(queue: str) -> None:
+def test_dead_letter_delay_and_unsubscribed_stream_queues_do_not_count_as_work(queue: str) -> None:
     assert work_by_topic(NO_INSTANCES, queues_with_backlog(queue)) == {OLD: (0, ""), NEW: (0, "")}

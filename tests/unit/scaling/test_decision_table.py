@@ -83,7 +83,7 @@ def test_policy_change_applies_from_next_sample() -> None:
 # --- activation ---
 
 
-def test_activation_affects_only_known_topics_at_zero_replicas() -> None:
+def test_scale_from_zero_request_affects_only_known_topics_with_zero_replicas() -> None:
     driver = TableDriver(ORDERS)
     driver.tick(replicas=0, ready=0)
     assert not driver.table.activate("orders.v3", driver.at, driver.at_ms), "nobody knows it"

@@ -435,7 +435,9 @@ async def _regained_leadership_scenario(folder: Path) -> None:
         assert shop.replicas == 4
 
 
-def test_change_made_by_another_leader_causes_no_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_replica_change_made_by_another_leader_is_not_logged_as_external(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     asyncio.run(_regained_leadership_scenario(tmp_path))
     assert warnings(caplog) == []
 
@@ -651,7 +653,7 @@ def test_autoscaler_added_later_is_detected_when_it_changes_replicas(
         ),
     ],
 )
-def test_external_metrics_are_served_only_if_no_other_service_owns_api(
+def test_external_metrics_are_served_only_if_no_other_service_owns_the_apiservice(
     tmp_path: Path, owner: tuple[str, str] | None, expected_reason: str
 ) -> None:
     async def scenario() -> str:
@@ -682,7 +684,7 @@ async def _new_decision_scenario(folder: Path) -> None:
         assert not shop.signals.has_listeners
 
 
-def test_new_decision_is_applied_immediately(tmp_path: Path) -> None:
+def test_new_scaling_decision_is_applied_without_waiting_for_the_next_reconcile(tmp_path: Path) -> None:
     asyncio.run(_new_decision_scenario(tmp_path))
 
 

@@ -176,7 +176,7 @@ def test_invalid_label_selector_gets_400(signals: FakeSignals) -> None:
 # --- missing and unknown values ---
 
 
-def test_unknown_metric_gets_404(signals: FakeSignals) -> None:
+def test_unknown_metric_name_gets_404(signals: FakeSignals) -> None:
     status, body = request_json(signals, f"{BASE}/namespaces/shop/queue-depth")
     message = (
         "'queue-depth' is not a meshq metric; choose from meshq-desired-replicas, meshq-waiting-messages, meshq-arrival-rate, "
@@ -218,7 +218,7 @@ def test_whole_response_is_503_if_one_topic_has_stale_statistics(
     assert request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector=version=1")[0] == 200
 
 
-def test_unknown_metric_value_gets_503(signals: FakeSignals) -> None:
+def test_metric_whose_value_is_unknown_gets_503(signals: FakeSignals) -> None:
     signals.update(make_signal("orders", 2, None, terms={"arrivalRate": None}, waiting=None))
     for metric in external_metrics.GAUGE_BY_METRIC_NAME:
         assert request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector=version=2")[0] == 503
@@ -297,7 +297,7 @@ def test_official_kubernetes_client_reads_metrics_over_tls(signals: FakeSignals,
     uvloop.run(serve_and_check())
 
 
-def test_client_ca_restricts_access_to_apiserver_certificate(
+def test_only_client_certificates_signed_by_the_configured_ca_are_accepted(
     signals: FakeSignals, files: ServerTlsFiles, authority: trustme.CA, tmp_path: Path
 ) -> None:
     proxy_ca = trustme.CA()
@@ -326,7 +326,7 @@ def test_client_ca_restricts_access_to_apiserver_certificate(
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_https_responds_in_order_and_closes_after_malformed_request(
+def test_https_server_responds_in_order_and_closes_connection_after_a_malformed_request(
     signals: FakeSignals, files: ServerTlsFiles, run: Callable[..., Any]
 ) -> None:
     ssl_context = ssl.create_default_context(cafile=files.cert.parent / "ca.pem")

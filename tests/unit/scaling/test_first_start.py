@@ -30,7 +30,7 @@ def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desire
     return [item.value for item in external_metrics.get_metric_values(sampler, metric, selector)]
 
 
-async def test_unregistered_version_gets_one_initial_replica_and_then_scales_to_zero_normally(harness: Harness) -> None:
+async def test_never_started_version_gets_one_initial_replica_and_then_scales_to_zero(harness: Harness) -> None:
     await (await harness.start("mailer", "1.0.0")).terminate()
     await harness.set_route("mailer", scale={"idle": "1s"})
     scaler = KedaScaler(run_sampler(harness))
@@ -59,7 +59,7 @@ async def test_unregistered_version_gets_one_initial_replica_and_then_scales_to_
     assert scaler.get_desired_replicas(TRIGGER) == 0
 
 
-async def test_unregistered_version_gets_no_replica_count_during_the_reregistration_window(harness: Harness) -> None:
+async def test_unregistered_version_gets_no_scaling_decision_just_after_a_registry_outage(harness: Harness) -> None:
     sampler = run_sampler(harness)
     scaler = KedaScaler(sampler)
     await asyncio.sleep(20)
@@ -76,7 +76,7 @@ async def test_unregistered_version_gets_no_replica_count_during_the_reregistrat
     assert scaler.get_desired_replicas(TRIGGER) == scaler.get_desired_replicas({"service": "mailer"}) == 1
 
 
-async def test_external_metric_requests_a_first_replica_only_if_the_selector_names_an_unknown_topic(
+async def test_external_metric_is_1_for_an_unregistered_service_only_if_selector_names_it_exactly(
     harness: Harness,
 ) -> None:
     sampler = run_sampler(harness)
@@ -93,7 +93,7 @@ async def test_external_metric_requests_a_first_replica_only_if_the_selector_nam
 
 
 @pytest.mark.parametrize(("pods", "expected"), [([], 1), (["a", "b"], 2)])
-async def test_direct_scaling_starts_an_unknown_version_and_never_removes_its_pods(
+async def test_direct_scaling_keeps_existing_pods_of_an_unregistered_version_or_starts_one(
     harness: Harness, pods: list[str], expected: int
 ) -> None:
     await harness.start("orders")  # its decisions must not crowd out the target that has none

@@ -100,15 +100,13 @@ def test_scale_explanation_includes_the_policy_counters_and_formula_terms(signal
 
 
 @pytest.mark.parametrize("unknown", ["counted_at", "waiting", "in_flight", "dequeued"])
-def test_arrived_count_is_null_if_the_dequeued_waiting_or_in_flight_count_is_unknown(
-    signals: FakeSignals, unknown: str
-) -> None:
+def test_arrival_count_is_null_if_any_broker_message_count_is_unknown(signals: FakeSignals, unknown: str) -> None:
     signals.update(make_signal(**{unknown: None}))
     _, body = get_json(signals, "/v1/scale/orders")
     assert [row["counts"]["arrived"] for row in body] == [1010, None]
 
 
-def test_timestamps_are_null_before_first_statistics(signals: FakeSignals) -> None:
+def test_statistics_timestamps_are_null_before_the_first_statistics_arrive(signals: FakeSignals) -> None:
     found = make_signal_without_counts()
     signals.update(replace(found, sample=replace(found.sample, reported_at=None)))
     _, body = get_json(signals, "/v1/scale/orders")
@@ -197,7 +195,7 @@ def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals
 # --- health probes and other routes ---
 
 
-def test_server_stays_ready_after_first_statistics() -> None:
+def test_server_stays_ready_during_an_outage_once_it_has_collected_statistics() -> None:
     signals = FakeSignals()
     client, responses = make_client(signals), []
     for error in ("no statistics have been collected yet", "", "the broker is away"):

@@ -212,7 +212,7 @@ def test_activity_stream_sends_current_state_then_changes(run: Run, signals: Fak
     run(scenario)
 
 
-def test_activation_is_repeated_until_replica_exists(run: Run, signals: FakeSignals) -> None:
+def test_activity_stream_repeats_active_until_a_replica_exists(run: Run, signals: FakeSignals) -> None:
     activating = make_signal(desired=1, replicas=0)
 
     async def scenario(client: Client) -> None:
@@ -240,7 +240,9 @@ def test_activity_stream_stays_open_while_topic_is_unknown(run: Run, signals: Fa
     run(scenario)
 
 
-def test_stale_signal_can_activate_but_never_deactivate(run: Run, signals: FakeSignals) -> None:
+def test_activity_stream_reports_active_but_never_inactive_from_stale_statistics(
+    run: Run, signals: FakeSignals
+) -> None:
     async def scenario(client: Client) -> None:
         signals.update(make_signal(desired=0))
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
@@ -280,7 +282,7 @@ def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, An
     uvloop.run(scenario())
 
 
-def test_concurrent_streams_are_limited_and_a_cancelled_stream_frees_its_slot(
+def test_stream_over_the_concurrency_limit_is_rejected_until_another_is_cancelled(
     stubs: tuple[Any, Any], signals: FakeSignals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshq.adapters.keda_grpc.MAX_STREAMS", 2)
@@ -313,7 +315,7 @@ async def read_when_admitted(client: Client) -> bool:
 # --- TLS and client compatibility ---
 
 
-def test_tls_requires_client_certificate_only_with_client_ca(
+def test_tls_requires_a_client_certificate_only_if_a_client_ca_is_configured(
     stubs: tuple[Any, Any], signals: FakeSignals, tmp_path: Path
 ) -> None:
     ours, theirs = trustme.CA(), trustme.CA()
@@ -374,9 +376,7 @@ print(json.dumps({
 """
 
 
-def test_keda_client_using_the_older_scaler_protocol_with_four_rpcs_is_supported(
-    signals: FakeSignals, tmp_path: Path
-) -> None:
+def test_keda_client_without_the_stream_metric_spec_rpc_is_supported(signals: FakeSignals, tmp_path: Path) -> None:
     """Covers KEDA 2.20 and older. Uses a subprocess, because one process cannot load both versions of the .proto."""
     four = re.sub(r"(?m)^.*rpc StreamMetricSpec.*\n", "", PROTO_FILE.read_text())
     (tmp_path / "client.py").write_text(OLD_CLIENT_SCRIPT)

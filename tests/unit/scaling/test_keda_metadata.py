@@ -56,6 +56,6 @@ def test_all_metadata_errors_are_reported_together() -> None:
 @pytest.mark.parametrize(
     "key", ["wait", "quantile", "min", "max", "lead", "idle", "stabilization", "maxFromEnv", "Idle"]
 )
-def test_scaling_policy_key_in_a_trigger_is_rejected_with_a_hint_to_use_the_route_policy(key: str) -> None:
+def test_trigger_with_a_scaling_policy_key_is_rejected_with_a_route_policy_hint(key: str) -> None:
     with pytest.raises(ProblemError, match=rf"{key}: .* scale\.\w+ in the service's route policy .*meshq route set"):
         parse_trigger({"service": "orders", key: "1"})

@@ -147,7 +147,7 @@ def _behaviour(kind: str, kubernetes: str) -> tuple[Mapping[str, Any], str]:
     ("kubernetes", "tolerance", "warned"),
     [("1.37", "0", False), ("1.35", "0", False), ("v1.34.2", "0", True), ("1.33", "0", True), ("1.32", None, True)],
 )
-def test_hpa_manifest_sets_zero_tolerance_or_warns_depending_on_the_kubernetes_version(
+def test_manifest_sets_zero_hpa_tolerance_only_if_the_kubernetes_version_supports_it(
     kind: str, kubernetes: str, tolerance: str | None, warned: bool
 ) -> None:
     behaviour, comment_text = _behaviour(kind, kubernetes)
@@ -210,7 +210,7 @@ def test_api_service_points_to_signals_service() -> None:
 # --- direct mode ---
 
 
-def test_direct_manifest_grants_required_rbac_and_documents_setting() -> None:
+def test_direct_scaling_manifest_grants_required_rbac_and_shows_the_setting_to_use() -> None:
     text = manifest_text("orders@2", "--for", "direct", "--namespace", "shop", "--deployment", "o2")
     role, binding = find_document("Role", text), find_document("RoleBinding", text)
     permissions = {
@@ -253,7 +253,7 @@ def test_names_resembling_yaml_numbers_or_booleans_are_quoted(kind: str) -> None
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
-def test_version_in_the_service_address_and_version_option_give_the_same_manifest(kind: str) -> None:
+def test_service_at_version_syntax_and_version_option_give_the_same_manifest(kind: str) -> None:
     assert manifest_text("orders@1", "--for", kind) == manifest_text("orders", "--version", "1", "--for", kind)
 
 

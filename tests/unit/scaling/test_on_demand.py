@@ -8,7 +8,7 @@ from meshq.scaling.on_demand import OnDemandSampler
 from tests.support.harness import Harness
 
 
-async def test_only_the_first_requests_wait_for_the_two_initial_evaluations(harness: Harness) -> None:
+async def test_scale_status_waits_for_two_evaluations_only_on_first_use(harness: Harness) -> None:
     await harness.start("orders")
     started_at = harness.now
 
@@ -54,7 +54,7 @@ async def test_sampling_stops_ten_minutes_after_the_last_request_and_restarts_wi
     await on_demand.close()
 
 
-async def test_response_is_unavailable_without_the_registry_and_stale_without_statistics(harness: Harness) -> None:
+async def test_scale_status_is_503_without_the_registry_and_stale_without_broker_statistics(harness: Harness) -> None:
     await harness.start("orders")
     harness.faults.outage("statistics")
 
@@ -68,7 +68,7 @@ async def test_response_is_unavailable_without_the_registry_and_stale_without_st
     assert (row["stale"], row["ready"], row["desired"]) == (True, None, 1)
 
 
-async def test_empty_mesh_has_no_rows(harness: Harness) -> None:
+async def test_scale_status_is_empty_for_a_mesh_without_services(harness: Harness) -> None:
     assert (await harness.control("GET /v1/scale")).json() == []
 
 

@@ -46,7 +46,7 @@ async def test_newer_autoscaler_replica_adopts_the_decisions_of_the_older_one(ha
     assert (desired(older), desired(newer)) == (6, 6)
 
 
-async def test_follower_never_exposes_its_own_decision(harness: Harness) -> None:
+async def test_follower_never_reports_its_own_scaling_decision_even_during_an_evaluation(harness: Harness) -> None:
     await start_before_surge(harness)
     await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     newer = harness.sampler()
@@ -94,7 +94,9 @@ async def test_new_autoscaler_replica_inherits_the_last_decision_and_then_comput
 @pytest.mark.parametrize(
     ("publishes", "age"), [(True, MAX_INHERITED_AGE_SECONDS + SAMPLE_INTERVAL_SECONDS), (False, 0)]
 )
-async def test_old_and_unpublished_decisions_are_not_adopted(harness: Harness, publishes: bool, age: float) -> None:
+async def test_new_autoscaler_replica_ignores_decisions_that_are_expired_or_unpublished(
+    harness: Harness, publishes: bool, age: float
+) -> None:
     await start_before_surge(harness, publishes_decisions=publishes)
     await asyncio.sleep(age)
     sampler = harness.sampler()
@@ -104,7 +106,7 @@ async def test_old_and_unpublished_decisions_are_not_adopted(harness: Harness, p
     assert desired(sampler) == 2
 
 
-async def test_scale_from_zero_is_not_undone_by_an_autoscaler_replica_that_missed_the_activation(
+async def test_scale_from_zero_is_not_undone_by_an_autoscaler_replica_that_missed_the_request(
     harness: Harness,
 ) -> None:
     await (await harness.start("orders")).terminate()

@@ -104,7 +104,7 @@ def test_replica_and_ready_counts_depend_on_instance_state() -> None:
 # --- the broker -----------------------------------------------------------------------------------------------------------------
 
 
-def test_counts_of_shared_queues_are_summed() -> None:
+def test_message_counts_are_summed_over_all_queues_of_a_workload() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     for more, dequeued in ((0.0, 0.0), (1.0, 1000.0)):
         sample = driver.sample(
@@ -182,7 +182,7 @@ def test_counter_reset_of_one_queue_does_not_affect_other_queues() -> None:
     assert (again.dequeued or 0) - (first.dequeued or 0) == 10 + 5 + 3
 
 
-def test_dequeued_messages_are_not_counted_twice_when_partial_broker_statistics_recover() -> None:
+def test_dequeue_count_ignores_a_broker_counter_that_drops_and_jumps_back() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     totals = [driver.sample([queue(CALL, dequeued=dequeued)]).dequeued for dequeued in (500.0, 30.0, 510.0, 512.0)]
     assert totals == [0.0, None, None, 2.0]
@@ -310,7 +310,7 @@ def test_reported_work_of_another_topic_is_ignored() -> None:
     assert (sample.busy_seconds, sample.handled) == (0.0, 0.0)
 
 
-def test_report_time_is_oldest_among_ready_instances() -> None:
+def test_sample_uses_the_time_of_the_oldest_load_report_among_ready_instances() -> None:
     driver = BuilderDriver(
         make_snapshot(
             instance("a"), instance("b"), instance("c", InstanceState.STARTING), instance("d", InstanceState.SUSPECT)
@@ -332,7 +332,7 @@ def test_report_time_equals_sample_time_if_no_instance_is_ready() -> None:
     assert (sample.reported_at, sample.ready, sample.replicas) == (sample.at, 0, 1)
 
 
-def test_missing_reports_give_unknown_counters() -> None:
+def test_counters_are_unknown_when_load_reports_are_unavailable() -> None:
     driver = BuilderDriver(make_snapshot(instance("a", load=InstanceLoad(1, 4))))
     driver.sample([], [reported("a", work(5.0, 50))])
     sample = driver.sample([], None)
@@ -373,7 +373,7 @@ def test_expired_request_reply_calls_count_as_dequeued() -> None:
     assert (second.dequeued or 0) - (first.dequeued or 0) == 4
 
 
-def test_calls_that_expired_before_the_first_report_cause_no_spike_in_the_dequeue_count() -> None:
+def test_calls_that_expired_before_the_first_report_do_not_inflate_the_dequeue_count() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     assert driver.sample([queue(CALL, dequeued=100.0)], None).dequeued is None, "nobody told of them yet"
     first = driver.sample([queue(CALL, dequeued=100.0)], [reported("x", calls(10_000), service="shop")])

@@ -114,7 +114,7 @@ async def test_sampler_has_no_topics_until_the_registry_responds(harness: Harnes
 
 
 @pytest.mark.parametrize("after", [1, 51])
-async def test_activation_does_not_wait_for_the_next_evaluation(harness: Harness, after: float) -> None:
+async def test_scale_from_zero_does_not_wait_for_the_next_evaluation(harness: Harness, after: float) -> None:
     await (await start_orders(harness)).terminate()
     sampler, changes = await run_sampler(harness)
     await asyncio.sleep(after)
@@ -130,7 +130,7 @@ async def test_activation_does_not_wait_for_the_next_evaluation(harness: Harness
     assert desired(sampler) == 1, "the message may still be in transit"
 
 
-async def test_activation_during_a_registry_outage_is_received_afterwards(harness: Harness) -> None:
+async def test_scale_from_zero_requested_during_a_registry_outage_happens_after_recovery(harness: Harness) -> None:
     await (await start_orders(harness)).terminate()
     sampler, _ = await run_sampler(harness)
     await asyncio.sleep(21)  # the first blocking query returns the position from which later ones continue
@@ -145,7 +145,7 @@ async def test_activation_during_a_registry_outage_is_received_afterwards(harnes
     assert desired(sampler) == 1
 
 
-async def test_activation_of_a_running_service_changes_nothing(harness: Harness) -> None:
+async def test_scale_from_zero_request_for_a_running_service_changes_nothing(harness: Harness) -> None:
     await start_orders(harness)
     sampler, changes = await run_sampler(harness)
 
@@ -155,7 +155,7 @@ async def test_activation_of_a_running_service_changes_nothing(harness: Harness)
     assert (changes, desired(sampler)) == ([], 1)
 
 
-async def test_scaling_policy_in_the_route_policy_overrides_the_fallback(harness: Harness) -> None:
+async def test_scaling_settings_in_the_route_policy_override_the_default_scaling_policy(harness: Harness) -> None:
     await start_orders(harness)
     sampler = harness.sampler(fallback_policy=lambda topic: ScalingPolicy(min=2) if topic.name == TOPIC else None)
 
@@ -168,7 +168,7 @@ async def test_scaling_policy_in_the_route_policy_overrides_the_fallback(harness
     assert sampler.list_signals()[0].policy == ScalingPolicy(min=2)
 
 
-async def test_starting_instance_is_kept_under_the_default_policy(harness: Harness) -> None:
+async def test_starting_instance_is_not_scaled_down_under_the_default_policy(harness: Harness) -> None:
     await harness.create("orders", "2.1.0").start()
 
     sampler, _ = await run_sampler(harness)

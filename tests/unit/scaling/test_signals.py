@@ -37,7 +37,7 @@ def served_topics(record: ServiceRecord) -> tuple[str, ...]:
     return aggregated.served_topics
 
 
-def test_aggregate_workload_includes_major_versions_of_same_deployment() -> None:
+def test_trigger_without_a_version_covers_all_major_versions_of_the_current_deployment() -> None:
     current = CurrentVersionRecord(10, 1, "orders")
     assert served_topics(service(instance(1), instance(2), current=current)) == ("orders.v1", "orders.v2")
     assert served_topics(service(instance(1), instance(2, workload="orders-v2"), current=current)) == ("orders.v1",)
@@ -45,7 +45,7 @@ def test_aggregate_workload_includes_major_versions_of_same_deployment() -> None
     assert served_topics(service(current=current)) == ("orders.v1",), "not the highest that ever was"
 
 
-def test_aggregate_counters_stay_continuous_when_major_versions_come_and_go() -> None:
+def test_combined_counters_do_not_jump_when_a_major_version_is_added_or_removed() -> None:
     """The earlier counts of a major version that joins the aggregate must not appear as a burst."""
     aggregator = SampleAggregator()
 
@@ -64,7 +64,7 @@ def test_aggregate_counters_stay_continuous_when_major_versions_come_and_go() ->
     assert aggregate(old, 5250.0, 1050.0).dequeued == 400
 
 
-def test_aggregate_value_is_unknown_if_unknown_for_one_major_version() -> None:
+def test_combined_queue_depth_is_unknown_if_it_is_unknown_for_one_major_version() -> None:
     snapshot = Snapshot(1, {"orders": service(instance(1), instance(2))})
     samples = {"orders.v1": sample(1.0), "orders.v2": sample(1.0, waiting=None)}
     assert (
@@ -75,7 +75,7 @@ def test_aggregate_value_is_unknown_if_unknown_for_one_major_version() -> None:
     )
 
 
-def test_scaled_to_zero_flag_is_kept_until_replica_starts_or_activation_times_out() -> None:
+def test_version_stays_marked_scaled_to_zero_until_a_replica_starts_or_scale_up_times_out() -> None:
     tracker, active = ScaleToZeroTracker(), CurrentVersionRecord(10, 1, "orders")
     idle = service(instance(1), instance(2, workload="orders-v2"), current=active)
     scaled_to_zero = tracker.get_record_update(idle, 0, 100.0)

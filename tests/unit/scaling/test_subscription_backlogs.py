@@ -63,7 +63,7 @@ async def test_backlog_counts_toward_the_version_that_will_consume_it(
     assert [each.waiting for each in await sample(harness.sampler())] == expected
 
 
-async def test_forwarded_events_count_as_consumed_once_and_only_for_the_receiving_version(harness: Harness) -> None:
+async def test_event_forwarded_to_another_version_counts_as_consumed_only_by_that_version(harness: Harness) -> None:
     v1, v2 = await start_versions(harness)
     sampler = harness.sampler()
     await harness.set_route("shop", current=1)
@@ -93,7 +93,7 @@ async def test_event_scales_its_subscribing_versions_from_zero_before_the_next_s
     assert desired(sampler) == expected
 
 
-async def test_older_version_is_activated_if_the_highest_never_starts(harness: Harness) -> None:
+async def test_older_version_is_scaled_from_zero_if_the_highest_version_never_starts(harness: Harness) -> None:
     sampler, payments = await scale_to_zero(harness)
 
     await publish_numbers(payments, [1])
@@ -104,7 +104,7 @@ async def test_older_version_is_activated_if_the_highest_never_starts(harness: H
     assert desired(sampler) == [1, 1]
 
 
-async def test_abandoned_subscription_does_not_activate_its_service(harness: Harness) -> None:
+async def test_event_for_an_abandoned_subscription_does_not_scale_the_service_from_zero(harness: Harness) -> None:
     old = await harness.start("shop", MESHQ_SUBSCRIBE=json.dumps([subscription()]))
     await old.terminate()
     payments, new, sampler = await harness.start_client("payments"), await harness.start("shop"), harness.sampler()

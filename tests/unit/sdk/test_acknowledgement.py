@@ -32,7 +32,7 @@ async def get_dead_letter_statuses(orders: Service, *operations: str, event: str
 
 
 @run
-async def test_durable_message_redirected_before_its_handler_runs_is_dead_lettered() -> None:
+async def test_durable_message_is_dead_lettered_if_it_gets_a_3xx_before_its_handler_runs() -> None:
     def login() -> None:
         raise HTTPException(302, headers={"Location": "/login"})
 
@@ -47,7 +47,7 @@ async def test_durable_message_redirected_before_its_handler_runs_is_dead_letter
 
 
 @run
-async def test_middleware_error_response_replaces_buffered_response() -> None:
+async def test_middleware_error_response_replaces_a_success_response_when_the_commit_fails() -> None:
     def catch_all(app: ASGIApp) -> ASGIApp:
         async def call(scope: Scope, receive: Receive, send: Send) -> None:
             try:
@@ -64,7 +64,7 @@ async def test_middleware_error_response_replaces_buffered_response() -> None:
 
 
 @run
-async def test_forgotten_await_or_caught_reject_in_background_task_fails_message() -> None:
+async def test_durable_message_fails_if_a_background_task_omits_await_or_suppresses_reject() -> None:
     orders = Service("orders")
 
     @orders.post("/{how}")
@@ -81,7 +81,7 @@ async def test_forgotten_await_or_caught_reject_in_background_task_fails_message
 
 
 @run
-async def test_streamed_response_to_durable_message_on_app_port_is_buffered() -> None:
+async def test_streamed_response_to_a_durable_message_is_not_sent_if_dependency_cleanup_fails() -> None:
     """The sidecar has a complete response once Content-Length bytes have arrived, whatever `more_body` says."""
     orders, sent = Service("orders"), list[Message]()
 

@@ -93,7 +93,7 @@ async def test_plain_fastapi_app_can_use_context_dependency() -> None:
 
 @pytest.mark.parametrize(("app", "expected"), [(FastAPI(), "disconnected"), (Service("orders"), "cancelled")])
 @run
-async def test_broken_link_cancels_handlers_of_service_but_not_of_plain_fastapi_app(
+async def test_stopping_an_app_cancels_sdk_service_handlers_but_not_plain_fastapi_handlers(
     app: FastAPI, expected: str
 ) -> None:
     outcomes: list[str] = []
@@ -117,7 +117,7 @@ async def test_broken_link_cancels_handlers_of_service_but_not_of_plain_fastapi_
 
 
 @run
-async def test_asgi_wrapper_with_varargs_is_not_mistaken_for_wsgi() -> None:
+async def test_asgi_app_with_a_varargs_signature_is_not_mistaken_for_wsgi() -> None:
     app = FastAPI()
     app.get("/")(lambda: "tea")
     async with TestMesh() as mesh:

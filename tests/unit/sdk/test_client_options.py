@@ -15,7 +15,7 @@ from tests.support.harness import Harness
 
 
 @pytest.mark.parametrize("method", ["call", "send", "publish"])
-async def test_caller_headers_override_sdk_defaults_and_keyword_options_override_headers(
+async def test_keyword_options_take_precedence_over_headers_and_headers_over_sdk_defaults(
     harness: Harness, method: str
 ) -> None:
     orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
@@ -71,7 +71,7 @@ async def test_headers_of_a_received_request_can_be_forwarded(harness: Harness) 
         ({"a": 1}, "application/msgpack", msgpack.packb({"a": 1})),
     ],
 )
-async def test_content_type_header_applies_to_the_request(
+async def test_content_type_in_the_headers_option_is_sent_with_a_matching_body(
     harness: Harness, value: Any, content_type: str, body: bytes
 ) -> None:
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
@@ -95,7 +95,7 @@ async def test_content_type_header_applies_to_the_request(
         (None, "2s", 5, [0, 2, 4], 5),
     ],
 )
-async def test_timeout_limits_each_attempt_and_retry_within_option_limits_total_time(
+async def test_timeout_limits_each_attempt_while_the_retry_time_limit_covers_all_attempts(
     harness: Harness, timeout: float | None, route_timeout: str, within: float | None, starts: list[int], seconds: int
 ) -> None:
     orders = await harness.start("orders")
@@ -162,7 +162,7 @@ def test_call_propagates_current_opentelemetry_span_as_parent() -> None:
     assert SidecarRequestBuilder("").build_request("GET", b"/", [], None).headers == []
 
 
-async def test_wrong_token_fails_immediately_with_a_hint(harness: Harness) -> None:
+async def test_call_with_a_wrong_api_token_fails_immediately_and_names_the_token_variable(harness: Harness) -> None:
     pod, started_at = await harness.start("orders", MESHQ_API_TOKEN="s3cret"), harness.now
     with pytest.raises(MeshError, match=r"denied \(403\).*set MESHQ_TOKEN"):
         await pod.sdk(token="guess").services()

@@ -66,7 +66,7 @@ async def test_retried_message_with_deadline_does_not_repeat_nested_call() -> No
 
 
 @run
-async def test_context_retry_repeats_only_last_nested_call() -> None:
+async def test_ctx_retry_repeats_the_last_nested_call_but_deduplicates_earlier_ones() -> None:
     billing, orders = Billing(), Service("orders")
 
     @orders.post("/create")
@@ -88,7 +88,7 @@ async def test_context_retry_repeats_only_last_nested_call() -> None:
 
 
 @run
-async def test_request_reply_call_retried_with_same_key_repeats_only_last_nested_call() -> None:
+async def test_retried_request_reply_call_deduplicates_all_nested_calls_except_the_last() -> None:
     billing, orders = Billing(), Service("orders")
 
     @orders.post("/create")
@@ -112,7 +112,7 @@ async def test_request_reply_call_retried_with_same_key_repeats_only_last_nested
 
 
 @run
-async def test_uncaught_nested_call_error_becomes_handler_failure_instead_of_being_forwarded() -> None:
+async def test_uncaught_error_of_a_nested_call_reaches_the_caller_as_handler_failed() -> None:
     orders = Service("orders")
 
     @orders.post("/create")
@@ -149,7 +149,7 @@ def logged(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @run
-async def test_event_is_either_fully_handled_or_dead_lettered() -> None:
+async def test_event_is_dead_lettered_only_if_its_handler_omits_await_or_returns_an_error() -> None:
     orders, seen = Service("orders"), list[str]()
 
     @orders.on("a.decorated")
@@ -213,7 +213,7 @@ async def test_problem_retryable_flag_decides_whether_message_is_retried() -> No
 
 
 @run
-async def test_context_retry_takes_effect_even_if_handler_catches_it() -> None:
+async def test_ctx_retry_takes_effect_even_if_the_handler_catches_its_exception() -> None:
     orders, tries = Service("orders"), list[int]()
 
     @orders.post("/create")

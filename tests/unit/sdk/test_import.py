@@ -91,7 +91,7 @@ SETTINGS = {
         ("meshq-sidecar", "meshq_sidecar.__main__", "uvloop", "sidecar"),
     ],
 )
-def test_entry_point_names_extra_to_install_when_dependency_is_missing(
+def test_entry_point_names_the_pip_extra_to_install_when_a_dependency_is_missing(
     program: str, module: str, missing: str, extra: str
 ) -> None:
     script = f"import sys; sys.modules[{missing!r}] = None; sys.argv = [{program!r}, 'dev']\n"

@@ -57,7 +57,7 @@ async def test_version_mismatch_between_service_and_sidecar_is_logged(
 
 @pytest.mark.parametrize("kind", [FastAPI, Service])
 @run
-async def test_requests_run_between_lifespan_startup_and_shutdown_and_receive_its_state(kind: type[FastAPI]) -> None:
+async def test_lifespan_state_is_available_to_request_handlers(kind: type[FastAPI]) -> None:
     steps: list[str] = []
 
     @asynccontextmanager

@@ -78,7 +78,9 @@ async def test_fastapi_validation_error_reaches_caller_as_readable_message() -> 
 
 
 @pytest.mark.parametrize("content_type", [{}, {"Content-Type": "application/x-www-form-urlencoded"}])
-def test_json_body_without_json_content_type_is_accepted_only_from_mesh(content_type: dict[str, str]) -> None:
+def test_json_body_without_json_content_type_is_accepted_only_if_sent_through_the_mesh(
+    content_type: dict[str, str],
+) -> None:
     orders = Service("orders")
 
     @orders.post("/create")
@@ -181,7 +183,7 @@ async def test_synchronous_handlers_get_as_many_threads_as_the_concurrency_limit
 
 
 @run
-async def test_session_dependency_stays_open_until_timed_out_sync_handler_finishes() -> None:
+async def test_dependency_is_not_closed_until_a_timed_out_sync_handler_finishes() -> None:
     orders, steps = Service("orders"), list[str]()
 
     async def session() -> AsyncIterator[None]:

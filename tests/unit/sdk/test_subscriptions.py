@@ -114,7 +114,7 @@ def test_default_subscription_name_is_derived_from_event_and_mode() -> None:
     assert declarations["all"] == {"events": "a.*@2", "path": "/.meshq/on/all", "mode": "replay", "from": 0}
 
 
-def test_handler_is_selected_by_topic_if_subscription_name_is_from_earlier_release() -> None:
+def test_event_for_an_unknown_subscription_name_is_dispatched_by_its_topic() -> None:
     orders, seen = Service("orders"), list[str]()
     orders.post("/{anything:path}")(lambda anything: seen.append("catch-all"))
     orders.on("payments.settled")(lambda: seen.append("settled"))
@@ -147,7 +147,7 @@ def test_invalid_event_handler_and_upgrade_declarations_are_rejected() -> None:
 
 
 @run
-async def test_call_cannot_pose_as_an_event() -> None:
+async def test_call_to_an_event_handler_path_is_denied_despite_a_forged_event_header() -> None:
     orders, seen = Service("orders"), list[Any]()
     orders.on("#", name="all")(lambda event: seen.append(event))
     async with TestMesh() as mesh:
@@ -164,7 +164,7 @@ def test_catch_all_route_of_mounted_service_does_not_receive_unhandled_event() -
     assert TestClient(outer).post("/orders/.meshq/on/removed").status_code == 404
 
 
-def test_bound_arguments_and_defaults_reach_the_handler_unchanged() -> None:
+def test_bound_arguments_and_parameter_defaults_of_an_event_handler_are_preserved() -> None:
     orders, seen = Service("orders"), list[Any]()
 
     async def store(event: V1, into: list[Any]) -> None:
@@ -190,7 +190,7 @@ def test_validation_constraints_on_scalar_event_parameter_are_enforced() -> None
     assert [TestClient(orders).post("/.meshq/on/a-b-v1", json=cents).status_code for cents in (1, -1)] == [204, 422]
 
 
-def test_event_handler_return_value_is_ignored_unless_it_is_exception_or_callable() -> None:
+def test_event_handler_fails_if_it_returns_an_exception_or_a_callable() -> None:
     orders, results = Service("orders"), [True, {"rows": 1}, object(), Problem("sold-out", status=409), print]
     orders.on("a.b")(lambda index: results[index])
     client = TestClient(orders, raise_server_exceptions=False)

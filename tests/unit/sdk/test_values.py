@@ -143,7 +143,7 @@ def test_context_exposes_message_headers_as_attributes() -> None:
     assert event.event == ("a.b", "1", "/x", "t", "grün ")
 
 
-def test_nested_calls_inherit_trace_and_only_request_reply_inherits_deadline() -> None:
+def test_nested_calls_inherit_the_trace_but_only_request_reply_calls_inherit_the_deadline() -> None:
     trace = [(b"traceparent", b"00-1-2-01"), (b"tracestate", b"a=1"), (b"baggage", b"b=2")]
     assert context(DEADLINE).nested.get_inherited_headers(request_reply=True) == [*trace, DEADLINE]
     assert context(DEADLINE).nested.get_inherited_headers(request_reply=False) == trace
@@ -219,7 +219,7 @@ def test_retry_delay_grows_exponentially_within_limits() -> None:
     assert retry.compute_delay(1, Problem("denied"), None, lambda: 0.5) is None
 
 
-def test_retry_raises_last_problem_and_does_not_retry_other_exceptions() -> None:
+def test_retry_loop_retries_only_problem_exceptions_and_raises_the_last_one() -> None:
     calls: list[int] = []
 
     async def failing(remaining: float) -> None:
@@ -307,7 +307,7 @@ def test_non_string_header_or_relative_deadline_is_rejected_with_hint() -> None:
             build_headers_and_body(None, deadline=deadline)  # type: ignore[arg-type]
 
 
-def test_duration_body_and_header_limits_are_enforced() -> None:
+def test_invalid_duration_or_oversized_body_or_headers_are_rejected() -> None:
     assert format_duration_header(0.0015) == b"2ms"
     for wrong in (-1, float("nan"), 1e9):
         with pytest.raises(ValueError, match="is not a valid duration"):

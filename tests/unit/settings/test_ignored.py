@@ -38,7 +38,7 @@ def test_setting_without_its_prerequisite_is_reported(
     assert (reported(without_effect), reported(with_effect)) == ([variable], [])
 
 
-def test_server_reports_unknown_variables_and_sidecar_settings() -> None:
+def test_control_server_warns_about_unknown_and_sidecar_only_variables() -> None:
     unused = {"MESHQ_API_READ_TOKN": "a", "MESHQ_PREFETCH": "1", "MESHQ_CONFIG": "a.yaml", "MESHQ_APP_TIMEOUT": "1s"}
     others = {"MESHQ_MESH": "a", "MESHQ_CONTROL_SECRET": "a", "MESHQ_RETRY": "", "MESHQ_CONTROL_PORT": "tcp://h:1"}
 
@@ -110,7 +110,7 @@ def test_gateway_rejects_access_rules_on_a_redirect() -> None:
     assert [error.location for error in raised.value.errors] == ["routes[0].rules[0].access"]
 
 
-def test_test_mesh_rejects_settings_without_effect() -> None:
+def test_in_memory_test_mesh_rejects_settings_that_would_have_no_effect() -> None:
     async def check() -> None:
         async with TestMesh() as mesh:
             for name in ("appTimeout", "MESHQ_PREFETCH", "MESHQ_SERVICE_VERSION"):

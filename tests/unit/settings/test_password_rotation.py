@@ -20,7 +20,7 @@ def test_password_reader_returns_latest_valid_password_from_file(tmp_path: Path)
     assert password() == "new"
 
 
-def test_password_reader_is_none_without_file_or_with_url_in_environment(tmp_path: Path) -> None:
+def test_password_is_not_reloaded_without_a_settings_file_or_if_the_url_is_in_the_environment(tmp_path: Path) -> None:
     environment = {"MESHQ_CONFIG": str(tmp_path / "sidecar.yaml"), "MESHQ_BROKER_URL": "amqp://orders:a@rabbit"}
     assert make_password_reader(environment, "MESHQ_BROKER_URL", "brokerUrl") is None
     assert make_password_reader({}, "MESHQ_BROKER_URL", "brokerUrl") is None

@@ -440,7 +440,7 @@ def test_url_error_never_contains_password(url: str, name: str) -> None:
 # --- derived values ---------------------------------------------------------------------------------------------------
 
 
-def test_consumed_major_versions_are_empty_without_app_port() -> None:
+def test_sidecar_without_an_app_port_consumes_no_major_versions() -> None:
     assert load_settings(REQUIRED | {"MESHQ_SERVES": "1"}).majors == ()
     assert load_settings(REQUIRED | {"MESHQ_SERVES": "1", "MESHQ_APP_PORT": "8000"}).majors == (1, 2)
     assert load_settings(REQUIRED | {"MESHQ_APP_PORT": "8000"}).majors == (2,)

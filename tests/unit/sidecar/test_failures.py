@@ -66,7 +66,7 @@ async def test_dns_uses_the_stale_snapshot_during_a_registry_outage(harness: Har
     assert await late.resolve("orders.mesh") == ("SERVFAIL", [])
 
 
-async def test_evicted_pod_finishes_its_call_and_its_app_can_make_outbound_calls_after_the_drain(
+async def test_evicted_pod_can_still_make_outbound_calls_after_its_drain_completes(
     harness: Harness,
 ) -> None:
     """Kubernetes runs both preStop hooks, then sends SIGTERM to the app, and to the sidecar once the app is gone."""
@@ -89,7 +89,7 @@ async def test_evicted_pod_finishes_its_call_and_its_app_can_make_outbound_calls
     await harness.until(lambda: [request.target for request in billing.app.requests] == ["/last", "/last-durable"])
 
 
-async def test_request_bodies_beyond_a_quarter_of_max_memory_are_not_read(harness: Harness) -> None:
+async def test_sidecar_stops_reading_request_bodies_while_they_use_a_quarter_of_max_memory(harness: Harness) -> None:
     orders = await harness.start("orders")
     shop = await harness.start_client("shop", MESHQ_MAX_MEMORY="16MiB")
     head = b"POST /v1/call/orders/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % 2**20

@@ -111,7 +111,7 @@ async def test_clock_does_not_advance_while_thread_is_working() -> None:
 
 
 @run
-async def test_clock_advances_while_thread_waits_for_mesh() -> None:
+async def test_clock_advances_while_a_handler_thread_waits_for_a_nested_call() -> None:
     shop = Service("shop")
 
     @shop.post("/buy")
@@ -154,7 +154,7 @@ async def test_sync_handler_can_call_from_its_own_event_loop() -> None:
 
 
 @run
-async def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
+async def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_error() -> None:
     async def body() -> None:
         async with TestMesh(stall_timeout=0.05) as mesh:
             await mesh.serve(waiting_service())
@@ -166,7 +166,7 @@ async def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
 
 
 @run
-async def test_waiting_with_no_timer_due_raises_stall_error() -> None:
+async def test_waiting_with_no_pending_timer_raises_a_stall_error() -> None:
     with pytest.raises(MeshStalledError, match="no timer is pending"):
         async with TestMesh(stall_timeout=0.05):
             await asyncio.Event().wait()
@@ -195,7 +195,7 @@ def test_uvloop_is_rejected() -> None:
         runner.run(test())
 
 
-def test_periodic_task_names_match_sidecar_tasks() -> None:
+def test_periodic_tasks_listed_by_the_virtual_clock_all_exist_in_the_sidecar() -> None:
     """Otherwise, advancing the clock by ten days would run hundreds of thousands of heartbeats."""
     results: set[str] = set()
 
@@ -268,7 +268,7 @@ def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
     assert orders.mesh.url == own
 
 
-def test_test_mesh_opens_no_port() -> None:
+def test_mesh_for_testing_listens_on_no_port() -> None:
     """So a TestMesh can run next to a real sidecar, and many can run concurrently."""
     script = (
         "import socket\n"

@@ -119,7 +119,7 @@ async def test_event_that_always_fails_is_dead_lettered_at_subscriber() -> None:
 
 
 @run
-async def test_publish_many_without_subscribers_is_recorded() -> None:
+async def test_events_from_publish_many_are_recorded_even_without_subscribers() -> None:
     async with TestMesh() as mesh:
         outcomes = await mesh.client("payments").publish_many(
             SETTLED, [{"n": n} for n in range(3)], key=lambda event: str(event["n"])

@@ -18,7 +18,7 @@ def ocr() -> Service:
     return service
 
 
-def test_flask_app_serves_calls_and_events_and_calls_others() -> None:
+def test_flask_app_can_receive_calls_and_events_and_call_other_services() -> None:
     app, own_mesh, events = Flask(__name__), SyncMesh(), list[Any]()
 
     @app.post("/documents")
@@ -43,7 +43,7 @@ def test_flask_app_serves_calls_and_events_and_calls_others() -> None:
     assert events == [{"page": 1}]
 
 
-def test_serving_non_service_app_requires_service_name() -> None:
+def test_serve_requires_a_name_for_a_plain_asgi_app() -> None:
     with SyncTestMesh() as mesh, pytest.raises(ValueError, match="needs a service name"):
         mesh.serve(FastAPI())
 
@@ -75,7 +75,7 @@ def test_routes_invoked_by_testclient_can_make_calls_through_sync_test_mesh() ->
         mesh.assert_sent("ocr", "POST /read", times=3)
 
 
-def test_testclient_fails_if_its_request_needs_time_to_pass() -> None:
+def test_testclient_raises_a_stall_error_if_its_request_waits_for_the_virtual_clock() -> None:
     front, app = front_app()
     with SyncTestMesh(stall_timeout=0.05) as mesh:
         mesh.serve(ocr())

@@ -69,7 +69,7 @@ class Shop:
 
 
 @run
-async def test_two_services_call_each_other() -> None:
+async def test_call_and_its_nested_call_are_delivered_and_recorded() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -83,7 +83,7 @@ async def test_two_services_call_each_other() -> None:
 
 
 @run
-async def test_operation_with_path_parameters_matches_any_value() -> None:
+async def test_assert_sent_matches_any_value_for_a_path_placeholder() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -300,7 +300,7 @@ async def test_send_fails_with_unavailable_while_broker_is_disconnected() -> Non
 
 
 @run
-async def test_mesh_closes_with_stopped_service_and_disconnected_broker() -> None:
+async def test_mesh_lets_a_running_handler_finish_on_close_even_if_the_broker_is_disconnected() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -352,7 +352,7 @@ async def test_clock_waits_for_handler_threads() -> None:
 
 
 @run
-async def test_existing_client_is_connected_to_test_mesh_and_restored_on_close() -> None:
+async def test_existing_client_uses_the_test_mesh_and_gets_its_own_url_back_on_close() -> None:
     shop, own = Shop(), Mesh("http://127.0.0.1:9")
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -374,7 +374,7 @@ async def test_service_can_be_served_by_consecutive_meshes() -> None:
 
 
 @run
-async def test_ordered_service_accepts_ordering_keys() -> None:
+async def test_ordering_key_is_recorded_and_checked_by_assert_sent() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders, settings={"MESHQ_ORDERED": "1"})

@@ -140,7 +140,7 @@ def test_pytest_does_not_collect_test_mesh_classes(project: pytest.Pytester) -> 
     run_and_assert_outcomes(project, "\nfrom meshq.testing import SyncTestMesh\n\ndef test_one(): pass\n", passed=1)
 
 
-def test_plugin_import_does_not_load_mesh() -> None:
+def test_importing_the_plugin_does_not_import_the_sdk_or_the_sidecar() -> None:
     script = (
         f"import sys, {PLUGIN}\n"
         "heavy = [m for m in sys.modules if m.startswith(('meshq_sidecar', 'meshq.sdk', 'meshq.adapters', 'pydantic'))]\n"

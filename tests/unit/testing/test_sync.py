@@ -73,7 +73,7 @@ def test_sync_handler_can_call_other_services() -> None:
         assert mesh.sent("billing")[0].caller == "orders"
 
 
-def test_clock_advances_while_handler_waits_for_test_client() -> None:
+def test_clock_advances_while_a_sync_handler_waits_for_a_nested_call() -> None:
     shop = Service("shop")
 
     @shop.post("/buy")
@@ -99,7 +99,7 @@ def test_call_errors_propagate_to_test() -> None:
             mesh.client("web").call("nobody", "/")
 
 
-def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
+def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_error() -> None:
     with SyncTestMesh(stall_timeout=0.05) as mesh:
         mesh.serve(billing())
         for _ in range(2):

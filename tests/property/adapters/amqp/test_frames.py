@@ -49,7 +49,7 @@ publications = st.builds(
 
 
 @given(publications, channels, st.dictionaries(st.sampled_from(["type", "app_id", "correlation_id"]), short_strings))
-def test_native_message_encoding_merges_native_and_routing_properties(
+def test_native_amqp_message_encoding_matches_pika(
     publication: Publication, channel: int, plain: dict[str, Any]
 ) -> None:
     ours = encode_publication(
@@ -173,9 +173,7 @@ def test_consecutive_frames_are_parsed_in_order(content: list[tuple[int, bytes]]
 
 
 @given(st.binary(max_size=200), st.binary(min_size=14, max_size=80))
-def test_parsing_random_bytes_raises_only_index_error_and_yields_valid_short_strings(
-    garbage: bytes, header: bytes
-) -> None:
+def test_parsing_random_bytes_raises_only_index_error(garbage: bytes, header: bytes) -> None:
     for payload in (garbage, header):
         with suppress(IndexError):
             read = frames.parse_header(payload)

@@ -164,7 +164,9 @@ class QueueModel:
 
 
 @given(actions, st.booleans())
-def test_queue_matches_model_without_loss_duplication_or_reordering(steps: list[tuple[str, int]], single: bool) -> None:
+def test_embedded_queue_matches_reference_model_for_any_sequence_of_operations(
+    steps: list[tuple[str, int]], single: bool
+) -> None:
     hooks, model = FakeQueueHooks(), QueueModel(single)
     arguments = (("x-queue-type", "quorum"), ("x-delivery-limit", DELIVERY_LIMIT), ("x-single-active-consumer", single))
     queue = EmbeddedQueue(QueueSpec("q", arguments), hooks, 0.0)

@@ -184,7 +184,9 @@ MUTATION = st.tuples(
 
 
 @given(st.one_of(valid_requests().map(lambda pair: pair[1]), st.sampled_from([c.raw for c in CASES])), MUTATION)
-def test_accepted_mutated_request_is_parsed_identically_by_h11(raw: bytes, mutation: tuple[int, str, bytes]) -> None:
+def test_mutated_request_that_server_accepts_is_parsed_identically_by_h11(
+    raw: bytes, mutation: tuple[int, str, bytes]
+) -> None:
     position, kind, extra = mutation
     position %= len(raw)
     middle = {"drop": b"", "double": raw[position : position + 1] * 2, "insert": extra + raw[position : position + 1]}[

@@ -103,7 +103,7 @@ def test_any_dead_letter_can_be_rendered_as_json(entry: DeadLetterEntry, whole: 
 
 
 @given(DEAD_LETTERS, st.integers(0, 2**53 - 1), st.booleans())
-def test_any_dead_letter_is_replayed_as_valid_message_or_skipped_with_reason(
+def test_replay_of_any_dead_letter_yields_a_valid_message_or_a_reason_to_skip_it(
     entry: DeadLetterEntry, now_ms: int, force: bool
 ) -> None:
     plan = plan_replay(entry, None, now_ms, force)

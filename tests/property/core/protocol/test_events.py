@@ -98,7 +98,7 @@ def test_binary_event_headers_are_preserved_or_rejected(headers: list[tuple[byte
 
 
 @given(st.binary(max_size=200))
-def test_any_body_parses_as_batch_or_is_rejected(body: bytes) -> None:
+def test_cloudevents_batch_parser_returns_a_list_or_an_error_response_for_any_body(body: bytes) -> None:
     try:
         assert isinstance(parse_batch(body), list)
     except ProblemError as error:

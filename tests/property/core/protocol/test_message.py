@@ -119,7 +119,7 @@ durable_headers = st.fixed_dictionaries({"a": st.none() | numbers, "m": st.just(
 @given(
     durable_headers, st.dictionaries(st.sampled_from("xvbrjfswd"), values | tokens | paths | numbers, max_size=6), ids
 )
-def test_arbitrary_durable_request_fields_decode_or_raise_decode_error(
+def test_durable_request_with_arbitrary_fields_decodes_or_raises_decode_error(
     header: dict[str, object], more: dict[str, object], message_id: str
 ) -> None:
     assert_round_trips_or_is_rejected(record(more | header | {"k": "q", "i": message_id}))

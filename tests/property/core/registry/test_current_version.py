@@ -44,7 +44,7 @@ def ready_majors(service: ServiceRecord) -> set[int]:
 
 
 @given(services(), PINNED_MAJORS)
-def test_unversioned_calls_go_to_ready_versions_unless_current_version_is_expected_back(
+def test_unversioned_calls_go_to_an_unready_version_only_if_it_is_the_current_version(
     service: ServiceRecord, pinned: int | None
 ) -> None:
     current = current_major(service, pinned)
@@ -66,7 +66,7 @@ def test_unversioned_calls_go_to_ready_versions_unless_current_version_is_expect
 
 
 @given(services(), PINNED_MAJORS)
-def test_current_version_record_update_is_idempotent_and_keeps_routing(
+def test_updating_the_stored_current_version_does_not_change_routing(
     service: ServiceRecord, pinned: int | None
 ) -> None:
     due = get_record_update(service, pinned)
@@ -97,7 +97,7 @@ def test_new_major_version_does_not_replace_running_current_version(
 
 
 @given(services(), MAJORS)
-def test_only_first_unversioned_call_creates_current_version_record(service: ServiceRecord, major: int) -> None:
+def test_only_the_first_unversioned_call_records_the_current_version(service: ServiceRecord, major: int) -> None:
     if major not in service.majors:
         return
     first = get_first_call_record(replace(service, current=None), None, major)

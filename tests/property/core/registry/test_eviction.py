@@ -28,7 +28,7 @@ COUNTS = st.integers(0, 10_000)
 
 
 @given(COUNTS, COUNTS)
-def test_self_preservation_starts_only_above_both_count_and_fraction_of_expired_leases(
+def test_self_preservation_starts_only_if_expired_leases_exceed_count_and_fraction_limits(
     leases: int, expired: int
 ) -> None:
     expired = min(expired, leases)
@@ -49,7 +49,7 @@ def test_more_expired_leases_never_end_self_preservation(leases: int, expired: i
 
 
 @given(st.integers(1, 10_000))
-def test_eviction_limit_is_at_least_one_and_at_most_max_fraction(leases: int) -> None:
+def test_evictions_per_second_are_limited_to_a_fraction_of_instances_but_at_least_one(leases: int) -> None:
     assert 1 <= eviction_limit(leases) <= max(1, MAX_EVICTED_FRACTION_PER_SECOND * leases)
     assert eviction_limit(leases) <= eviction_limit(leases + 1)
 

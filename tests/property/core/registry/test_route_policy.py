@@ -123,7 +123,7 @@ def test_calls_are_split_in_proportion_to_weights(weights_by_major: dict[int, in
 
 
 @given(weight_maps, st.integers(0, RANDOM_DRAW_RANGE - 1), st.binary(max_size=50))
-def test_any_random_number_or_sticky_value_picks_version_with_positive_weight(
+def test_weighted_routing_always_picks_one_of_the_weighted_versions(
     weights_by_major: dict[int, int], draw: int, value: bytes
 ) -> None:
     assert WeightedPicker(weights_by_major).pick_by_draw(draw) in weights_by_major
@@ -140,7 +140,7 @@ def test_lowest_and_highest_random_numbers_pick_first_and_last_version(weights_b
 
 
 @given(weight_maps, st.integers(1, 1000), st.data())
-def test_weight_change_moves_sticky_values_only_to_or_from_changed_version(
+def test_weight_change_moves_sticky_keys_only_to_or_from_the_reweighted_version(
     before: dict[int, int], weight: int, data: st.DataObject
 ) -> None:
     changed = data.draw(st.sampled_from(sorted(before)) | st.integers(0, 1000))
@@ -154,7 +154,7 @@ def test_weight_change_moves_sticky_values_only_to_or_from_changed_version(
             assert (now if grows else was) == changed
 
 
-def test_weight_change_moves_minimal_share_of_sticky_values() -> None:
+def test_weight_change_moves_no_more_sticky_keys_than_necessary() -> None:
     values, weights_by_major = [b"user-%d" % number for number in range(20_000)], {1: 90, 2: 10}
     for after in ({1: 80, 2: 20}, {1: 45, 2: 45, 3: 10}, {1: 0, 2: 100}):
         carrying = {major: weight for major, weight in after.items() if weight}

@@ -7,7 +7,9 @@ from meshq.core.scaling.counters import CounterSet
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 50), st.booleans()), min_size=1, max_size=60))
-def test_counter_set_never_overcounts_across_resets(steps: list[tuple[str, int, bool]]) -> None:
+def test_reported_counter_increase_never_exceeds_the_true_increase_across_resets(
+    steps: list[tuple[str, int, bool]],
+) -> None:
     """The reported increase never exceeds the true one, and equals it whenever it is marked exact."""
     counters, values = CounterSet(), {"a": 0.0, "b": 0.0, "c": 0.0}
     counters.update(0.0, values)

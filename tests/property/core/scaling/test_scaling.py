@@ -66,7 +66,7 @@ def test_longer_service_time_never_needs_fewer_replicas(work: ConsumerGroupLoad,
 
 
 @given(loads)
-def test_more_ready_or_pending_replicas_never_raise_replicas_needed_for_backlog(work: ConsumerGroupLoad) -> None:
+def test_adding_replicas_never_raises_the_replica_estimate_for_the_backlog(work: ConsumerGroupLoad) -> None:
     assert replicas_for_backlog(work._replace(ready=work.ready + 5.0)) <= replicas_for_backlog(work)
     assert replicas_for_backlog(work._replace(pending=work.pending + 5.0)) <= replicas_for_backlog(work)
 

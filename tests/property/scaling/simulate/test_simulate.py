@@ -56,7 +56,7 @@ def test_every_message_is_completed_queued_or_in_flight(trace: DisruptedTrace, o
 
 
 @given(TRACES, SCALE_COMMANDS)
-def test_replicas_stay_within_their_concurrency_limit_and_reach_it_while_messages_wait(
+def test_replicas_run_at_exactly_their_concurrency_limit_while_messages_wait(
     trace: DisruptedTrace, orders: list[ScaleCommand]
 ) -> None:
     cluster = run_commands(trace, orders)
@@ -74,14 +74,18 @@ def test_replicas_stay_within_their_concurrency_limit_and_reach_it_while_message
 
 
 @given(TRACES, SCALE_COMMANDS)
-def test_no_message_is_killed_with_sufficient_grace_period(trace: DisruptedTrace, orders: list[ScaleCommand]) -> None:
+def test_scale_down_interrupts_no_message_if_grace_period_covers_processing_time(
+    trace: DisruptedTrace, orders: list[ScaleCommand]
+) -> None:
     cluster = run_commands(trace, orders)
     if trace.grace >= 30:
         assert cluster.killed == 0
 
 
 @given(TRACES, SCALE_COMMANDS)
-def test_draining_replicas_are_never_killed(trace: DisruptedTrace, orders: list[ScaleCommand]) -> None:
+def test_scale_down_interrupts_no_message_if_replicas_drain_first(
+    trace: DisruptedTrace, orders: list[ScaleCommand]
+) -> None:
     cluster = run_commands(trace, [(at, desired, spares_busy, True) for at, desired, spares_busy, _ in orders])
     assert cluster.killed == 0
 
@@ -104,7 +108,7 @@ def test_simulation_is_deterministic_for_same_seed(
 
 
 @given(st.lists(st.tuples(st.floats(0, 700), st.integers(0, 9)), max_size=20))
-def test_scaling_reversal_count_is_symmetric_and_at_most_the_number_of_replica_changes(
+def test_scaling_reversal_count_is_bounded_and_treats_up_and_down_alike(
     gaps: list[tuple[float, int]],
 ) -> None:
     at, changes = 0.0, [ReplicaChange(0.0, 5)]
@@ -119,7 +123,7 @@ def test_scaling_reversal_count_is_symmetric_and_at_most_the_number_of_replica_c
 
 @settings(max_examples=100)
 @given(st.lists(st.text(max_size=30), max_size=6))
-def test_trace_parser_returns_a_trace_or_an_error_with_line_number_for_any_text(lines: list[str]) -> None:
+def test_trace_parser_accepts_any_text_or_reports_the_invalid_line(lines: list[str]) -> None:
     found = parse_or_error(lines)
     assert found.duration > 0 if isinstance(found, Trace) else found.startswith("t.csv, line ")
 

@@ -73,5 +73,5 @@ def test_denied_destination_is_parsed_from_broker_error(text: str, destination: 
         (CALLS_EXCHANGE_ERROR, ""),
     ],
 )
-def test_missing_or_internal_external_exchange_is_parsed_from_broker_error(text: str, unusable: str) -> None:
+def test_name_of_unusable_non_mesh_exchange_is_parsed_from_broker_error(text: str, unusable: str) -> None:
     assert parse_unusable_exchange(text) == unusable

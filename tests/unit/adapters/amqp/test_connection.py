@@ -76,7 +76,7 @@ def test_pika_subclasses_do_not_override_hooked_methods() -> None:
         (pika.connection.Connection._output_marshaled_frames, "self.bytes_sent += len(marshaled_frame)"),
     ],
 )
-def test_pika_still_uses_private_attributes_we_rely_on(function: Callable[..., Any], uses: str) -> None:
+def test_pika_still_uses_the_private_attributes_that_meshq_relies_on(function: Callable[..., Any], uses: str) -> None:
     assert uses in inspect.getsource(function)
 
 
@@ -277,7 +277,7 @@ def test_protocol_version_mismatch_is_reported_by_pika() -> None:
         asyncio.run(test(cut))
 
 
-def test_frames_from_fast_path_and_from_pika_are_written_in_call_order() -> None:
+def test_frames_from_meshq_and_from_pika_are_written_in_call_order() -> None:
     async def test() -> None:
         async with open_feeder() as feed:
             written: list[bytes] = []

@@ -123,7 +123,7 @@ def test_leaderless_queue_has_unknown_stats_keda_7180() -> None:
     assert parse_single_queue(**present, state="running", leader="rabbit@a").dequeued_total == 4.0
 
 
-def test_omitted_counters_are_zero_for_unconsumed_or_unused_queue() -> None:
+def test_dequeued_total_is_zero_for_queue_that_was_never_consumed() -> None:
     assert (
         parse_single_queue(messages_ready=3, messages_unacknowledged=0, message_stats={"publish": 3}).dequeued_total
         == 0.0
@@ -143,7 +143,7 @@ def test_dequeued_total_is_unknown_when_broker_keeps_no_counters(overview: Any) 
     assert (found[0].dequeued_total, len(requests)) == (0.0, 1), "one that counts one queue counts all"
 
 
-def test_disabled_statistics_are_an_error_unless_depths_are_reported() -> None:
+def test_disabled_broker_statistics_raise_error_unless_queue_depths_are_still_reported() -> None:
     overview = {"rates_mode": "basic", "disable_stats": True}
     with pytest.raises(OSError, match="disable_metrics_collector"):
         fetch_queue_stats([{"name": "q"}], overview=overview)
@@ -158,7 +158,7 @@ def test_definitions_are_imported_when_new_vhost_reports_empty_cluster_state() -
     assert requests[-1].path == "/api/definitions"
 
 
-def test_lost_statistics_are_detected_while_queue_is_empty_keda_7180() -> None:
+def test_dequeued_count_does_not_spike_after_statistics_are_briefly_missing_keda_7180() -> None:
     """The queue's statistics go missing at the moment when it is briefly empty."""
     empty = {"messages_ready": 0, "messages_unacknowledged": 0}
     samples = [
@@ -241,7 +241,7 @@ def test_oversized_response_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None
             asyncio.run(stats.queues())
 
 
-def test_unreachable_management_api_raises_connection_refused(free_port: int) -> None:
+def test_unreachable_management_api_raises_os_error(free_port: int) -> None:
     stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{free_port}", ManualClock())
     with pytest.raises(OSError, match="Connection refused"):
         asyncio.run(stats.queues())

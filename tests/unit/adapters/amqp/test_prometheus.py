@@ -138,7 +138,7 @@ def test_dequeued_total_starts_at_zero_for_new_queue(cluster: FakeCluster) -> No
     assert cluster.scrape()[WORK].dequeued_total == 7.0
 
 
-def test_dequeued_total_excludes_old_counts_when_leaderless_queue_gets_leader(cluster: FakeCluster) -> None:
+def test_acks_from_before_a_queue_is_first_reported_are_excluded_from_dequeued_total(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     b.add_ack_count(WORK, 5_000)
     assert cluster.scrape() == {}
@@ -167,7 +167,7 @@ def test_channel_metrics_are_scraped_from_nodes_that_count_by_channel(cluster: F
     assert cluster.scrape()[WORK].dequeued_total == 4.0
 
 
-def test_upgraded_node_switches_to_per_queue_counters(cluster: FakeCluster) -> None:
+def test_channel_metrics_are_no_longer_scraped_once_node_reports_per_queue_counters(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     b.by_queue = False
     a.add_queue_gauges(WORK, 0, 0, 1)
@@ -279,7 +279,7 @@ def test_queue_stats_are_unknown_during_leader_change_keda_7180(cluster: FakeClu
     assert cluster.scrape()[WORK] == QueueStats(WORK, 6, 2, 3, dequeued_total=1.0)
 
 
-def test_queue_unreported_for_too_long_counts_as_deleted(cluster: FakeCluster) -> None:
+def test_queue_that_no_node_reports_counts_as_deleted_after_timeout(cluster: FakeCluster) -> None:
     cluster.nodes[0].add_queue_gauges(WORK, 7, 2, 3)
     cluster.scrape()
     cluster.clear()

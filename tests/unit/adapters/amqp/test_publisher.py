@@ -253,7 +253,7 @@ def test_failing_confirm_callback_does_not_affect_others() -> None:
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-def test_unconfirmed_window_is_limited_in_messages_and_bytes() -> None:
+def test_publish_is_rejected_when_unconfirmed_messages_reach_count_or_byte_limit() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         for n in range(MAX_UNCONFIRMED_MESSAGES):
             harness.publish(f"m{n}")
@@ -296,7 +296,7 @@ def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> 
 # --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
-def test_confirm_timeout_reports_unknown_only_for_overdue_messages() -> None:
+def test_only_messages_past_the_confirm_timeout_get_unknown_outcome() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("dumb")
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS
@@ -378,7 +378,7 @@ def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -> None
 # --- channels that fail -----------------------------------------------------------------------------------------------------------
 
 
-def test_nack_opens_new_channel_that_replaces_shared_channel_after_first_confirm() -> None:
+def test_publisher_moves_to_a_new_channel_after_a_nack() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("before")
         assert await harness.publish_and_get_channel("ill") == CONFIRM_CHANNEL
@@ -413,7 +413,7 @@ def test_queue_that_never_confirms_gets_own_channel_and_does_not_block_other_que
     run(test)
 
 
-def test_channel_reopening_backs_off_for_permanently_rejected_destination(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_channel_reopening_backs_off_when_broker_keeps_nacking_a_destination(monkeypatch: pytest.MonkeyPatch) -> None:
     # only the test triggers checks
     monkeypatch.setattr(amqp_publisher, "CONFIRM_CHECK_INTERVAL_SECONDS", TIMEOUT_SECONDS)
 
@@ -439,7 +439,7 @@ def call(key: str, expiration_ms: int | None = None) -> Publication:
     return Publication(CALLS_EXCHANGE, key, b"x", key, "call", "shop.a.1", expiration_ms)
 
 
-def test_calls_on_new_connection_use_confirms_and_are_resent_if_rejected() -> None:
+def test_calls_on_new_connection_use_confirms_and_are_resent_if_nacked() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         assert harness.publisher.send(call("a"))
         assert harness.publisher.send(Publication("meshq.replies", "r", b"x", "r", "reply"))
@@ -454,7 +454,7 @@ def test_calls_on_new_connection_use_confirms_and_are_resent_if_rejected() -> No
     run(test)
 
 
-def test_rejected_call_is_resent_once_connection_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nacked_call_is_resent_once_connection_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(harness: ConnectedPublisher) -> None:
         tried, send = asyncio.Event(), harness.publisher.send
         assert send(call("a"))
@@ -469,7 +469,7 @@ def test_rejected_call_is_resent_once_connection_is_writable(monkeypatch: pytest
     run(test)
 
 
-def test_calls_skip_confirms_after_recent_confirm_on_stable_connection() -> None:
+def test_calls_skip_publisher_confirms_once_their_destination_has_recently_confirmed() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         async def send_and_get_channel(key: str) -> int:
             count = len(harness.broker.published)
@@ -495,7 +495,7 @@ def test_calls_skip_confirms_after_recent_confirm_on_stable_connection() -> None
     run(test)
 
 
-def test_unconfirmed_call_is_reported_to_reply_handler() -> None:
+def test_call_is_reported_as_unconfirmed_after_confirm_timeout() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         assert harness.publisher.send(call("a"))
         await harness.broker.wait_for_publishes(1)
@@ -524,7 +524,7 @@ def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytes
     run(test)
 
 
-def test_rejected_call_is_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nacked_call_is_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(amqp_publisher, "MAX_RESEND_DELAY_SECONDS", 0.004)
 
     async def test(harness: ConnectedPublisher) -> None:
@@ -542,7 +542,7 @@ def test_rejected_call_is_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -
     run(test)
 
 
-def test_rejected_call_is_not_resent_after_expiry() -> None:
+def test_nacked_call_is_not_resent_after_expiry() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         assert harness.publisher.send(call("late", expiration_ms=200))
         assert harness.publisher.send(call("in time", expiration_ms=5000))
@@ -627,7 +627,7 @@ def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
     run(test)
 
 
-def test_pending_external_message_fails_as_unavailable_on_connection_loss() -> None:
+def test_message_waiting_for_external_exchange_channel_fails_when_connection_closes() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         external = ExternalPublisher(
             Publisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)

@@ -29,7 +29,7 @@ def test_priority_support_depends_on_rabbitmq_version(version: str, priorities: 
     assert detect_priority_support({"product": "RabbitMQ", "version": version}) is priorities
 
 
-def test_priorities_count_as_ignored_for_other_broker_products() -> None:
+def test_brokers_other_than_rabbitmq_are_assumed_to_ignore_priorities() -> None:
     assert detect_priority_support({"product": "LavinMQ", "version": "5.1"}) is PrioritySupport.IGNORED
 
 

@@ -33,7 +33,7 @@ def death(queue: str, exchange: str) -> dict[str, Any]:
         ("meshq.lost", "meshq.return", {"x-death": [death("meshq.delay.5", "meshq.delay")]}),
     ],
 )  # fmt: skip
-def test_user_id_is_trusted_if_message_passed_only_mesh_exchanges_and_queues(
+def test_user_id_is_trusted_if_message_was_routed_only_through_trusted_exchanges_and_queues(
     queue: str, exchange: str, headers: dict[str, Any] | None
 ) -> None:
     assert is_user_id_trusted(queue, exchange.encode(), header(headers))
@@ -55,7 +55,7 @@ def test_user_id_is_trusted_if_message_passed_only_mesh_exchanges_and_queues(
         (WORK, "meshq.calls", {"x-death": [{"queue": 1}]}),
     ],
 )  # fmt: skip
-def test_user_id_is_untrusted_if_message_passed_another_services_exchange_or_queue(
+def test_user_id_is_untrusted_if_message_was_routed_through_a_foreign_exchange_or_queue(
     queue: str, exchange: str, headers: dict[str, Any] | None
 ) -> None:
     assert not is_user_id_trusted(queue, exchange.encode(), header(headers))

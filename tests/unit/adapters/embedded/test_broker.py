@@ -41,7 +41,7 @@ async def connect_client(hub: EmbeddedHub, user: str = "orders") -> EmbeddedBrok
     return broker
 
 
-def test_queue_stats_are_exact() -> None:
+def test_queue_stats_report_exact_counts_rates_and_oldest_message_age() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
         broker = await connect_client(hub)
         assert await broker.stats([NAME]) == [
@@ -138,7 +138,7 @@ def test_messages_are_rejected_beyond_byte_limit() -> None:
     run_scenario(scenario, max_bytes=MESSAGE_OVERHEAD_BYTES + 1000)
 
 
-def test_exclusive_queue_frees_capacity_when_its_client_disconnects() -> None:
+def test_exclusive_queue_and_its_messages_are_deleted_when_its_owner_disconnects() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
         owner, other = await connect_client(hub), await connect_client(hub)
         mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
@@ -258,7 +258,7 @@ def test_shared_topology_exists_at_startup() -> None:
     run_scenario(scenario)
 
 
-def test_failed_declarations_are_reported_and_others_succeed() -> None:
+def test_failed_declarations_are_reported_without_blocking_valid_ones() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
         broker = await connect_client(hub)
         await broker.declare(

@@ -68,7 +68,7 @@ def test_browse_skips_expired_messages(file: Path | None) -> None:
     run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
 
-def test_browse_requires_connection_and_skips_foreign_exclusive_queue() -> None:
+def test_browse_returns_nothing_from_exclusive_queue_of_another_connection() -> None:
     async def scenario(harness: HubHarness) -> None:
         other = harness.hub.connect("billing")
         with pytest.raises(BrokerUnavailableError, match="not opened yet"):
@@ -159,7 +159,7 @@ def test_queue_deleted_by_undeclare_stays_deleted_after_restart(tmp_path: Path) 
     run_with_hub(second, path)
 
 
-def test_undeclare_keeps_queue_with_pending_write(tmp_path: Path) -> None:
+def test_undeclare_keeps_queue_while_a_message_is_being_written_to_it(tmp_path: Path) -> None:
     async def scenario(harness: HubHarness) -> None:
         confirmed = asyncio.Event()
         harness.broker.publish(message(NAME, b"kept"), lambda _: confirmed.set())

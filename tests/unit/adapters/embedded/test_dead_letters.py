@@ -125,7 +125,7 @@ def test_repeated_dead_lettering_from_same_queue_increments_x_death_count() -> N
     }
 
 
-def test_unroutable_dead_letter_waits_until_queue_is_declared(
+def test_unroutable_at_least_once_dead_letter_is_kept_until_its_target_queue_exists(
     file: Path | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     lossless = (
@@ -206,7 +206,7 @@ def with_dead_letter_routing_key(limited: Topology) -> Topology:
     return Topology(queues=(QueueSpec(work.name, (*work.arguments, key)), dead))
 
 
-def test_message_over_delivery_limit_is_dropped_without_dead_letter_exchange(file: Path | None) -> None:
+def test_message_over_delivery_limit_is_dropped_if_queue_has_no_dead_letter_exchange(file: Path | None) -> None:
     async def scenario(harness: HubHarness) -> None:
         await harness.publish_confirmed(Publication("", "work", b"poison", "m1", "call"))
         tries = Recorder[int | None]()
@@ -261,7 +261,7 @@ def subscriptions(number: int) -> Iterator[Topology]:
         yield subscription_topology(f"taker{n}", "settled", "payments.settled.v1")
 
 
-def test_event_for_many_queues_stores_one_body_on_disk(tmp_path: Path) -> None:
+def test_event_routed_to_many_queues_has_its_body_stored_only_once(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     event = Publication(topology.EVENTS_EXCHANGE, "payments.settled.v1.0", b"the body", "m1", "event")
 

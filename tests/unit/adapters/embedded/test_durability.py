@@ -233,7 +233,7 @@ def test_invalid_broker_file_raises_error_naming_path(tmp_path: Path) -> None:
     assert path.read_bytes().startswith(b"no database")
 
 
-def test_full_disk_rejects_durable_messages_then_recovers(tmp_path: Path) -> None:
+def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
     async def scenario(broker: EmbeddedBroker) -> None:

@@ -65,7 +65,7 @@ def test_stream_offsets_are_contiguous_across_restart(tmp_path: Path) -> None:
     run_with_hub(second, path)
 
 
-def test_stream_consumer_receives_records_beyond_one_read_batch(file: Path | None) -> None:
+def test_stream_consumer_receives_all_records_when_they_span_several_read_batches(file: Path | None) -> None:
     async def scenario(harness: HubHarness) -> None:
         many = 5 * MAX_RECORDS_PER_READ + 3
         await harness.publish_confirmed(*(event(b"%d" % n) for n in range(many)))
@@ -178,7 +178,7 @@ def test_stream_consumer_waits_until_its_start_offset_is_written(file: Path | No
     run_with_hub(scenario, file, log_topology(TOPIC))
 
 
-def test_ack_and_requeue_both_free_stream_prefetch_without_redelivery(file: Path | None) -> None:
+def test_requeued_stream_record_frees_its_prefetch_slot_and_is_not_redelivered(file: Path | None) -> None:
     async def scenario(harness: HubHarness) -> None:
         inbox = Recorder[Delivery]()
         harness.broker.subscribe(STREAM_QUEUE, 2, inbox, offset="first")

@@ -111,7 +111,7 @@ def test_eviction_order_is_random() -> None:
     assert len(first(1)) == len(first(2)) == eviction_limit(100)
 
 
-def test_wait_for_change_returns_on_each_rate_limited_eviction() -> None:
+def test_registry_watcher_is_woken_by_each_rate_limited_eviction() -> None:
     clock = ManualClock()
 
     async def scenario() -> None:
@@ -144,7 +144,7 @@ def test_registry_remembers_callers_of_service_for_one_day() -> None:
 
 
 @pytest.mark.parametrize("in_order", [True, False])
-def test_operator_pause_of_removed_instance_is_retained_for_one_month(in_order: bool) -> None:
+def test_paused_instance_is_still_paused_if_it_registers_again_within_retention_period(in_order: bool) -> None:
     for seconds, orders in (
         ((PAUSE_RETENTION_MS - 1) / 1000, OperatorCommands(Pause("wait"))),
         (PAUSE_RETENTION_MS / 1000, OperatorCommands()),
@@ -162,7 +162,7 @@ def test_operator_pause_of_removed_instance_is_retained_for_one_month(in_order: 
         assert [i.commands for i in hub.snapshot().services["orders"].instances] == [orders]
 
 
-def test_wait_for_change_returns_when_pause_expires() -> None:
+def test_registry_watcher_is_woken_when_pause_expires() -> None:
     async def scenario() -> None:
         hub = EmbeddedRegistryHub(SystemClock())
         generation = hub.register(make_instance())
@@ -174,7 +174,7 @@ def test_wait_for_change_returns_when_pause_expires() -> None:
     uvloop.run(scenario())
 
 
-def test_wait_for_change_returns_when_lease_expires() -> None:
+def test_registry_watcher_is_woken_when_lease_expires() -> None:
     async def scenario() -> None:
         hub = EmbeddedRegistryHub(SystemClock(), ttl_ms=1000)
         hub.register(make_instance())
@@ -189,7 +189,7 @@ def test_wait_for_change_returns_when_lease_expires() -> None:
     uvloop.run(scenario())
 
 
-def test_snapshot_is_immutable() -> None:
+def test_snapshot_is_unaffected_by_later_registry_changes() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
     hub.register(make_instance("a"))
@@ -248,7 +248,9 @@ def test_retired_version_stays_removed_after_restart(tmp_path: Path) -> None:
     assert EmbeddedRegistryHub(ManualClock(), path).snapshot().services == {}
 
 
-def test_unwritable_registry_file_is_only_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_to_save_registry_file_is_logged_and_registration_succeeds(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "registry.json.new").mkdir()
     hub = EmbeddedRegistryHub(ManualClock(), tmp_path / "registry.json")
     hub.register(make_instance())

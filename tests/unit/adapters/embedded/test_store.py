@@ -46,7 +46,7 @@ def store_harness(tmp_path: Path) -> StoreHarness:
     return StoreHarness(tmp_path / "new folder" / "store.db")
 
 
-def test_restart_loses_only_claims_and_leases(store_harness: StoreHarness) -> None:
+def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_harness: StoreHarness) -> None:
     async def before(store: Store) -> None:
         for scope in ("done", "not kept", "running", "freed"):
             assert await store.claim_key(IdempotencyKey("orders", scope, "d"), "a", HOUR) == NEW
@@ -126,7 +126,7 @@ def test_expired_entries_are_deleted_from_disk_and_free_quota(tmp_path: Path) ->
     store_harness.run(restarted)
 
 
-def test_unwritable_disk_raises_unavailable_and_changes_are_written_after_recovery(store_harness: StoreHarness) -> None:
+def test_write_that_fails_on_full_disk_is_persisted_when_retried_after_recovery(store_harness: StoreHarness) -> None:
     async def before(store: Store) -> None:
         with sqlite3.connect(store_harness.path) as stranger:
             stranger.execute("CREATE TRIGGER full BEFORE INSERT ON key BEGIN SELECT RAISE(ABORT, 'no space'); END")
@@ -149,7 +149,7 @@ def test_unwritable_disk_raises_unavailable_and_changes_are_written_after_recove
     store_harness.run(after)
 
 
-def test_concurrent_writes_all_complete_with_group_commit(store_harness: StoreHarness) -> None:
+def test_concurrent_writes_all_succeed(store_harness: StoreHarness) -> None:
     async def scenario(store: Store) -> None:
         calls = [store.put_result("shop", f"r{n}", "orders", b"result", 200) for n in range(500)]
         async with asyncio.timeout(60):

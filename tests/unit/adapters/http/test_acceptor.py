@@ -56,7 +56,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 
 
-def test_silent_tls_clients_are_evicted_at_handshake_limit(run) -> None:
+def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded(run) -> None:
     authority, server_context, client_context = (
         trustme.CA(),
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
@@ -85,7 +85,7 @@ def test_silent_tls_clients_are_evicted_at_handshake_limit(run) -> None:
     run(scenario())
 
 
-def test_address_with_most_handshakes_loses_its_oldest_one(run) -> None:
+def test_handshake_limit_cancels_oldest_handshake_of_the_client_with_the_most(run) -> None:
     async def shake_hands() -> None:
         await asyncio.Event().wait()
 

@@ -104,12 +104,14 @@ async def test_client_that_half_closes_gets_its_responses(harness: Harness) -> N
         assert await client.read_to_eof() == b""
 
 
-async def test_silent_connection_is_closed(harness: Harness) -> None:
+async def test_connection_that_sends_nothing_is_closed(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
         assert await client.read_to_eof() == b""
 
 
-async def test_new_connection_at_limit_evicts_idle_connection_or_is_rejected(harness: Harness) -> None:
+async def test_server_at_connection_limit_returns_503_only_if_no_idle_connection_can_be_evicted(
+    harness: Harness,
+) -> None:
     slow = GET.replace(b"/items", b"/items?sleep=40")
     async with serving() as (_, port), connected(port) as idle, connected(port) as first:
         first.send(slow)

@@ -393,7 +393,7 @@ def test_connection_is_not_reused_when_response_rules_out_keep_alive(run, raw: b
     run(scenario())
 
 
-def test_body_after_head_response_is_not_read_as_next_response(run) -> None:
+def test_body_sent_with_a_response_to_head_is_not_mistaken_for_the_next_response(run) -> None:
     async def scenario() -> None:
         async with running_app(respond_with(OK.replace(b"ok", b"no"), OK)) as (client, fake_app):
             assert (await send_request(client, HEAD)) == HttpResponse(200, [(b"Content-Length", b"2")])
@@ -414,7 +414,7 @@ LATE_BODY_CASES = [
 
 
 @pytest.mark.parametrize(("request_", "head", "late"), LATE_BODY_CASES)
-def test_late_body_of_bodyless_response_is_not_read_as_next_response(
+def test_late_body_after_head_204_or_304_is_not_mistaken_for_the_next_response(
     run, request_: HttpRequest, head: bytes, late: bytes
 ) -> None:
     """The late body arrives while the next request, which cannot be retried, is already in flight."""
@@ -463,7 +463,7 @@ CHALLENGE = build_response(b"WWW-Authenticate: Basic, NTLM", b"Content-Length: 0
         (b"", CHALLENGE.replace(b"401", b"407").replace(b"WWW", b"Proxy"), 2),
     ],
 )
-def test_ntlm_or_negotiate_connection_is_not_reused(
+def test_connection_is_not_reused_after_ntlm_or_negotiate_authentication(
     run, authorization: bytes, raw_response: bytes, connections: int
 ) -> None:
     async def scenario() -> None:
@@ -476,7 +476,7 @@ def test_ntlm_or_negotiate_connection_is_not_reused(
 
 
 @pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
-def test_partial_response_is_acked_without_delay(run) -> None:
+def test_request_is_not_stalled_by_delayed_tcp_ack_when_response_arrives_in_two_writes(run) -> None:
     """With Nagle's algorithm, the app's second write waits for the ACK, which is delayed 40 ms on a reused connection."""
 
     async def script(peer: RawPeer, _: int) -> None:
@@ -510,7 +510,7 @@ def test_idle_connections_are_closed(run) -> None:
     run(scenario())
 
 
-def test_app_keep_alive_timeout_is_honored(run) -> None:
+def test_idle_connection_expires_at_half_the_apps_keep_alive_timeout(run) -> None:
     async def scenario() -> None:
         async with running_app(
             respond_with(OK.replace(b"\r\n\r\n", b"\r\nKeep-Alive: max=5, timeout=30\r\n\r\n")), idle_timeout=60.0
@@ -587,7 +587,7 @@ def test_sent_request_fails_with_connection_broken_when_its_retry_cannot_connect
     run(scenario())
 
 
-def test_retry_is_not_sent_to_dying_app_that_still_listens(run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_is_not_sent_on_a_connection_that_the_app_never_accepts(run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshq.adapters.http.client.ACCEPT_CHECK_DELAY_SECONDS", WAIT_TIMEOUT_SECONDS)
 
     async def scenario() -> None:
@@ -674,7 +674,7 @@ def test_connection_is_not_reused_after_large_request_body(run) -> None:
     run(scenario())
 
 
-def test_early_response_is_returned_even_if_body_write_fails_first(run) -> None:
+def test_early_413_response_is_returned_even_if_sending_the_request_body_fails(run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -729,7 +729,7 @@ def test_4xx_response_to_upload_is_returned_even_if_tcp_reset_discards_its_body(
     run(scenario())
 
 
-def test_cancel_closes_connection(run) -> None:
+def test_cancelling_an_in_flight_request_closes_its_connection(run) -> None:
     request_received = asyncio.Event()
 
     async def script(peer: RawPeer, number: int) -> None:
@@ -778,7 +778,7 @@ def test_cancel_after_response_has_no_effect(run) -> None:
     run(scenario())
 
 
-def test_cancel_between_response_and_callback_keeps_connection_open(run) -> None:
+def test_cancelling_a_request_whose_response_has_already_arrived_keeps_the_connection_open(run) -> None:
     """The connection may already be carrying another request."""
 
     class Cancelling(Client):
@@ -836,7 +836,7 @@ def test_closed_connection_immediately_stops_counting_toward_connection_limit(ru
 
 
 @pytest.mark.parametrize("timeout", [0.2, 0.0, None], ids=["no-answer", "no-connection", "cancelled"])
-def test_abandoned_request_immediately_stops_counting_toward_connection_limit(run, timeout: float | None) -> None:
+def test_timed_out_or_cancelled_request_immediately_frees_its_connection_slot(run, timeout: float | None) -> None:
     """The next request is sent from the failure callback, as happens when requests are queued for the app."""
 
     async def scenario() -> None:

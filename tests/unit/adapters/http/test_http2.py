@@ -272,7 +272,7 @@ def test_expect_header_gets_100_continue() -> None:
     assert (response.status, response.body) == (200, b"hi")
 
 
-def test_responses_are_sent_out_of_order_without_connection_specific_headers() -> None:
+def test_concurrent_streams_get_valid_http2_responses_in_the_order_they_complete() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append)
     first, second, third = (
@@ -426,7 +426,7 @@ def test_oversized_body_of_unknown_length_gets_413() -> None:
     assert client.owner.body_budget.reserved_bytes == 0
 
 
-def test_responses_respect_flow_control_windows_and_are_interleaved() -> None:
+def test_concurrent_responses_wait_for_their_flow_control_windows() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append, window=0, reads=False)
     streams = [client.request(request_headers()) for _ in range(3)]
@@ -601,7 +601,7 @@ def test_flood_protection_allowance_refills_over_time_and_with_each_response() -
     assert not client.goaways
 
 
-def test_client_may_update_its_windows_after_each_small_read() -> None:
+def test_frequent_small_window_updates_do_not_trigger_flood_protection() -> None:
     size, read_size = 2**20, 4096
     client = Http2Client(lambda exchange: exchange.respond(HttpResponse(200, [], bytes(size))), window=size)
     client.h2.increment_flow_control_window(size)
@@ -687,7 +687,7 @@ def test_oversized_frame_is_rejected_before_its_payload_arrives() -> None:
 @pytest.mark.parametrize(
     "headers", [request_headers(b""), request_headers(b"/", *[(b"cookie", b"a")] * 400)], ids=["malformed", "huge"]
 )
-def test_abusive_requests_count_toward_flood_protection(headers: Headers) -> None:
+def test_malformed_or_oversized_requests_count_toward_flood_protection(headers: Headers) -> None:
     client = Http2Client(echo)
     client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
     for _ in range(10):
@@ -712,7 +712,7 @@ def test_hpack_bomb_closes_the_connection(block: bytes, error: int) -> None:
     assert client.goaways == [(0, error)]
 
 
-def test_client_cannot_grow_the_memory_of_an_idle_connection() -> None:
+def test_client_settings_cannot_inflate_the_memory_use_of_a_connection() -> None:
     """h2 would store unknown settings, and response headers in a table of the client's size."""
     client = Http2Client(echo)
     client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: 2**30})
@@ -743,7 +743,7 @@ def test_client_cannot_grow_the_memory_of_an_idle_connection() -> None:
 # --- timeouts, with a manual clock ------------------------------------------------------------------------------------
 
 
-def test_slow_body_fails_its_stream_and_slow_header_closes_connection() -> None:
+def test_slow_body_gets_408_but_slow_headers_close_the_connection() -> None:
     client = Http2Client(echo, Limits(min_body_bytes_per_second=100, body_grace_period=5.0, header_timeout=10.0))
     slow, quick = (
         client.start_request(request_headers(method=b"POST")),
@@ -794,7 +794,7 @@ def test_partial_data_frame_counts_toward_minimum_upload_rate() -> None:
 
 
 @pytest.mark.parametrize("busy", [False, True])
-def test_unread_response_is_reset_after_idle_timeout(busy: bool) -> None:
+def test_stream_is_reset_after_idle_timeout_if_client_does_not_read_its_response(busy: bool) -> None:
     client = Http2Client(lambda exchange: exchange.respond(HttpResponse(200, [], b"abc")), window=1, reads=False)
     stream = client.request(request_headers())
     if busy:
@@ -808,7 +808,7 @@ def test_unread_response_is_reset_after_idle_timeout(busy: bool) -> None:
     assert client.resets(stream) == [ENHANCE_YOUR_CALM]
 
 
-def test_stalled_client_loses_body_memory_reservation() -> None:
+def test_memory_reserved_for_a_request_body_is_released_when_the_client_stalls() -> None:
     client = Http2Client(echo)
     stream = client.start_request(request_headers(b"/", (b"content-length", b"%d" % LARGE_BODY_BYTES), method=b"PUT"))
     client.send_body(stream, bytes(STREAM_WINDOW_BYTES), end=False)
@@ -866,7 +866,7 @@ def test_second_goaway_keeps_last_stream_id_of_first() -> None:
     assert client.goaways == [(stream, 0), (stream, FRAME_SIZE_ERROR)]
 
 
-def test_half_close_tolerates_connection_already_reset_by_client(
+def test_server_half_close_does_not_raise_if_client_has_already_reset_the_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The kernel reports the error before the event loop does."""
@@ -884,7 +884,7 @@ def test_half_close_tolerates_connection_already_reset_by_client(
     assert transport.written.startswith(b"HTTP/1.1 400 ")
 
 
-def test_client_goaway_still_allows_pending_responses() -> None:
+def test_pending_response_is_still_sent_after_client_sends_goaway() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append)
     stream = client.request(request_headers())

@@ -170,7 +170,7 @@ def test_pipelined_responses_keep_request_order(run) -> None:
     run(scenario())
 
 
-def test_pipelined_unsafe_requests_run_sequentially(run) -> None:
+def test_pipelined_requests_with_unsafe_methods_run_sequentially(run) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -189,7 +189,7 @@ def test_pipelined_unsafe_requests_run_sequentially(run) -> None:
     run(scenario())
 
 
-def test_pipelining_is_limited_by_max_pipelined_and_read_buffer(run) -> None:
+def test_client_that_exceeds_pipelining_limit_gets_backpressure_without_blocking_others(run) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -355,7 +355,7 @@ def test_client_that_sends_whole_body_before_reading_gets_413(run) -> None:
 
 
 @pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
-def test_partial_request_is_acked_without_delay(run) -> None:
+def test_request_sent_in_two_writes_is_not_stalled_by_delayed_tcp_ack(run) -> None:
     """With Nagle's algorithm, the client's second write waits for the ACK, delayed by 40 ms on a reused connection."""
 
     async def scenario() -> float:
@@ -374,7 +374,7 @@ def test_partial_request_is_acked_without_delay(run) -> None:
     assert run(scenario()) < 0.03
 
 
-def test_connect_request_reaches_handler_and_closes_connection(run) -> None:
+def test_connection_is_closed_after_response_to_connect_request(run) -> None:
     async def scenario() -> None:
         handler = lambda exchange: exchange.respond(HttpResponse(421, []))
         async with running_server(handler) as (_, port), connected(port) as peer:
@@ -654,7 +654,9 @@ def test_servers_can_share_connection_limit(run) -> None:
     run(scenario())
 
 
-def test_client_with_most_connections_is_evicted_first(run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_with_most_connections_is_evicted_first_at_connection_limit(
+    run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its idle connections are evicted first, then busy ones beyond `GUARANTEED_CONNECTIONS_PER_CLIENT`."""
     monkeypatch.setattr("meshq.adapters.http.server.GUARANTEED_CONNECTIONS_PER_CLIENT", 2)
     handler, names = RecordingHandler(), iter(["modest", "greedy", "greedy", "greedy", "greedy", "a", "b", "c", "d"])
@@ -711,7 +713,7 @@ def test_client_with_many_connections_cannot_evict_idle_connections_of_others(
     run(scenario())
 
 
-def test_lingering_connection_is_evicted_at_connection_limit(run) -> None:
+def test_connection_left_open_after_a_400_response_is_evicted_at_connection_limit(run) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -779,7 +781,7 @@ def test_large_responses_arrive_intact(run) -> None:
     run(scenario())
 
 
-def test_requests_are_not_dispatched_until_client_reads_large_response(run) -> None:
+def test_next_request_on_a_connection_waits_until_client_reads_the_large_response(run) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> None:
@@ -832,7 +834,7 @@ def test_reading_pauses_while_too_many_requests_are_pipelined() -> None:
     assert transport.reading
 
 
-def test_pipelining_resumes_when_all_responses_complete_together() -> None:
+def test_next_pipelined_request_is_dispatched_after_earlier_ones_complete_in_reverse_order() -> None:
     exchanges, connection, _ = make_recording_connection(Limits(max_pipelined_requests=2))
     connection.data_received(get(b"/") * 3)
     for i in (1, 0):
@@ -864,7 +866,7 @@ class SecureTransport(MemoryTransport):
         pass
 
 
-def test_tls_connection_does_not_stay_open_after_eof() -> None:
+def test_tls_connection_is_closed_when_client_half_closes() -> None:
     """If the connection stayed, the event loop would log a warning for each impatient client."""
     connection = Http1Connection(FakeConnectionOwner(), lambda exchange: None)
     connection.connection_made(SecureTransport())
@@ -954,7 +956,7 @@ def test_pending_request_is_stored_in_memory_only_once() -> None:
 
 
 @pytest.mark.parametrize("keeps_sending", [True, False])
-def test_lingering_close_after_rejection_is_time_limited(keeps_sending: bool) -> None:
+def test_connection_is_closed_within_time_limit_after_413_even_if_client_keeps_sending(keeps_sending: bool) -> None:
     server, transport = FakeConnectionOwner(Limits(max_body=1)), MemoryTransport()
     connection = Http1Connection(server, echo)
     connection.connection_made(transport)
@@ -1017,7 +1019,7 @@ def test_large_body_waits_for_memory_without_timing_out(run) -> None:
     run(scenario())
 
 
-def test_unread_responses_stay_within_memory_budget(run) -> None:
+def test_large_response_becomes_502_when_unread_responses_fill_the_memory_budget(run) -> None:
     body = bytes(16 * 2**20)  # exceeds the kernel's buffers if the client does not read
 
     def build_request(method: bytes) -> bytes:
@@ -1095,7 +1097,7 @@ def test_queued_pipelined_responses_count_toward_memory_budget() -> None:
     assert other.written.startswith(b"HTTP/1.1 200 ")
 
 
-def test_small_queued_response_counts_toward_memory_budget_and_frees_its_request() -> None:
+def test_small_queued_response_counts_toward_memory_budget_until_it_is_sent() -> None:
     exchanges, connection, transport = make_recording_connection(Limits())
     connection.data_received(
         get(b"/slow") + get(b"/", b"Content-Length: %d\r\n" % LARGE_BODY_BYTES) + bytes(LARGE_BODY_BYTES)
@@ -1111,7 +1113,7 @@ def test_small_queued_response_counts_toward_memory_budget_and_frees_its_request
     assert connection.response_budget.reserved_bytes == 0
 
 
-def test_disconnect_checks_for_half_closed_client_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_half_closed_client_is_polled_for_disconnect_at_growing_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     checks: list[object] = []
     monkeypatch.setattr("meshq.adapters.http.http1.is_peer_closed", checks.append)
     _, connection, _ = make_recording_connection(Limits())
@@ -1122,7 +1124,7 @@ def test_disconnect_checks_for_half_closed_client_back_off(monkeypatch: pytest.M
     assert 5 < len(checks) < 15
 
 
-def test_slow_reader_is_aborted_only_when_it_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_client_is_disconnected_only_when_it_stops_reading_entirely(monkeypatch: pytest.MonkeyPatch) -> None:
     connection, transport = in_memory_connection(echo)
     aborts: list[bool] = []
     monkeypatch.setattr(transport, "abort", lambda: aborts.append(True))

@@ -148,7 +148,7 @@ async def test_unknown_path_wrong_method_or_invalid_query_is_rejected(
     assert (await harness.control(f"{method} {path}")).status == status
 
 
-async def test_queue_rows_count_dead_letters_including_those_being_read(harness: Harness) -> None:
+async def test_dead_letter_count_includes_messages_fetched_but_not_acknowledged(harness: Harness) -> None:
     await declare(harness, QUEUES)
     for number in (3, 2, 1):
         await add_dead_letter(harness, number)

@@ -146,7 +146,9 @@ def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> 
     run_scenario(with_client, cut)
 
 
-def test_partial_result_is_returned_if_the_second_queue_cannot_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_returns_a_partial_result_if_the_unroutable_messages_queue_cannot_be_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(harness: ManagerHarness) -> None:
         browse = harness.client.browse
 
@@ -181,7 +183,7 @@ def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.Mo
     run_scenario(scenario, confirm)
 
 
-def test_listing_counts_remaining_queues_without_fetching_once_its_time_budget_is_spent(
+def test_listing_only_counts_dead_letters_after_its_time_budget_is_used_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(control, "READ_BUDGET_SECONDS", -1.0)
@@ -219,7 +221,7 @@ def test_listing_fetches_a_limited_number_of_dead_letters_and_counts_the_rest(mo
     run_scenario(scenario, confirm)
 
 
-def test_second_queue_is_skipped_if_the_first_fills_the_dead_letter_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_reads_no_further_queue_once_its_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(harness: ManagerHarness) -> None:
         browse_calls: list[Any] = []
         browse = harness.client.browse
@@ -236,7 +238,7 @@ def test_second_queue_is_skipped_if_the_first_fills_the_dead_letter_limit(monkey
     run_scenario(scenario, confirm)
 
 
-def test_dry_run_publishes_nothing() -> None:
+def test_replay_dry_run_publishes_nothing() -> None:
     async def scenario(harness: ManagerHarness) -> None:
         replay = partial(harness.manager.replay, ORDERS, ALL, None)
         assert outcomes(await replay(dry_run=True)) == [("replayed", "")] * 5

@@ -142,7 +142,7 @@ def test_reply_to_of_a_replay_is_the_original_sender() -> None:
     assert expect_replay(dead_letter_with(nameless)._replace(reply_to="", sender="")).reply_to == ""
 
 
-def test_replay_limit_applies_unless_forced() -> None:
+def test_dead_letter_at_the_replay_limit_is_skipped_unless_forced() -> None:
     at_limit = dead_letter_with(REQUEST._replace(replays=MAX_REPLAYS))
     assert expect_skip(at_limit).reason == REPLAY_LOOP
     assert decode_request(expect_replay(at_limit, force=True)).replays == MAX_REPLAYS + 1

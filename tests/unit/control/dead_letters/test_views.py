@@ -181,7 +181,7 @@ def test_durable_call_ids_are_shortened_and_match_by_prefix() -> None:
     assert DeadLetterFilter(frozenset(["0001"])).find_missing_ids([message_id]) == []
 
 
-def test_unroutable_message_matches_filters_for_its_own_topic_and_for_unroutable_messages() -> None:
+def test_unroutable_message_is_listed_under_both_its_own_topic_and_the_lost_queue() -> None:
     lost = DEAD_LETTER._replace(stored_in=topology.LOST_QUEUE, topic="billing.v1")
     assert [matches_topic(lost, topic) for topic in ("billing.v1", "orders.v2", "lost", None)] == [
         True,

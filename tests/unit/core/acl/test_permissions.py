@@ -109,7 +109,7 @@ def test_empty_allow_lists_permit_only_calls_to_self() -> None:
         {"called_by": ["a|b"]},
         {"may_publish": ["a..b"]},
         {"may_subscribe": ["a.b|c"]},
-        {"logs": ["("]},
+        {"logged_events": ["("]},
         {"may_subscribe": [""]},
     ],
 )
@@ -120,7 +120,7 @@ def test_invalid_name_in_permissions_is_rejected(bad: dict[str, list[str]]) -> N
         build_permissions("log")
 
 
-def test_external_queue_destination_grants_only_default_exchange_write() -> None:
+def test_sending_to_an_external_queue_needs_write_permission_only_on_default_exchange() -> None:
     found, usual = (
         build_permissions("orders", external_destinations=[ExternalSource("images")]),
         build_permissions("orders"),
@@ -138,8 +138,8 @@ def test_permission_definitions_list_every_user_and_topic_exchange() -> None:
     assert {each["exchange"] for each in found["topic_permissions"]} == {each.exchange for each in both[0].topics}
 
 
-def test_keeping_an_event_log_grants_bind_but_not_publish_permission() -> None:
-    limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logs": ["orders.placed"]}
+def test_event_log_owner_may_bind_to_the_event_but_not_publish_it() -> None:
+    limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logged_events": ["orders.placed"]}
     assert find_forbidden(log_topology("orders.placed.v1"), **limits) == []
     assert find_forbidden(log_topology("orders.paid.v1"), **limits) != []
     granted = build_permissions("orders", may_publish=[], logged_events=["orders.placed"])
@@ -147,7 +147,7 @@ def test_keeping_an_event_log_grants_bind_but_not_publish_permission() -> None:
     assert not regex_matches(events.write, "orders.placed.v1.0")
 
 
-def test_external_queues_streams_and_exchanges_are_allowed_by_their_exact_names_and_keys() -> None:
+def test_permissions_for_external_resources_cover_only_the_listed_names_and_keys() -> None:
     granted = build_permissions(
         "orders",
         external_sources=[

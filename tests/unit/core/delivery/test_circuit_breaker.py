@@ -27,7 +27,7 @@ def test_overload_and_gateway_statuses_count_as_breaker_failures(status: int) ->
 
 
 @pytest.mark.parametrize("status", [200, 302, 400, 404, 408, 422, 425, 500, 501, 505, 507])
-def test_other_statuses_do_not_count_as_breaker_failures(status: int) -> None:
+def test_statuses_other_than_429_502_503_504_do_not_count_as_breaker_failures(status: int) -> None:
     assert not is_breaker_failure(HttpResponse(status, []))
 
 
@@ -39,7 +39,7 @@ def test_missing_response_counts_as_breaker_failure(failure: FailureKind) -> Non
 
 
 @pytest.mark.parametrize("failure", [FailureKind.TOO_LARGE, FailureKind.CANCELLED])
-def test_oversized_or_cancelled_request_does_not_count_as_breaker_failure(failure: FailureKind) -> None:
+def test_oversized_response_or_cancellation_does_not_count_as_breaker_failure(failure: FailureKind) -> None:
     assert not is_breaker_failure(RequestFailure(failure, "why"))
 
 

@@ -132,7 +132,7 @@ def test_expired_call_is_dropped(remaining_ms: int | None, over: bool) -> None:
         (GET._replace(crash_count=2), False, False),
     ],
 )
-def test_redelivered_call_starts_only_if_idempotent_and_below_crash_limit(
+def test_redelivered_call_is_processed_only_if_idempotent_and_below_the_crash_limit(
     request_: Request, lost: bool, starts: bool
 ) -> None:
     decision = decide_before_call(request_, lost, None, LOCAL_VERSION, 1000)
@@ -178,7 +178,7 @@ def test_call_is_delivered_if_instance_matches_version_selector() -> None:
         (99_000, 5000, True, -1000),
     ],
 )
-def test_remaining_time_uses_mesh_clock_only_when_synchronised(
+def test_deadline_timestamp_overrides_relative_timeout_only_if_clocks_are_synchronised(
     deadline: int | None, remaining_ms: int | None, synchronised: bool, expected: int | None
 ) -> None:
     """Evaluated at mesh time 100,000, one second after arrival. Unsynchronised clocks are not compared."""
@@ -207,7 +207,7 @@ def test_durable_message_completes_on_2xx_and_3xx(status: int, attempt: int) -> 
 
 
 @pytest.mark.parametrize("status", [408, 425, 429, 500, 502, 503, 504, 507, 599])
-def test_408_425_429_and_5xx_are_retried_then_dead_lettered(status: int) -> None:
+def test_message_is_retried_then_dead_lettered_on_408_425_429_and_5xx(status: int) -> None:
     response = HttpResponse(status, [], b"out of stock")
     for attempt, delay in [(1, 1), (2, 5), (3, 30), (4, 120)]:
         assert decide(response, attempt) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=attempt + 1), delay)
@@ -220,7 +220,7 @@ def test_408_425_429_and_5xx_are_retried_then_dead_lettered(status: int) -> None
 
 @pytest.mark.parametrize("status", [400, 401, 403, 404, 409, 410, 418, 422, 451, 499])
 @pytest.mark.parametrize("attempt", [1, 4])
-def test_other_4xx_are_dead_lettered_immediately(status: int, attempt: int) -> None:
+def test_non_retryable_4xx_response_dead_letters_the_message_immediately(status: int, attempt: int) -> None:
     response = HttpResponse(status, [], b"no such customer")
     dead_letter = decide(response, attempt)
     assert dead_letter == SendToDeadLetters(
@@ -244,7 +244,7 @@ def test_broken_connection_or_timeout_is_retried_then_dead_lettered(failure: Fai
     )
 
 
-def test_first_crash_that_also_fails_other_messages_does_not_count_as_attempt() -> None:
+def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_attempt() -> None:
     broken = RequestFailure(FailureKind.CONNECTION_BROKEN, "why")
     spared = decide_after_durable(DURABLE_REQUEST, broken, RETRY, 0.0, NOW_MS, shared_failure=True)
     assert spared == RetryAfterDelay(DURABLE_REQUEST._replace(crash_count=1), 1)
@@ -290,7 +290,7 @@ def test_first_crash_that_also_fails_other_messages_does_not_count_as_attempt() 
         ),
     ],
 )
-def test_durable_message_with_oversized_response_is_settled_by_response_status(
+def test_status_code_decides_the_outcome_of_durable_message_with_oversized_response(
     status: int, attempt: int, expected: Completion | RetryAfterDelay | SendToDeadLetters
 ) -> None:
     assert decide(RequestFailure(FailureKind.TOO_LARGE, "4 MiB", status), attempt) == expected
@@ -349,7 +349,9 @@ def test_jitter_lengthens_delay(
     [(503, "new", "new"), (409, "new", "new"), (503, "", "old"), (503, "a b", "old"), (409, "x" * 4097, "old")],
     ids=["replaced", "retries a 4xx", "empty", "invalid", "too long"],
 )
-def test_retry_state_header_requests_retry_and_replaces_state_if_valid(status: int, value: str, state: str) -> None:
+def test_retry_state_header_triggers_a_retry_and_only_a_valid_value_is_stored(
+    status: int, value: str, state: str
+) -> None:
     response = HttpResponse(status, [(b"Meshq-Retry-State", value.encode())])
     retry_decision = decide_after_durable(DURABLE_REQUEST._replace(retry_state="old"), response, RETRY, 0.0, NOW_MS)
     assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2, retry_state=state), 1)
@@ -362,7 +364,7 @@ def test_meshq_retry_no_header_prevents_retry_and_sets_no_retry_state() -> None:
     assert (dead_letter.reason, get_retry_state(response)) == (dead_letters.REJECTED, "")
 
 
-def test_meshq_retry_header_makes_4xx_retryable_without_setting_retry_state() -> None:
+def test_meshq_retry_yes_header_makes_a_4xx_response_retryable() -> None:
     response = HttpResponse(409, [(b"Meshq-Retry", b"yes")])
     assert decide(response) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2), 1)
 
@@ -438,7 +440,7 @@ def test_any_retry_after_gives_bounded_delay(value: str) -> None:
     st.builds(RetryPolicy, st.integers(1, 99), st.lists(st.floats(0, 1e7), max_size=5).map(tuple)),
     st.floats(0, 1),
 )
-def test_any_outcome_gives_decision_within_retry_policy(
+def test_retry_decision_respects_attempt_and_delay_limits_for_any_delivery_outcome(
     outcome: HttpResponse | RequestFailure, attempt: int, retry: RetryPolicy, jitter: float
 ) -> None:
     decision = decide(outcome, attempt, retry, jitter)

@@ -129,13 +129,13 @@ def test_credentials_hash_covers_every_value_of_a_repeated_credential_header(nam
 
 
 @pytest.mark.parametrize(("own", "total", "max_size"), [(0, 0, 300), (100, 100, 200), (0, 200, 150)])
-def test_service_storage_is_limited_to_three_times_the_remaining_free_quota(
+def test_service_may_store_at_most_three_times_the_space_left_free_in_the_shared_quota(
     own: int, total: int, max_size: int
 ) -> None:
     assert (is_within_quota(max_size, own, total, 400), is_within_quota(max_size + 1, own, total, 400)) == (True, False)
 
 
-def test_digest_covers_query_and_body() -> None:
+def test_idempotency_fingerprint_depends_on_query_string_and_body() -> None:
     others = [PAY._replace(body=b"6 EUR"), PAY._replace(target=b"/pay?x=1"), PAY._replace(body=None)]
     assert len({key_digest(each) for each in (PAY, *others)}) == 4
     assert key_digest(PAY._replace(body=None)) == key_digest(PAY._replace(body=b""))
@@ -159,7 +159,7 @@ def test_only_2xx_and_3xx_mark_idempotency_key_as_completed(ends: bool, statuses
 ANN, BOB = hash_credentials(with_authorization(b"ann").headers), hash_credentials(with_authorization(b"bob").headers)
 
 
-def test_stored_response_is_decoded_only_for_its_credentials() -> None:
+def test_stored_response_is_returned_only_for_the_credentials_of_the_original_request() -> None:
     response = HttpResponse(201, [(b"Content-Type", b"text/plain"), (b"X", b"\xff")], b"\x00yes")
     stored = encode_stored_response(ANN, "m1", response, "orders/2.1.0/i-1", 3)
     assert decode_stored_response(stored, ANN) == Response(

@@ -101,5 +101,5 @@ def test_failure_and_success_callbacks_have_different_ids() -> None:
 
 
 @pytest.mark.parametrize(("served_by", "service"), [(SERVED_BY, "orders"), ("", "")])
-def test_serving_service_is_parsed_from_served_by(served_by: str, service: str) -> None:
+def test_service_name_is_extracted_from_the_served_by_field_of_a_result(served_by: str, service: str) -> None:
     assert results.get_serving_service(Response("id-1", 200, [], b"", served_by)) == service

@@ -62,7 +62,7 @@ def test_poison_body_does_not_block_other_requests_to_same_path() -> None:
     assert not detector.get_block_reason(good, 0.0)
 
 
-def test_app_response_clears_poison_record() -> None:
+def test_poison_request_is_unblocked_once_the_app_responds_to_it() -> None:
     detector = detector_after_crashes(5)
     detector.record_response(CRASH)
     assert (detector.get_crash_count(CRASH), detector.get_block_reason(CRASH, 0.0), detector.has_recent_crash(0.0)) == (
@@ -72,7 +72,7 @@ def test_app_response_clears_poison_record() -> None:
     )
 
 
-def test_crash_with_concurrent_requests_adds_less_to_each_blame_score() -> None:
+def test_blocking_a_request_takes_more_crashes_if_other_requests_were_in_flight() -> None:
     assert not detector_after_crashes(7, in_flight=16).get_block_reason(CRASH, 0.0)
     assert detector_after_crashes(8, in_flight=16).get_block_reason(CRASH, 0.0)
 
@@ -85,7 +85,7 @@ def test_no_request_is_blocked_if_app_never_responds() -> None:
     assert (detector.get_block_reason(CRASH, 0.0), detector.get_crash_count(CRASH)) == ("", 9)
 
 
-def test_only_old_crashes_are_forgotten() -> None:
+def test_crash_record_expires_unless_the_same_request_crashes_the_app_again() -> None:
     detector = detector_after_crashes(1)
     detector.record_crash(OTHER, 1, 1.0)
     detector.record_crash(CRASH, 1, 100.0)

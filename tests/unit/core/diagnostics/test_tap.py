@@ -78,7 +78,7 @@ def test_invalid_tap_filter_is_rejected(query: dict[str, str]) -> None:
         parse_tap_filter(query)
 
 
-def test_tap_shows_payloads_only_on_request_and_drops_excess_messages() -> None:
+def test_tap_includes_payloads_only_if_enabled_and_caps_messages_per_poll() -> None:
     plain, whole = (Tap(parse_tap_filter(query), Version(1, 0, 0), 0.0) for query in ({}, {"payload": "true"}))
     journal = Journal()
     journal.listeners += [plain.on_entry, whole.on_entry]

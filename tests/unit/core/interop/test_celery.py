@@ -144,7 +144,7 @@ def test_call_is_encoded_as_celery_task() -> None:
 
 
 @pytest.mark.parametrize("body", [b"<x/>", b"[2]", b'{"width": 5}', b'{"args": {}}', b'{"kwargs": []}'])
-def test_body_without_args_and_kwargs_is_rejected(body: bytes) -> None:
+def test_celery_task_with_malformed_args_or_kwargs_is_rejected(body: bytes) -> None:
     with pytest.raises(ProblemError, match="a task needs a body such as"):
         send_task(body)
 

@@ -157,13 +157,13 @@ def test_meshq_async_header_makes_call_durable(value: bytes, wait: int, plain: b
     assert (call.durable, call.headers) == (DurableOptions(2, wait_seconds=wait), [HOST])
 
 
-def test_prefer_header_of_mesh_unaware_caller_is_forwarded_and_does_not_make_call_durable() -> None:
+def test_prefer_respond_async_does_not_make_a_transparently_proxied_call_durable() -> None:
     call = parse_with_headers(ASYNC, TRACE, plain=True)
     assert (call.durable, call.headers) == (None, [HOST, ASYNC, TRACE])
 
 
 @pytest.mark.parametrize("value", [b"", b"wait=10", b"return=minimal", b"respond-asynchronously", b'"respond-async"'])
-def test_other_preferences_do_not_make_call_durable(value: bytes) -> None:
+def test_prefer_header_without_respond_async_does_not_make_call_durable(value: bytes) -> None:
     assert parse_with_headers((b"Prefer", value)).durable is None
 
 

@@ -63,7 +63,7 @@ def test_dead_letter_topic_comes_from_its_dead_letter_queue() -> None:
         (topology.delay_routing_key(5, "event.payments.settled.v1.3"), "event.payments.settled.v1.3"),
     ],
 )
-def test_unsendable_dead_letter_names_intended_destination(key: str, queue: str) -> None:
+def test_dead_letter_for_a_failed_publish_names_the_intended_destination(key: str, queue: str) -> None:
     entry = make_entry(encode_dead_letter(make_dead_letter(queue=key)._replace(reason=dead_letters.UNSENDABLE)))
     assert (entry.topic, entry.queue) == ("orders.v2", queue)
 
@@ -101,15 +101,13 @@ def test_broker_delivery_limit_is_read_from_x_death() -> None:
     assert "every sidecar that received the message was lost" in entry.detail
 
 
-def test_other_x_death_reason_is_passed_through() -> None:
+def test_unrecognised_x_death_reason_is_reported_unchanged() -> None:
     entry = make_entry(encode_request(REQUEST), headers={"x-death": [x_death_entry(WORK_QUEUE, "maxlen")]})
     assert (entry.reason, entry.detail) == ("maxlen", "dead-lettered by the broker: maxlen")
 
 
 @pytest.mark.parametrize(("user", "sender"), [("orders", "checkout"), ("shop", "shop")])
-def test_claimed_original_sender_is_trusted_only_in_retry_published_by_receiving_service(
-    user: str, sender: str
-) -> None:
+def test_original_sender_field_is_trusted_only_if_the_receiving_service_republished_it(user: str, sender: str) -> None:
     body = encode_request(REQUEST._replace(verified_caller="checkout"))
     deaths = {"x-death": [x_death_entry(WORK_QUEUE, "delivery_limit")]}
     assert (

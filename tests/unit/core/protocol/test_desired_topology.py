@@ -36,14 +36,14 @@ def test_adding_topology_is_idempotent() -> None:
     assert desired.combined_topology == Topology()
 
 
-def test_removing_subset_of_added_topology_has_no_effect() -> None:
+def test_removing_only_part_of_an_added_topology_has_no_effect() -> None:
     desired = DesiredTopology(Topology())
     desired.add(ONE)
     assert desired.remove(DEAD) == Topology()
     assert desired.combined_topology == ONE
 
 
-def test_removing_topology_that_was_never_added_returns_its_unneeded_parts() -> None:
+def test_removing_a_never_added_topology_returns_the_resources_that_nothing_else_needs() -> None:
     """An earlier process may have declared it."""
     desired = DesiredTopology(DEAD)
     assert desired.remove(ONE) == subtract_topology(ONE, DEAD)

@@ -102,7 +102,7 @@ def test_ordered_service_has_eight_partition_queues() -> None:
         }
 
 
-def test_results_queue_belongs_to_service_not_version() -> None:
+def test_results_queue_is_shared_by_all_versions_of_a_service() -> None:
     declared = results_topology("orders")
     assert queue_arguments(declared) == {"meshq.orders.results": REJECT_PUBLISH_ARGUMENTS}
     assert binding_tuples(declared) == {

@@ -63,7 +63,7 @@ def make_service(instances: str, current: CurrentVersionRecord | None) -> Servic
         ("2:ready:b", None, 1, 1, {2: 1}),
     ],
 )
-def test_current_version_and_default_weights_follow_instances_record_and_pin(
+def test_unversioned_call_routing_depends_on_instance_states_and_stored_or_pinned_version(
     instances: str, record: CurrentVersionRecord | None, pinned: int | None, current: int, weights: dict[int, int]
 ) -> None:
     orders = make_service(instances, record)
@@ -75,9 +75,7 @@ def test_current_version_and_default_weights_follow_instances_record_and_pin(
     ("instances", "major"),
     [("1:ready: 2:suspect:", 1), ("1:suspect: 2:starting:", 1), ("1:starting: 2:down:", 1), ("1:down:", 3)],
 )
-def test_highest_major_prefers_ready_then_suspect_then_any_instance_that_is_not_down(
-    instances: str, major: int
-) -> None:
+def test_highest_major_version_is_chosen_among_the_healthiest_instances(instances: str, major: int) -> None:
     assert highest_major(make_service(instances, None)) == major
 
 
@@ -101,7 +99,7 @@ def test_current_version_record_is_replaced_only_if_out_of_date(
     assert get_record_update(make_service(instances, record), pinned) == due
 
 
-def test_first_unversioned_call_creates_current_version_record_unless_version_is_pinned() -> None:
+def test_first_unversioned_call_records_the_current_version_unless_one_is_pinned() -> None:
     orders = make_service("1:ready:a 2:ready:b", None)
 
     assert (get_first_call_record(orders, None, 1), get_first_call_record(orders, 2, 1)) == (

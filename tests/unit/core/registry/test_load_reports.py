@@ -44,7 +44,7 @@ reports = st.builds(
     st.dictionaries(topics, counts, max_size=20),
     st.lists(topics, max_size=3).map(tuple),
     st.lists(st.text(max_size=5), max_size=3).map(tuple),
-    unready=st.none() | st.builds(NotReadyStatus, st.text(max_size=5), seconds),
+    not_ready_status=st.none() | st.builds(NotReadyStatus, st.text(max_size=5), seconds),
 ).map(truncate_report)
 ARBITRARY_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-5, 2**63) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
@@ -159,7 +159,7 @@ def test_inbound_stats_are_summed_by_topic() -> None:
     }
 
 
-def test_delayed_retries_are_counted_until_due() -> None:
+def test_delayed_retries_count_as_pending_until_they_are_due() -> None:
     done = InboundCounters()
     for at in (10.2, 10.9, 30.0):
         done.record_retry("orders.v1", at)
@@ -266,7 +266,7 @@ async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Har
     assert (await next_report(harness, web)).spooled_counts == {}
 
 
-async def test_missing_meshq_wait_for_dependency_is_reported_and_scaled_from_zero(harness: Harness) -> None:
+async def test_sidecar_waiting_for_a_dependency_requests_its_scale_from_zero_and_reports_why(harness: Harness) -> None:
     await (await harness.start("billing")).terminate()
     position, _ = await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
     web = harness.create("web", app=False, MESHQ_WAIT_FOR="billing")

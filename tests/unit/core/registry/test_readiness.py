@@ -20,7 +20,7 @@ from meshq.core.registry.instances import (
 ALL_INPUTS = [ReadinessInputs(*values) for values in product((False, True), repeat=len(ReadinessInputs._fields))]
 
 
-def test_instance_consumes_only_if_app_is_healthy_and_not_paused_draining_waiting_or_fenced() -> None:
+def test_instance_consumes_messages_only_if_app_is_healthy_and_nothing_suspends_it() -> None:
     consuming = {inputs for inputs in ALL_INPUTS if evaluate_readiness(inputs).should_consume}
     assert consuming == {ReadinessInputs(serves=True, healthy=True, ever_healthy=True)}
 

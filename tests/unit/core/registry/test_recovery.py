@@ -50,7 +50,7 @@ def test_snapshot_without_data_loss_is_used_unchanged() -> None:
 
 
 @pytest.mark.parametrize("epoch", ["first", "first-2", "second"])
-def test_instances_are_kept_during_reregistration_window(epoch: str) -> None:
+def test_instances_stay_in_snapshot_after_registry_data_loss_until_they_can_reregister(epoch: str) -> None:
     recovery = make_recovery()
     for revision, back in enumerate([(), ("b",), ("b", "c")]):
         assert recovery.on_snapshot(
@@ -62,7 +62,7 @@ def test_instances_are_kept_during_reregistration_window(epoch: str) -> None:
     assert (instance_counts(recovery), recovery.snapshot.stale) == ({"asleep": 0, "orders": 1}, False)
 
 
-def test_scaled_to_zero_version_stays_in_snapshot_after_data_loss_until_registry_lists_it() -> None:
+def test_scaled_to_zero_version_stays_in_snapshot_after_registry_data_loss() -> None:
     recovery = SnapshotRecovery()
     recovery.on_snapshot(
         make_snapshot(9, "first", make_service("orders", "a", majors=(1, 2)), make_service("asleep")), 100.0
@@ -110,7 +110,7 @@ def test_cached_policy_applies_unless_registry_was_reset(epoch: str, applies: bo
     assert instance_counts(recovery) == {"orders": 1}
 
 
-def test_latest_current_version_record_survives_loss_and_is_restored() -> None:
+def test_newest_current_version_record_survives_registry_data_loss() -> None:
     older, latest = CurrentVersionRecord(5, 1), CurrentVersionRecord(6, 2)
     recovery = SnapshotRecovery()
     orders = make_service("orders", "a", majors=(1, 2))

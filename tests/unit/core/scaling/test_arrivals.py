@@ -61,7 +61,7 @@ def test_arrivals_equal_dequeued_messages_plus_change_in_depth() -> None:
     assert handed_out.totals == (0, 0), "from the queue to an app"
 
 
-def test_samples_without_dequeue_count_lose_no_arrivals() -> None:
+def test_arrival_total_stays_correct_when_some_samples_lack_the_dequeue_count() -> None:
     known = build_history((100, 0), (150, 0), (200, 0), (250, 0))
     gap = build_history((100, 0), (None, 0), (None, 0), (250, 0))
     assert gap.times == (START_TIME, START_TIME + 3 * SAMPLE_INTERVAL_SECONDS)
@@ -144,7 +144,7 @@ def test_forecast_is_stable_under_poisson_noise() -> None:
     assert sum(0.25 <= each <= 1.0 for each in seen) >= 0.97 * len(seen)
 
 
-def test_forecast_follows_step_increase_immediately_with_bounded_extrapolation() -> None:
+def test_rate_forecast_follows_a_sudden_increase_with_at_most_50_percent_overshoot() -> None:
     arrivals = add_steady_rate(100.0, SAMPLE_INTERVAL_SECONDS, add_steady_rate(10.0, 300))
     first = forecast_rate(arrivals, LEAD, WAIT) or 0.0
     assert 50.0 <= first <= 1.5 * 55.0, "of ten seconds, five were so busy"
@@ -168,7 +168,7 @@ def test_finished_burst_does_not_inflate_forecast() -> None:
     assert (forecast_rate(burst, LEAD, 10.0) or 0.0) > 400.0
 
 
-def test_forecast_is_lowered_for_burst_no_larger_than_an_earlier_one() -> None:
+def test_rate_forecast_discounts_a_burst_no_larger_than_an_earlier_one() -> None:
     calm = add_steady_rate(10.0, 240, add_steady_rate(1000.0, 2 * SAMPLE_INTERVAL_SECONDS, add_steady_rate(10.0, 300)))
     again, larger = (
         add_steady_rate(1000.0, 2 * SAMPLE_INTERVAL_SECONDS, calm),
@@ -181,7 +181,7 @@ def test_forecast_is_lowered_for_burst_no_larger_than_an_earlier_one() -> None:
     assert (forecast_rate(longer, LEAD, WAIT) or 0.0) > 990.0, "it goes on for longer than the other did"
 
 
-def test_forecast_is_lowered_for_burst_if_target_wait_exceeds_replica_startup_time() -> None:
+def test_rate_forecast_discounts_a_burst_if_target_wait_exceeds_replica_startup_time() -> None:
     burst = add_steady_rate(1000.0, 60, add_steady_rate(10.0, 900))
     assert (forecast_rate(burst, LEAD, 60.0) or 0.0) < 800.0 < (forecast_rate(burst, LEAD, 10.0) or 0.0)
 
@@ -237,7 +237,7 @@ def test_oldest_message_age_grows_while_nothing_is_consumed() -> None:
 # --- bursts -----------------------------------------------------------------------------------------------------------------------
 
 
-def test_peak_arrivals_are_maximum_over_any_window() -> None:
+def test_peak_arrivals_are_the_count_in_the_busiest_window_of_the_given_length() -> None:
     arrivals = build_history((0, 0), (10, 0), (40, 0), (40, 0), (45, 0))
     assert count_peak_arrivals(arrivals, 5.0) == 30
     assert count_peak_arrivals(arrivals, 10.0) == 40

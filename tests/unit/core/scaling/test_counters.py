@@ -21,7 +21,7 @@ def test_first_reading_is_baseline_and_later_readings_return_increase() -> None:
     assert counter.update(10.0, {"a": 130.0}) == exactly(0.0)
 
 
-def test_missing_reading_loses_no_increase() -> None:
+def test_counter_increase_during_a_missed_reading_is_reported_by_the_next_reading() -> None:
     counter = CounterSet()
     assert counter.update(0.0, None) is None
     counter.update(5.0, {"a": 100.0})
@@ -29,14 +29,14 @@ def test_missing_reading_loses_no_increase() -> None:
     assert counter.update(15.0, {"a": 120.0}) == exactly(20.0), "of both intervals"
 
 
-def test_counter_reset_makes_only_one_interval_inexact() -> None:
+def test_counter_increase_is_marked_inexact_only_for_the_interval_of_a_reset() -> None:
     counter = CounterSet()
     counter.update(0.0, {"a": 100.0})
     assert counter.update(5.0, {"a": 7.0}) == at_least(0.0)
     assert counter.update(10.0, {"a": 19.0}) == exactly(12.0)
 
 
-def test_counter_recovering_from_partial_reading_is_not_double_counted() -> None:
+def test_counter_that_drops_and_jumps_back_does_not_report_the_jump_as_an_increase() -> None:
     counter = CounterSet()
     counter.update(0.0, {"a": 500.0})
     counter.update(5.0, {"a": 30.0})
@@ -64,7 +64,7 @@ def test_new_counter_counts_from_zero() -> None:
     assert counters.update(10.0, {"a": 4.0, "b": 7.0}) == exactly(8.0)
 
 
-def test_disappearing_counter_makes_only_one_interval_inexact() -> None:
+def test_increase_is_marked_inexact_only_for_the_interval_in_which_a_counter_disappears() -> None:
     counters = CounterSet()
     counters.update(0.0, {"a": 3.0, "b": 7.0})
     assert counters.update(5.0, {"a": 5.0}) == at_least(2.0), "what b counted before it went nobody knows"

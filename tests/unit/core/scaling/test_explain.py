@@ -93,7 +93,7 @@ def test_message_age_is_reported_as_none_if_message_predates_history() -> None:
     assert decision.terms["oldestAgeSeconds"] is None
 
 
-def test_stale_and_unknown_decisions_name_missing_data() -> None:
+def test_scaling_reason_names_the_data_that_is_missing_or_stale() -> None:
     no_counts, no_registry = replace_sample(IDLE_SAMPLE, **NO_COUNTS), replace_sample(IDLE_SAMPLE, **NO_REGISTRY)
     assert (
         build_stale_decision(3, no_counts).reason
@@ -112,7 +112,7 @@ def test_stale_and_unknown_decisions_name_missing_data() -> None:
     assert (build_unknown_decision(old).desired, build_unknown_decision(old).stale) == (None, True)
 
 
-def test_unknown_input_values_of_scaling_decision_are_none() -> None:
+def test_scaling_decision_reports_unavailable_inputs_as_none() -> None:
     terms = build_stale_decision(3, replace_sample(IDLE_SAMPLE, **NO_COUNTS, **NO_REGISTRY)).terms
     assert {name for name, value in terms.items() if value is not None} == {"spooled"}
 

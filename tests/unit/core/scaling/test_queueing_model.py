@@ -62,7 +62,7 @@ def test_replica_estimate_follows_erlang_c_and_utilization_limit(load: int, wait
     )
 
 
-def test_utilization_limit_alone_applies_above_max_erlang_load() -> None:
+def test_replica_estimate_uses_only_the_utilization_limit_for_very_high_load() -> None:
     assert replicas_for_arrival_rate(
         LOAD._replace(arrival_rate=MAX_ERLANG_LOAD * 10 + 1.0, service_seconds=0.1)
     ) == math.ceil((MAX_ERLANG_LOAD + 0.1) / MAX_UTILIZATION)
@@ -73,7 +73,7 @@ def test_utilization_limit_alone_applies_above_max_erlang_load() -> None:
     assert 0 <= above - below <= 2, "no step where the formula ends"
 
 
-def test_replica_estimate_is_divided_by_slots_per_replica() -> None:
+def test_replica_estimate_is_divided_by_concurrency_per_replica() -> None:
     one_each = replicas_for_arrival_rate(LOAD._replace(arrival_rate=100.0))
     assert [
         replicas_for_arrival_rate(LOAD._replace(arrival_rate=100.0, slots=slots)) for slots in (2.0, 5.0, 100.0)
@@ -98,14 +98,14 @@ def test_only_zero_arrival_rate_needs_zero_replicas() -> None:
 # --- replicas for the backlog ---
 
 
-def test_backlog_worth_at_most_half_the_target_wait_needs_no_extra_replicas() -> None:
+def test_backlog_that_clears_within_half_the_target_wait_needs_no_extra_replicas() -> None:
     """By Little's law, this is the queue length at which the mean wait is half of the target."""
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2)) == 0
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2 + 1)) == 2, "what keeps up, and a little more"
     assert replicas_for_backlog(LOAD._replace(waiting=0.0, ready=0.0)) == 0, "what will come is not there yet"
 
 
-def test_backlog_estimate_drains_queue_before_oldest_message_exceeds_target_wait() -> None:
+def test_backlog_estimate_gives_enough_replicas_to_empty_the_queue_within_the_target_wait() -> None:
     """1,000 messages of 0.1 s must be processed in the remaining 48 s of a 60 s target."""
     work = LOAD._replace(arrival_rate=0.0, waiting=1000.0, ready=0.0, target_wait=60.0, oldest_age=12.0)
     assert replicas_for_backlog(work) == math.ceil(1000 * 0.1 / 48)
@@ -129,7 +129,7 @@ def test_backlog_estimate_subtracts_throughput_of_ready_and_pending_replicas() -
     assert replicas_for_backlog(work._replace(ready=0.0, pending=10.0)) == math.ceil(600 / 12 / 10)
 
 
-def test_backlog_estimate_grows_with_arrival_rate_near_target_wait() -> None:
+def test_replicas_needed_for_an_almost_overdue_backlog_grow_with_arrival_rate() -> None:
     late = LOAD._replace(waiting=1000.0, ready=0.0, target_wait=60.0, oldest_age=55.0)
     needed = [replicas_for_backlog(late._replace(arrival_rate=rate)) for rate in (0.0, 10.0, 20.0, 40.0)]
     assert needed == [9, 9 + 1, 9 + 2, 9 + 4]
@@ -158,7 +158,7 @@ def arrivals(*counts: float) -> ArrivalHistory:
     return ArrivalHistory(tuple(1000.0 + 5 * n for n in range(len(totals))), tuple(totals))
 
 
-def test_past_burst_reserves_replicas_when_startup_is_too_slow() -> None:
+def test_replicas_are_reserved_for_a_repeat_burst_if_new_replicas_start_too_slowly() -> None:
     """600 messages arrive in 5 s with a target wait of 2 s, and new replicas take 12 s to start."""
     work = LOAD._replace(target_wait=2.0)
     remembered = arrivals(10, 0, 600, 0, 0)
@@ -168,7 +168,7 @@ def test_past_burst_reserves_replicas_when_startup_is_too_slow() -> None:
     )
 
 
-def test_past_burst_reserves_no_replicas_when_startup_is_fast_enough() -> None:
+def test_no_replicas_are_reserved_for_a_repeat_burst_if_new_replicas_start_in_time() -> None:
     assert replicas_for_past_bursts(arrivals(10, 0, 600, 0, 0), LOAD._replace(target_wait=60.0), 20) == 0
     assert replicas_for_past_bursts(ArrivalHistory(), LOAD, 20) == 0
     assert replicas_for_past_bursts(arrivals(0, 0, 0), LOAD, 20) == 0

@@ -84,7 +84,7 @@ def test_decision_is_unknown_without_samples() -> None:
     assert decide_after([], ScalingPolicy()) == Decision(None, "no statistics have been collected yet", stale=True)
 
 
-def test_sample_sequence_gives_same_decision_as_stepwise_recommendation() -> None:
+def test_replaying_all_samples_gives_the_same_decision_as_processing_them_one_by_one() -> None:
     samples = [
         replace(
             IDLE_SAMPLE,
@@ -177,7 +177,7 @@ def test_cold_start_requests_one_replica_until_service_time_is_known() -> None:
     assert group.take_sample(waiting=500).desired == 1, "one shows what a message takes"
 
 
-def test_scale_from_zero_assumes_last_known_slots_per_replica() -> None:
+def test_scale_from_zero_assumes_last_known_concurrency_per_replica() -> None:
     """5,000 messages of 0.05 s are 250 s of work, and a replica processes 16 concurrently."""
     group = SimulatedGroup(ScalingPolicy(max=50), service=0.05, slots=16.0, in_flight=8)
     group.pass_time(60, dequeued=800)
@@ -313,7 +313,7 @@ def test_scale_down_waits_until_history_covers_full_stabilization_window() -> No
     assert (group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
 
 
-def test_recent_peak_is_retained_for_stabilization_window() -> None:
+def test_peak_replica_count_is_kept_for_the_stabilization_window() -> None:
     group = steady_group()
     baseline = group.desired or 0
     peak = group.pass_time(60, dequeued=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
@@ -325,7 +325,7 @@ def test_recent_peak_is_retained_for_stabilization_window() -> None:
     ) < peak
 
 
-def test_backlog_recommendation_expires_sooner_than_rate_recommendation() -> None:
+def test_replicas_recommended_for_a_backlog_expire_sooner_than_those_for_arrival_rate() -> None:
     group = steady_group()
     decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=2500)
     drain, flow = round(decision.terms["replicasForBacklog"] or 0), round(decision.terms["replicasForArrivals"] or 0)
@@ -370,7 +370,7 @@ def test_scale_down_within_tolerance_is_suppressed() -> None:
     assert desired_and_limit(decision) == (40, "stabilization")
 
 
-def test_replicas_for_past_burst_are_retained_until_burst_expires_from_history() -> None:
+def test_replicas_reserved_for_a_burst_are_kept_until_it_leaves_the_arrival_history() -> None:
     group = SimulatedGroup(ScalingPolicy(max=60, wait=2.0, stabilization=30.0), replicas=40, ready=40)
     group.pass_time(60, dequeued=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1)
     group.take_sample(dequeued=3000)
@@ -384,7 +384,7 @@ def test_replicas_for_past_burst_are_retained_until_burst_expires_from_history()
 
 
 @pytest.mark.parametrize("stabilization", [ARRIVAL_HISTORY_SECONDS, 3600.0])
-def test_stabilization_window_can_exceed_arrival_history(stabilization: float) -> None:
+def test_scale_down_works_with_a_stabilization_window_longer_than_the_arrival_history(stabilization: float) -> None:
     group = busy_group(ScalingPolicy(max=100, stabilization=stabilization), replicas=40, seconds=stabilization - 60)
     assert desired_and_limit(group.decision) == (40, "stabilization")
     decision = group.pass_time(180, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
@@ -401,7 +401,7 @@ def test_sampling_jitter_does_not_prevent_scale_down() -> None:
     assert (group.desired or 0) < 40
 
 
-def test_flapping_extends_stabilization_window_until_penalty_expires() -> None:
+def test_flapping_temporarily_doubles_the_stabilization_window() -> None:
     group = steady_group()
     assert group.history.stabilization_factor == 1.0
 
@@ -462,11 +462,11 @@ def test_last_replica_is_removed_only_after_idle_timeout() -> None:
     assert group.take_sample().desired == 0
 
 
-def test_decision_reports_not_idle_before_idle_timeout() -> None:
+def test_last_replica_is_kept_with_reason_not_idle_before_the_idle_timeout() -> None:
     assert desired_and_limit(SimulatedGroup(ScalingPolicy(stabilization=0.0)).take_sample()) == (1, "not-idle")
 
 
-def test_service_with_short_work_between_samples_is_not_idle() -> None:
+def test_service_is_not_scaled_to_zero_if_its_messages_finish_between_samples() -> None:
     """One message of a few milliseconds arrives per second, so every sample finds the queue empty."""
     group = SimulatedGroup(service=0.005)
     for _ in range(round(3 * IDLE_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)):
@@ -514,7 +514,7 @@ def test_long_service_time_extends_idle_timeout() -> None:
     assert group.take_sample().desired == 0
 
 
-def test_zero_idle_timeout_scales_to_zero_only_between_messages() -> None:
+def test_zero_idle_timeout_scales_to_zero_as_soon_as_no_message_is_being_processed() -> None:
     group = busy_group(ScalingPolicy(idle=0.0, max=100), replicas=10)
     assert desired_and_limit(group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=1)) == (
         10,

@@ -19,13 +19,13 @@ def is_saturated(group: SimulatedGroup) -> bool:
     return group.sample.at < group.history.saturated_until
 
 
-def test_scale_up_that_raises_throughput_is_not_saturation() -> None:
+def test_service_is_not_marked_saturated_if_scale_up_raises_throughput() -> None:
     group = backlogged_group()
     group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=5 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert not is_saturated(group)
 
 
-def test_scale_up_without_throughput_gain_marks_saturation_temporarily() -> None:
+def test_service_is_temporarily_marked_saturated_if_scale_up_does_not_raise_throughput() -> None:
     group = backlogged_group()
     group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert is_saturated(group)
@@ -41,7 +41,7 @@ def test_empty_queue_clears_saturation() -> None:
     assert not is_saturated(group)
 
 
-def test_second_scale_up_restarts_throughput_measurement() -> None:
+def test_second_scale_up_restarts_the_saturation_check() -> None:
     """Ten replicas are added during the trial of one. Evaluated too early, they would appear to have no effect."""
     group = backlogged_group()
     group.pass_time(
@@ -55,7 +55,7 @@ def test_second_scale_up_restarts_throughput_measurement() -> None:
     assert not is_saturated(group)
 
 
-def test_removing_added_replicas_cancels_throughput_measurement() -> None:
+def test_reverting_a_scale_up_cancels_the_saturation_check() -> None:
     group = backlogged_group()
     group.take_sample(dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=2)
@@ -68,7 +68,7 @@ def test_scale_from_zero_is_never_judged_as_saturation() -> None:
     assert not is_saturated(group)
 
 
-def test_too_few_messages_do_not_indicate_saturation() -> None:
+def test_service_is_not_marked_saturated_if_too_few_messages_completed_to_tell() -> None:
     """Three replicas at 20 s per message complete only six messages in 40 s, so a shortfall may be random."""
     group = SimulatedGroup(service=20.0, replicas=1, ready=1, waiting=100)
     group.pass_time(200, dequeued=0.25)

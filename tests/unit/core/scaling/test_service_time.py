@@ -63,7 +63,7 @@ def test_service_time_is_mean_over_handled_messages() -> None:
     assert app.service_time == pytest.approx((10 * 0.2 + 30 * 0.4) / 40)
 
 
-def test_older_messages_decay_in_service_time_mean() -> None:
+def test_mean_service_time_gives_older_messages_less_weight() -> None:
     app = ReportingApp()
     app.handle(10_000, 0.1)
     for _ in range(60):
@@ -71,7 +71,7 @@ def test_older_messages_decay_in_service_time_mean() -> None:
     assert app.service_time == pytest.approx(0.5, rel=0.1)
 
 
-def test_message_weight_never_decays_below_minimum() -> None:
+def test_service_time_history_keeps_a_minimum_weight_during_long_idle_periods() -> None:
     app = ReportingApp()
     app.handle(MIN_MESSAGE_WEIGHT - 1, 0.3)
     app.handle(0, 0.0, after=86_400.0)
@@ -82,7 +82,7 @@ def test_message_weight_never_decays_below_minimum() -> None:
     assert app.service_time == pytest.approx(0.3)
 
 
-def test_counts_from_before_first_sample_have_limited_weight() -> None:
+def test_messages_handled_before_the_first_sample_have_limited_effect_on_service_time() -> None:
     app = ReportingApp(handled=1e6, busy_seconds=1e5, busy_squares=1e4)
     assert app.service_time == pytest.approx(0.1)
     app.handle(50, 0.5)
@@ -104,7 +104,7 @@ def test_missing_reports_leave_service_times_unchanged() -> None:
 
 
 @pytest.mark.parametrize("missing", ["busy_squares", "failed"])
-def test_counter_reappearing_after_gap_causes_no_service_time_spike(missing: str) -> None:
+def test_missing_counter_that_reappears_does_not_change_variation_or_failure_ratio(missing: str) -> None:
     app = ReportingApp()
     for _ in range(10):
         app.handle(100, 0.1, fails=0.5)
@@ -136,7 +136,7 @@ def test_backward_clock_step_does_not_distort_service_time() -> None:
     assert app.service_time == pytest.approx(0.1)
 
 
-def test_service_time_of_first_in_flight_message_is_its_elapsed_time() -> None:
+def test_service_time_is_the_elapsed_processing_time_until_the_first_message_completes() -> None:
     app = ReportingApp()
     app.handle(0, 0.0, in_flight=1)
     assert app.service_time is None, "it may have begun just now"
@@ -191,7 +191,7 @@ def estimate_at_throughput(baseline: float, rate: float, *, waiting: int = 100, 
     return estimate_service_seconds(times, at)
 
 
-def test_slowdown_is_detected_from_falling_throughput() -> None:
+def test_service_time_estimate_rises_when_throughput_falls_during_a_backlog() -> None:
     assert estimate_at_throughput(0.1, 100.0) == 0.1
     assert estimate_at_throughput(0.1, 95.0) == 0.1, "by chance"
     assert estimate_at_throughput(0.1, 50.0) == pytest.approx(0.2)
@@ -199,7 +199,7 @@ def test_slowdown_is_detected_from_falling_throughput() -> None:
     assert estimate_at_throughput(0.1, 0.0) == pytest.approx(MAX_SLOWDOWN_FACTOR * 0.1), "rather hanging than working"
 
 
-def test_slowdown_is_not_inferred_without_backlog_or_enough_samples() -> None:
+def test_service_time_estimate_ignores_low_throughput_without_backlog_or_enough_samples() -> None:
     assert estimate_at_throughput(0.1, 10.0, waiting=0) == 0.1
     assert estimate_at_throughput(0.1, 10.0, sample_count=2) == 0.1
 

@@ -37,14 +37,14 @@ def test_startup_time_uses_only_recent_starts() -> None:
     assert tracker.startup_seconds == 3.0
 
 
-def test_replicas_requested_before_first_sample_are_not_measured() -> None:
+def test_startup_time_ignores_replicas_requested_before_the_first_sample() -> None:
     tracker = StartupTimeTracker()
     tracker.record(0.0, 5, 2)
     tracker.record(5.0, 5, 5)
     assert tracker.startup_seconds is None
 
 
-def test_replica_recovering_without_scale_up_is_not_measured() -> None:
+def test_startup_time_ignores_a_replica_that_regains_readiness_without_a_scale_up() -> None:
     tracker = StartupTimeTracker()
     tracker.record(0.0, 2, 2)
     tracker.record(5.0, 2, 1)
@@ -52,7 +52,7 @@ def test_replica_recovering_without_scale_up_is_not_measured() -> None:
     assert tracker.startup_seconds is None
 
 
-def test_cancelled_scale_up_is_not_measured() -> None:
+def test_startup_time_ignores_replicas_of_a_cancelled_scale_up() -> None:
     tracker = StartupTimeTracker()
     tracker.record(0.0, 1, 1)
     tracker.record(5.0, 3, 1)
@@ -68,7 +68,7 @@ def test_cancelled_scale_up_is_not_measured() -> None:
 @pytest.mark.parametrize(
     ("after", "lead"), [(STARTUP_TIMEOUT_SECONDS, STARTUP_TIMEOUT_SECONDS), (STARTUP_TIMEOUT_SECONDS + 1, None)]
 )
-def test_replica_start_slower_than_startup_timeout_is_not_measured(after: float, lead: float | None) -> None:
+def test_startup_time_ignores_a_replica_that_exceeds_the_startup_timeout(after: float, lead: float | None) -> None:
     tracker = StartupTimeTracker()
     tracker.record(0.0, 1, 1)
     tracker.record(0.0, 2, 1)
@@ -76,7 +76,7 @@ def test_replica_start_slower_than_startup_timeout_is_not_measured(after: float,
     assert tracker.startup_seconds == lead
 
 
-def test_unobserved_start_does_not_distort_next_measurement() -> None:
+def test_replica_replaced_between_samples_does_not_distort_the_next_startup_time() -> None:
     """One replica starts while another stops, as in a rollout. The next start must not be matched to that request."""
     tracker = StartupTimeTracker()
     tracker.record(0.0, 2, 2)

@@ -71,7 +71,7 @@ def test_route_policy_selects_consumers_among_versions_that_declare_the_subscrip
     assert EventRoutes(service, Policy("shop", **policy), stopped).consumers(QUEUE) == expected
 
 
-def test_highest_weight_version_consumes_queues_of_versions_without_traffic() -> None:
+def test_highest_weight_version_consumes_the_queues_of_versions_with_no_weight() -> None:
     routes = EventRoutes(make_service(V1, V2, V3), Policy("shop", {1: 60, 2: 40}))
 
     consumers = [routes.consumers(topology.version_queue(QUEUE, major)) for major in (1, 2, 3)]
@@ -80,7 +80,7 @@ def test_highest_weight_version_consumes_queues_of_versions_without_traffic() ->
 
 
 @pytest.mark.parametrize(("weight", "partitions"), [(5, 0), (10, 1), (25, 2), (50, 4), (100, 8)])
-def test_partitions_are_divided_by_weight(weight: int, partitions: int) -> None:
+def test_ordered_subscription_partitions_are_assigned_to_versions_by_weight(weight: int, partitions: int) -> None:
     routes = EventRoutes(
         make_service(V1, V2, mode=SubscriptionMode.ORDERED), Policy("shop", {2: weight, 1: 100 - weight})
     )
@@ -141,7 +141,7 @@ def test_event_scales_matching_subscribers_from_zero(source: str, matches: bool)
     assert bool(list(queues_to_activate(snapshot, SOURCE, 0))) is matches
 
 
-def test_ordered_event_triggers_scale_from_zero_only_if_partition_owner_has_no_instance() -> None:
+def test_ordered_event_scales_from_zero_only_the_version_that_owns_its_partition() -> None:
     service = make_service(V1, mode=SubscriptionMode.ORDERED)
     snapshot = Snapshot(1, {"shop": service}, policies={"shop": Policy("shop", {1: 90, 2: 10})})
 

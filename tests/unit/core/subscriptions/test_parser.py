@@ -89,7 +89,7 @@ def test_omitted_options_get_defaults() -> None:
     assert parse_subscription({"event": "a.b", "path": "/x", "mode": "replay"}).start == "first"
 
 
-def test_default_name_is_derived_from_events() -> None:
+def test_default_subscription_name_is_derived_from_the_event_name_or_pattern() -> None:
     assert parse_subscription({"event": "payments.settled", "path": "/x"}).name == "payments-settled-v1"
     assert parse_subscription({"events": "payments.*@2", "path": "/x"}).name == "payments-any-v2"
     assert (
@@ -121,7 +121,7 @@ def test_default_name_is_derived_from_events() -> None:
         ({"events": 5, "path": "/x"}, [("events", "expected a pattern such as payments.*")]),
     ],
 )
-def test_validation_errors_name_their_key(raw: Any, found: list[tuple[str, str]]) -> None:
+def test_subscription_validation_error_names_the_invalid_key(raw: Any, found: list[tuple[str, str]]) -> None:
     assert parse_errors(raw) == found
 
 
@@ -148,7 +148,9 @@ def test_validation_errors_name_their_key(raw: Any, found: list[tuple[str, str]]
         ("method", "PUT", "an event is always delivered as a POST"),
     ],
 )
-def test_invalid_value_is_rejected_for_each_key(key: str, value: Any, expected_error: str) -> None:
+def test_invalid_subscription_option_is_rejected_with_a_specific_error(
+    key: str, value: Any, expected_error: str
+) -> None:
     ((where, message),) = parse_errors({"name": "n", "event": "a", "path": "/x"} | {key: value})
     assert where == key
     assert expected_error in message
@@ -341,7 +343,7 @@ def test_external_queue_exchange_or_stream_is_accepted_as_source() -> None:
     assert [parse_subscription(each.as_json()) for each in every] == every
 
 
-def test_default_name_is_derived_from_external_source() -> None:
+def test_default_subscription_name_is_derived_from_the_external_queue_or_exchange() -> None:
     others = [{"queue": "In.Voices"}, {"queue": "in-voices-"}, {"exchange": "shop", "key": "a.*"}, {"queue": "ü" * 100}]
     names = [parse_subscription({"from": each, "path": "/x"}).name for each in others]
     assert [name[:-9] for name in names] == ["in-voices", "in-voices", "shop-a", "from"]
@@ -389,7 +391,7 @@ def test_two_subscriptions_cannot_consume_one_external_queue() -> None:
         parse_subscriptions([{"name": name, "from": {"queue": "invoices"}, "path": "/x"} for name in "ab"])
 
 
-def test_external_subscription_declares_only_its_own_queue() -> None:
+def test_subscription_to_an_external_queue_or_exchange_does_not_declare_that_source() -> None:
     own = subscription_queue("orders", "invoices", "queue invoices")
     expected = build_subscription_topology(INVOICES, "orders", 1)
     assert [queue.name for queue in expected.queues] == INVOICES.to_declaration(1).queues("orders") == [own]

@@ -17,7 +17,7 @@ def test_subscription_record_round_trips(raw: dict[str, Any]) -> None:
     assert parse_record(json.loads(json.dumps(record_as_json(record))), 7) == record._replace(idle_ms=7)
 
 
-def test_subscription_record_is_keyed_by_declaration_and_orphaned_when_no_longer_reported() -> None:
+def test_subscription_record_key_ignores_path_and_start_and_idle_record_is_orphaned() -> None:
     record = SubscriptionRecord(2, parse_subscription(REPLAY, "audit"), created_by_app=True)
     assert (
         record.record_key

@@ -47,7 +47,9 @@ class BacklogSimulation:
 
 @pytest.mark.parametrize(("duration", "timeout"), [(1.0, 4.0), (8.0, 60.0), (1.0, 60.0), (19.0, 60.0)])
 @pytest.mark.parametrize("workers", [1, 2])
-def test_no_message_times_out_in_app_with_few_workers(duration: float, timeout: float, workers: int) -> None:
+def test_concurrency_limit_prevents_timeouts_in_an_app_with_few_workers(
+    duration: float, timeout: float, workers: int
+) -> None:
     limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, timeout)
     assert BacklogSimulation(limiter, workers, lambda _: duration, timeout=timeout).timed_out == 0
 
@@ -73,7 +75,7 @@ def test_limit_drops_to_one_for_slow_single_worker_app() -> None:
     ],
     ids=["quick", "seconds", "long", "varied", "spread", "long-and-spread", "of-two-kinds", "some-hang"],
 )
-def test_fully_concurrent_app_is_barely_throttled(draw: DurationSampler) -> None:
+def test_concurrency_limit_costs_at_most_15_percent_for_an_app_with_unlimited_workers(draw: DurationSampler) -> None:
     simulation = BacklogSimulation(AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT), 1000, draw, 1000)
     assert simulation.seconds <= 1.15 * simulation.work / MAX_CONCURRENCY
 

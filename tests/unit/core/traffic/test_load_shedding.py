@@ -49,19 +49,19 @@ def simulate(
 
 
 @pytest.mark.parametrize("speed", [5, 100])
-def test_overloaded_service_gets_only_calls_it_can_finish(speed: int) -> None:
+def test_load_shedding_prevents_most_timeouts_at_an_overloaded_service(speed: int) -> None:
     result = simulate(lambda now: 3 * speed, lambda now: speed, 300)
     assert result.completed > 0.95 * 300 * speed
     assert result.timed_out < 0.02 * result.shed
 
 
-def test_short_outage_sheds_no_calls() -> None:
+def test_short_outage_does_not_trigger_load_shedding() -> None:
     outage = simulate(lambda now: 50, lambda now: 0 if 20 < now < 28 else 1000, 100)
     assert (outage.shed, outage.timed_out) == (0, 0)
 
 
 @pytest.mark.parametrize("work", [0.0, 0.1, 8.0])
-def test_service_with_enough_capacity_sheds_no_calls(work: float) -> None:
+def test_no_calls_are_shed_if_the_service_has_enough_capacity(work: float) -> None:
     assert simulate(lambda now: 90, lambda now: 100, 100, work).shed == 0
     burst = simulate(lambda now: 300 if 50 < now < 51 else 10, lambda now: 1000, 100, work)
     assert (burst.shed, burst.timed_out) == (0, 0)

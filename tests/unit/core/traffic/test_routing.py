@@ -84,7 +84,7 @@ def test_range_selector_must_match_every_ready_instance_of_major_version() -> No
     assert resolve_route(parse_address("orders@>2.4"), not_ready) == Route("orders.v2", ">2.4")
 
 
-def test_scaled_to_zero_version_is_matched_by_last_ready_version() -> None:
+def test_selector_for_a_scaled_to_zero_service_is_matched_against_its_last_ready_version() -> None:
     scaled_to_zero = make_snapshot({2: "2.3.0"}, make_instance("2.9.0", InstanceState.DOWN))
     assert resolve_route(parse_address("orders@^2.3"), scaled_to_zero) == Route(
         "orders.v2", "^2.3", topic_to_activate="orders.v2"
@@ -94,7 +94,7 @@ def test_scaled_to_zero_version_is_matched_by_last_ready_version() -> None:
     assert problem.code is Code.NO_SUCH_VERSION
 
 
-def test_instance_counts_for_every_major_version_it_serves() -> None:
+def test_selector_matches_an_instance_by_its_own_version_not_the_extra_majors_it_serves() -> None:
     both = make_snapshot({1: "1.0.0", 2: "2.0.0"}, make_instance("2.0.0", InstanceState.READY, 1, 2))
     assert resolve_route(parse_address("orders@2.0.0"), both) == Route("orders.v2", "2.0.0")
     assert resolve_route(parse_address("orders@<2"), both) == Problem(
@@ -133,7 +133,9 @@ def test_unversioned_call_fails_as_unavailable_before_first_registry_snapshot() 
         ("nobody@1", Snapshot(5, {}), Code.UNKNOWN_SERVICE),
     ],
 )
-def test_unroutable_call_gets_error_code_from_snapshot(address: str, snapshot: Snapshot, code: Code) -> None:
+def test_error_code_of_unroutable_call_depends_on_what_the_registry_snapshot_lists(
+    address: str, snapshot: Snapshot, code: Code
+) -> None:
     assert explain_unroutable(parse_address(address), snapshot).code is code
 
 

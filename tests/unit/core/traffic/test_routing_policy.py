@@ -103,7 +103,7 @@ def test_weight_of_unregistered_version_is_ignored() -> None:
     assert "sends its calls to v2, v3, which never existed; it has v1" in problem.detail
 
 
-def test_operator_message_goes_to_version_with_highest_weight() -> None:
+def test_message_sent_by_an_operator_goes_to_the_version_with_the_highest_weight() -> None:
     address = parse_address("orders")
     for weights, topic in [({1: 90, 2: 10}, "orders.v1"), ({1: 10, 2: 90}, "orders.v2"), ({1: 5, 2: 5}, "orders.v2")]:
         found = resolve_route(address, make_snapshot(BOTH_READY, make_policy(weights=weights, allow=[])))
@@ -171,7 +171,7 @@ def test_fallback_applies_only_to_unversioned_calls(address: str, topic: str, ev
     assert (found.topic, found.metric_event) == (topic, event)
 
 
-def test_suspect_instances_are_last_resort() -> None:
+def test_version_with_only_suspect_instances_gets_calls_only_if_no_other_is_ready() -> None:
     fallback = make_policy(weights={2: 1}, fallback=[1])
     for states, topic in [
         ({1: [READY], 2: [InstanceState.SUSPECT]}, "orders.v1"),
@@ -184,7 +184,7 @@ def test_suspect_instances_are_last_resort() -> None:
         assert RoutingDriver(make_snapshot(ahead)).topic(make_call(address)) == "orders.v1"
 
 
-def test_latest_selector_uses_fallback_version_only_if_that_version_has_live_instance() -> None:
+def test_latest_selector_prefers_an_older_version_only_if_it_has_a_ready_instance() -> None:
     states = {1: [READY], 2: [PAUSED]}
     assert (
         RoutingDriver(make_snapshot(states, make_policy(fallback=[1]))).topic(make_call("orders@latest")) == "orders.v1"
@@ -195,27 +195,27 @@ def test_latest_selector_uses_fallback_version_only_if_that_version_has_live_ins
     )
 
 
-def test_only_traffic_share_of_unready_version_goes_to_fallback() -> None:
+def test_fallback_receives_only_the_calls_meant_for_the_unready_version() -> None:
     states = {1: [READY], 2: [PAUSED], 3: [READY]}
     found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 50, 3: 50}, fallback=[1]))).count_topics(400)
     assert set(found) == {"orders.v1", "orders.v3"}
 
 
-def test_call_waits_if_no_fallback_is_ready() -> None:
+def test_call_is_queued_for_its_original_version_if_no_fallback_version_is_ready() -> None:
     assert (
         RoutingDriver(make_snapshot({1: [DOWN], 2: [PAUSED]}, make_policy(weights={2: 1}, fallback=[1]))).topic()
         == "orders.v2"
     )
 
 
-def test_policy_when_absent_wait_disables_fallback() -> None:
+def test_fallback_is_not_used_if_when_absent_is_set_to_wait() -> None:
     states = {1: [READY], 2: [PAUSED]}
     found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 1}, fallback=[1], whenAbsent="wait"))).find()
     assert found == Route("orders.v2", "")
 
 
 @pytest.mark.parametrize("address", ["orders", "orders@2", "orders@^2", "orders@2.0.0"])
-def test_policy_when_absent_fail_rejects_call_without_live_instance(address: str) -> None:
+def test_call_without_a_live_instance_is_rejected_if_when_absent_is_set_to_fail(address: str) -> None:
     states = {2: [PAUSED, InstanceState.STARTING, PAUSED]}
     problem = RoutingDriver(make_snapshot(states, make_policy(whenAbsent="fail"))).find(make_call(address))
     assert isinstance(problem, Problem)
@@ -230,7 +230,7 @@ def test_policy_when_absent_fail_rejects_call_without_live_instance(address: str
         )
 
 
-def test_policy_when_absent_fail_rejects_call_at_zero_instances() -> None:
+def test_call_to_a_scaled_to_zero_service_is_rejected_if_when_absent_is_set_to_fail() -> None:
     problem = RoutingDriver(make_snapshot({2: []}, make_policy(whenAbsent="fail"))).find()
     assert isinstance(problem, Problem)
     assert "(there is none)" in problem.detail
@@ -259,7 +259,7 @@ def test_call_to_unknown_major_version_is_still_sent_to_broker() -> None:
     ],
 )
 @pytest.mark.parametrize("address", ["orders", "orders@2"])
-def test_panic_mode_queues_calls_unless_when_absent_is_fail(
+def test_calls_in_panic_mode_are_queued_unless_when_absent_is_set_to_fail(
     states: dict[int, list[InstanceState]], panic: bool, address: str
 ) -> None:
     snapshot = make_snapshot(states, make_policy(weights={2: 1}))
@@ -281,7 +281,7 @@ def test_client_only_instance_does_not_affect_panic_mode() -> None:
     assert is_in_panic_mode(ServiceRecord("orders", {}, (calling, probed))) is True
 
 
-def test_panic_mode_is_reported_without_policy() -> None:
+def test_route_is_marked_as_panic_mode_even_without_a_route_policy() -> None:
     assert RoutingDriver(make_snapshot({1: [UNHEALTHY]})).find() == Route("orders.v1", "", "panic")
 
 
@@ -326,7 +326,7 @@ def test_deprecated_version_route_has_deprecation_headers() -> None:
     assert (fallen.topic, fallen.deprecation_headers) == ("orders.v1", expected_headers)
 
 
-def test_policy_timeout_applies_to_every_address() -> None:
+def test_policy_timeout_applies_with_or_without_a_version_selector() -> None:
     for address in ("orders", "orders@1", "orders@^1"):
         found = RoutingDriver(make_snapshot(BOTH_READY, make_policy(timeout="250ms"))).find(make_call(address))
         assert isinstance(found, Route)

@@ -70,7 +70,7 @@ def test_invalid_sink_is_rejected_with_reason(raw: Any, message: str) -> None:
     assert message in str(bad.value)
 
 
-def test_worker_is_parsed_with_queue_or_exchange() -> None:
+def test_external_worker_setting_accepts_a_queue_or_an_exchange() -> None:
     raw = [{"service": "thumbnails", "to": {"queue": "images"}}, {"service": "mail", "to": {"exchange": "shop"}}]
     images, mail = (
         ExternalWorker("thumbnails", "", KeyTemplate("images")),
@@ -89,7 +89,7 @@ def test_worker_is_parsed_with_queue_or_exchange() -> None:
         ({"service": "mail"}, "to: is required"),
     ],
 )
-def test_invalid_worker_is_rejected_with_reason(raw: Any, message: str) -> None:
+def test_invalid_external_worker_setting_is_rejected_with_reason(raw: Any, message: str) -> None:
     with pytest.raises(ValueError) as bad:  # noqa: PT011 - the text is looked at below
         parse_workers([raw])
     assert message in str(bad.value)
@@ -120,7 +120,7 @@ def test_native_event_has_default_properties_and_omits_credentials() -> None:
     )
 
 
-def test_amqp_headers_override_default_properties() -> None:
+def test_amqp_prefixed_http_headers_override_default_message_properties() -> None:
     key, properties, _ = convert_event(
         (b"Amqp-Type", b"due"), (b"Amqp-Message-Id", b"m-7"), (b"Amqp-Correlation-Id", b"c%01")
     )
@@ -161,7 +161,7 @@ def test_native_event_headers_are_size_limited() -> None:
 MAIL = ExternalWorker("mail", "shop", KeyTemplate("mail.{type}"))
 
 
-def test_call_path_becomes_message_type_for_worker() -> None:
+def test_call_path_becomes_the_amqp_message_type_for_an_external_worker() -> None:
     key, properties = to_native_request(
         [(b"ce-id", b"7"), (b"Accept", b"*/*")], b"/send?to=all", MAIL, "orders", NOW_MS
     )
@@ -186,7 +186,7 @@ def test_call_path_becomes_message_type_for_worker() -> None:
     ],
     ids=["long key", "more than a frame", "malformed"],
 )
-def test_message_with_invalid_routing_key_or_properties_is_not_sent_to_external_dead_letter_exchange(
+def test_message_invalid_for_amqp_is_not_sent_to_the_external_dead_letter_exchange(
     key: bytes, properties: bytes
 ) -> None:
     forged = Request("m1", "POST", b"/", [(b"Amqp-Routing-Key", key)], b"7", "", native=NativeMessage("", properties))

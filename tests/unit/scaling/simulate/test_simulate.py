@@ -52,7 +52,7 @@ def trace(
 # --- simulated cluster ---
 
 
-def test_messages_wait_for_free_slot_in_fifo_order() -> None:
+def test_simulated_messages_wait_in_fifo_order_when_replicas_are_at_capacity() -> None:
     cluster = SimulatedCluster(trace((1, 10), (2, 10), (3, 10), (4, 1), replicas=1, slots=2), 0)
     cluster.run_until(50)
     assert cluster.wait_times == [0, 0, 11 - 3, 12 - 4], "the third waits for the first, the fourth for the second"
@@ -129,7 +129,7 @@ def test_starting_replicas_are_removed_first() -> None:
     assert controller.observations[80].ready == 1
 
 
-def test_deletion_order_uses_load_of_last_report() -> None:
+def test_pod_that_became_busy_after_its_last_load_report_can_be_chosen_for_scale_down() -> None:
     """Both replicas were idle in the last report, so one that has become busy since is not protected."""
     scenario = trace(*((at + 0.5, 0.4) for at in range(60)), replicas=2, duration=60)
     cluster = SimulatedCluster(scenario, 0)
@@ -195,7 +195,7 @@ def test_overprovisioned_run_reports_zero_wait_and_its_pod_seconds() -> None:
     ("replicas", "expected"),
     [([1, 2, 3, 4], 0), ([1, 5, 2], 1), ([1, 5, 2, 3, 1], 3)],
 )
-def test_scaling_direction_changes_count_as_reversals_only_within_the_time_window(
+def test_change_of_scaling_direction_counts_as_a_reversal_only_within_the_time_window(
     replicas: Sequence[int], expected: int
 ) -> None:
     assert count_reversals([ReplicaChange(100 * at, count) for at, count in enumerate(replicas)]) == expected

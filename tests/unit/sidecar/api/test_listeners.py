@@ -27,7 +27,7 @@ async def occupy(port: int, host: str = "127.0.0.1") -> None:
     ("ipv6", "loopback", "wildcard"),
     [(True, ["127.0.0.1", "::1"], ["0.0.0.0", "::"]), (False, ["127.0.0.1"], ["0.0.0.0"])],
 )
-async def test_only_the_admin_port_listens_beyond_loopback(
+async def test_only_the_admin_port_listens_on_non_loopback_addresses(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, ipv6: bool, loopback: list[str], wildcard: list[str]
 ) -> None:
     monkeypatch.setattr(listeners, "has_ipv6_loopback", lambda: ipv6)

@@ -93,7 +93,7 @@ async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
     assert await cancel(checkout, call_id) == 409
 
 
-async def test_pending_call_record_outlives_the_maximum_delivery_delay(harness: Harness) -> None:
+async def test_pending_call_record_is_still_stored_after_13_days(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     call_id = await checkout.send("orders")
     await harness.settle()
@@ -105,7 +105,7 @@ async def test_pending_call_record_outlives_the_maximum_delivery_delay(harness: 
 
 
 @pytest.mark.parametrize(("status", "request_status"), [(201, "done"), (399, "done"), (400, "failed")])
-async def test_result_that_was_too_large_to_store_keeps_its_status(
+async def test_status_code_of_a_result_is_reported_even_if_the_result_was_too_large_to_store(
     harness: Harness, status: int, request_status: str
 ) -> None:
     checkout = await harness.start_client("checkout")
@@ -180,7 +180,7 @@ async def test_accepted_calls_are_recorded_in_batches_by_service(
     assert [record and record.callee for record in records] == services
 
 
-async def test_only_locally_accepted_calls_have_a_status_during_store_outage(harness: Harness) -> None:
+async def test_during_a_store_outage_only_the_sidecar_that_accepted_a_call_reports_its_status(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     replica = await harness.start_client("checkout")
     recorded = await checkout.send("orders")

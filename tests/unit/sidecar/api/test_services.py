@@ -21,7 +21,7 @@ async def test_services_endpoint_is_unavailable_before_the_first_registry_snapsh
         assert (response.status, response.error) == (503, "unavailable")
 
 
-async def test_services_response_includes_the_service_list_revision_index_and_stale_flag(harness: Harness) -> None:
+async def test_services_response_has_the_registry_revision_and_a_stale_flag_in_its_headers(harness: Harness) -> None:
     orders = await harness.start("orders", "2.1.0")
     versions = [{"version": "2.1.0", "topic": "orders.v2", "instances": 1, "ready": 1, "states": {"ready": 1}}]
 
@@ -38,7 +38,9 @@ async def test_services_response_includes_the_service_list_revision_index_and_st
     assert (await orders.request("GET /v1/services/orders")).headers["Meshq-Stale"] == "true"
 
 
-async def test_services_query_blocks_only_with_the_current_index_and_a_wait_parameter(harness: Harness) -> None:
+async def test_services_query_returns_immediately_if_its_index_is_not_current_or_its_wait_is_zero(
+    harness: Harness,
+) -> None:
     checkout = await harness.start_client("checkout")
     current, started_at = await get_index(checkout), harness.now
 
@@ -79,7 +81,7 @@ async def test_blocking_query_waits_five_minutes_by_default_and_ten_at_most(harn
         assert harness.now - started_at == pytest.approx(seconds, abs=0.1)
 
 
-async def test_at_most_200_queries_block_and_a_disconnect_frees_a_slot(harness: Harness) -> None:
+async def test_at_most_200_blocking_queries_can_wait_concurrently(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     operation = f"GET /v1/services?index={await get_index(checkout)}&wait=30s"
     queries = [checkout.request(operation) for _ in range(200)]

@@ -106,7 +106,7 @@ def test_consumer_resubscribes_only_for_a_significant_prefetch_change(
 
 
 @pytest.mark.parametrize("app_timeout", [1.0, 60.0, MAX_APP_TIMEOUT_SECONDS])
-def test_message_that_waited_the_maximum_time_still_finishes_within_the_consumer_timeout(app_timeout: float) -> None:
+def test_maximum_local_wait_plus_the_app_timeout_is_below_the_broker_consumer_timeout(app_timeout: float) -> None:
     assert 60 <= max_unstarted_seconds(app_timeout) <= 30 * 60 - app_timeout - 60
 
 
@@ -140,7 +140,7 @@ async def test_prefetch_shrinks_while_the_app_is_stuck_but_not_while_it_is_idle(
     assert {request.attempt for request in orders.app.requests} == {1}
 
 
-async def test_slow_app_is_not_mistaken_for_a_fast_one_between_its_responses(harness: Harness) -> None:
+async def test_prefetch_of_a_slow_app_does_not_grow_between_its_responses(harness: Harness) -> None:
     """Otherwise calls would be prefetched and requeued repeatedly, and wait here while other instances are idle."""
     orders, checkout = await start(harness, 1)
     orders.app.respond_with(200, after=20)
@@ -153,7 +153,7 @@ async def test_slow_app_is_not_mistaken_for_a_fast_one_between_its_responses(har
 
 
 @pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 16), (3, 2)])
-async def test_service_time_is_measured_early_once_twice_the_concurrency_limit_has_been_handled(
+async def test_prefetch_grows_early_once_the_app_has_completed_twice_its_concurrency_limit_in_calls(
     harness: Harness, completed: int, prefetched: int
 ) -> None:
     orders, checkout = await start(harness, 2)
@@ -167,7 +167,9 @@ async def test_service_time_is_measured_early_once_twice_the_concurrency_limit_h
     assert (await harness.depth(WORK)).in_flight == prefetched
 
 
-async def test_messages_that_wait_too_long_are_requeued_before_the_consumer_timeout(harness: Harness) -> None:
+async def test_prefetched_messages_that_wait_too_long_are_requeued_before_the_consumer_timeout(
+    harness: Harness,
+) -> None:
     # With this timeout, a message may wait for (30 min - 20 min) / 2.
     orders, checkout = await start(harness, 1, MESHQ_APP_TIMEOUT="20m", MESHQ_SERVES="1,2")
     await checkout.send("orders@1")
@@ -251,7 +253,9 @@ async def test_capacity_reduction_does_not_requeue_messages_from_an_ordered_queu
     assert [request.id for request in orders.app.requests] == ids
 
 
-async def test_capacity_reduction_neither_requeues_nor_counts_calls_with_an_ordering_key(harness: Harness) -> None:
+async def test_capacity_reduction_ignores_calls_with_an_ordering_key_when_it_requeues_the_excess(
+    harness: Harness,
+) -> None:
     orders, checkout = await start_fast(harness, 4, MESHQ_ORDERED="1")
     calls = []
     for headers in [{}] * 4 + [{"Meshq-Key": "first"}] + [{}] * 6 + [{"Meshq-Key": "last"}]:

@@ -61,7 +61,7 @@ async def test_only_statuses_429_502_503_and_504_open_the_circuit(harness: Harne
     assert await circuit_state(orders) == expected
 
 
-async def test_connection_resets_open_circuit(harness: Harness) -> None:
+async def test_circuit_opens_after_ten_connection_resets(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.handler = AppRequest.reset
     for _ in range(10):
@@ -114,7 +114,7 @@ async def test_instance_pause_and_open_circuit_do_not_override_each_other(harnes
     assert (await harness.depth(WORK), await circuit_state(orders)) == ((1, 1), "half-open")
 
 
-async def test_half_open_circuit_sends_one_trial_across_all_queues(harness: Harness) -> None:
+async def test_half_open_circuit_allows_only_one_trial_message_at_a_time_across_all_queues(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_SUBSCRIBE="a:paid@1=/a,b:paid@1=/b")
     queues = WORK, *(topology.subscription_queue("orders", name, "paid.v1") for name in "ab")
     await fail_calls(orders, checkout, 10)

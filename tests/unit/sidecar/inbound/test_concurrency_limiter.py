@@ -13,7 +13,7 @@ from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from tests.support.harness import Harness
 
 
-async def test_free_slots_alternate_between_request_reply_and_durable_calls(harness: Harness) -> None:
+async def test_request_reply_and_durable_calls_take_turns_at_the_concurrency_limit(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
     checkout = await harness.start_client("checkout")
     checkout.call("orders", "GET /first")
@@ -50,7 +50,7 @@ def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     assert app.limiter.in_flight == limit
 
 
-def test_limiter_does_not_recurse_for_requests_that_end_immediately() -> None:
+def test_limiter_dispatches_2000_instantly_finishing_requests_without_a_stack_overflow() -> None:
     limiter, waiting = ConcurrencyLimiter(1), deque(range(2000))
 
     def start_and_end() -> bool:

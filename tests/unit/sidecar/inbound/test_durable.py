@@ -128,7 +128,7 @@ async def test_caller_cannot_direct_results_to_another_service(harness: Harness,
     assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
 
 
-async def test_retry_does_not_record_an_unauthenticated_caller_as_the_verified_sender(harness: Harness) -> None:
+async def test_retry_does_not_turn_a_forged_caller_name_into_an_authenticated_one(harness: Harness) -> None:
     orders = await harness.start("orders")
     await publish(harness, encode(CALL._replace(caller="admin", verified_caller="admin")))
 
@@ -163,7 +163,7 @@ async def test_adaptive_concurrency_limit_prevents_timeouts_in_an_app_that_works
     assert (await orders.status())["capacityLearned"] == 3
 
 
-async def test_adaptive_limit_drops_after_timeouts(harness: Harness) -> None:
+async def test_adaptive_concurrency_limit_drops_after_app_timeouts(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s", MESHQ_RETRY="1")
     await send_many(checkout, 8)
 
@@ -231,7 +231,7 @@ async def test_retry_waits_in_broker_and_keeps_caller_body_and_priority(harness:
     assert await harness.depth(DEAD) == (0, 0)
 
 
-async def test_response_status_determines_whether_a_call_completes_is_retried_or_is_dead_lettered(
+async def test_response_status_determines_the_outcome_of_a_durable_call(
     harness: Harness,
 ) -> None:
     expected = {200: None, 302: None, 399: None}
@@ -247,7 +247,7 @@ async def test_response_status_determines_whether_a_call_completes_is_retried_or
     assert len(orders.app.requests) == len(expected) + 5
 
 
-async def test_retry_after_header_sets_the_retry_delay_and_request_status_reports_the_next_attempt(
+async def test_retry_after_header_sets_the_retry_delay(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness)
@@ -302,7 +302,7 @@ async def test_call_without_response_is_retried_then_dead_lettered(
     assert ["MESHQ_APP_TIMEOUT" in record.getMessage() for record in warnings] == [failure == "timeout"] * 2
 
 
-async def test_failures_and_pending_retries_are_reported_for_scaling(harness: Harness) -> None:
+async def test_failures_and_pending_retries_are_included_in_the_autoscaling_report(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="2:1m")
     for status in (200, 500, 400):
         await checkout.send("orders")
@@ -336,7 +336,7 @@ async def test_call_with_4xx_response_is_dead_lettered_immediately_with_its_requ
     assert await orders.metric("meshq_dead_lettered_total", reason="rejected") == 1
 
 
-async def test_dead_letter_replay_resets_attempts_keeps_retry_state_and_replaces_the_result(harness: Harness) -> None:
+async def test_replayed_dead_letter_restarts_at_attempt_1_with_its_last_retry_state(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="2:1s")
     call_id = await checkout.send("orders")
     for state in ("first", "last"):
@@ -375,7 +375,7 @@ async def test_poison_message_does_not_use_up_attempts_of_other_messages(harness
 
 
 @pytest.mark.parametrize(("in_flight", "resets", "attempt"), [(2, 1, 2), (2, 2, 1), (8, 2, 1), (9, 2, 2)])
-async def test_connection_reset_counts_as_an_attempt_unless_a_quarter_of_all_requests_are_reset(
+async def test_connection_reset_counts_as_an_attempt_unless_many_in_flight_requests_are_reset_together(
     harness: Harness, in_flight: int, resets: int, attempt: int
 ) -> None:
     orders, checkout = await start(harness)
@@ -422,7 +422,7 @@ async def test_expired_durable_call_is_dead_lettered_without_reaching_the_app(ha
     assert (orders.app.requests, await harness.depth(WORK)) == ([first], (0, 0))
 
 
-async def test_call_whose_selector_excludes_the_instance_is_requeued_three_times_then_dead_lettered(
+async def test_call_is_dead_lettered_after_three_deferrals_if_its_version_range_excludes_the_instance(
     harness: Harness,
 ) -> None:
     orders = await harness.start("orders", "1.1.0")
@@ -556,7 +556,7 @@ async def test_message_in_a_newer_wire_version_is_dead_lettered_after_a_week(
         assert record.at_ms == min(now_ms - age_ms, now_ms), "a time in the future must not extend the week"
 
 
-def test_delay_for_newer_wire_version_doubles_up_to_a_limit() -> None:
+def test_redelivery_delay_of_a_message_in_a_newer_wire_version_doubles_up_to_a_limit() -> None:
     elapsed_ms = [0]
     while elapsed_ms[-1] < WEEK_MS:
         elapsed_ms.append(elapsed_ms[-1] + 1000 * version_skew.compute_deferral_delay(elapsed_ms[-1]))
@@ -698,7 +698,7 @@ async def test_redelivered_calls_run_once_and_in_order_after_reconnect(harness: 
     assert await orders.metric("meshq_redelivered_total") == 6
 
 
-async def test_prefetched_call_is_not_started_after_connection_is_lost(harness: Harness) -> None:
+async def test_prefetched_call_is_not_started_after_the_broker_connection_is_lost(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send_many(checkout, 5)
     running = await orders.app.next_requests(3)
@@ -712,7 +712,9 @@ async def test_prefetched_call_is_not_started_after_connection_is_lost(harness: 
 
 
 @pytest.mark.parametrize("first_is_running", [True, False], ids=["running", "waiting for confirm"])
-async def test_duplicate_from_sender_is_not_mistaken_for_redelivery(harness: Harness, first_is_running: bool) -> None:
+async def test_message_published_twice_is_not_mistaken_for_a_redelivery_of_the_first_copy(
+    harness: Harness, first_is_running: bool
+) -> None:
     orders = await harness.start("orders")
     await publish(harness, encode(CALL))
     first = await orders.app.next_request()

@@ -58,7 +58,9 @@ async def test_each_subscription_retries_an_event_separately(harness: Harness) -
     assert await harness.dead_letters("orders.v1") == []
 
 
-async def test_filtered_event_is_acknowledged_and_counted(harness: Harness) -> None:
+async def test_event_that_does_not_match_the_subscription_filter_is_acknowledged_without_delivery(
+    harness: Harness,
+) -> None:
     subscription = '[{"name": "settled", "event": "payments.settled", "path": "/", "filter": {"ce-type": "card"}}]'
     orders, payments = await start(harness, subscription)
 
@@ -70,7 +72,7 @@ async def test_filtered_event_is_acknowledged_and_counted(harness: Harness) -> N
     assert await orders.metric("meshq_events_filtered_total") == 1
 
 
-async def test_rejected_event_is_dead_lettered_and_the_detail_for_a_404_names_the_subscription(
+async def test_event_is_dead_lettered_if_the_subscriber_responds_with_400_or_404(
     harness: Harness,
 ) -> None:
     orders, payments = await start(harness)
@@ -86,7 +88,7 @@ async def test_rejected_event_is_dead_lettered_and_the_detail_for_a_404_names_th
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-async def test_publisher_can_choose_neither_path_nor_method_and_gets_no_result(harness: Harness) -> None:
+async def test_publisher_cannot_choose_the_http_path_or_method_that_the_subscriber_receives(harness: Harness) -> None:
     orders, _ = await start(harness)
     for status in (200, 400):
         await publish_raw(harness, EVENT._replace(target=b"/admin"))

@@ -28,7 +28,7 @@ def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
 @pytest.mark.parametrize(
     ("cause", "method"), [(None, "call"), ("quota", "call"), ("quota", "send"), ("refreshed token", "call")]
 )
-async def test_durable_call_that_makes_a_nested_call_succeeds_after_retry_and_dead_letter_replay(
+async def test_generated_idempotency_key_of_a_nested_call_does_not_block_retries_of_the_outer_call(
     harness: Harness, cause: str | None, method: str
 ) -> None:
     if cause == "quota":
@@ -96,7 +96,9 @@ async def test_sdk_generated_idempotency_key_is_stored_separately_from_an_equal_
     assert [(await pay(orders, headers)).body for headers in ({}, GENERATED) * 2] == [b"1", b"2"] * 2
 
 
-async def test_concurrent_duplicates_are_processed_once_and_share_the_new_response(harness: Harness) -> None:
+async def test_concurrent_duplicates_are_reprocessed_only_once_if_the_first_response_was_not_stored(
+    harness: Harness,
+) -> None:
     orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
     orders.app.respond_with(200, bytes(1001))
     await pay(orders, GENERATED)

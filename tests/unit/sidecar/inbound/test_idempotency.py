@@ -84,7 +84,7 @@ async def test_each_subscription_processes_events_with_the_same_idempotency_key_
     assert await harness.depth(topology.subscription_queue("orders", "a", "paid.v1")) == (0, 0)
 
 
-async def test_response_is_stored_for_24_hours(harness: Harness) -> None:
+async def test_response_for_an_idempotency_key_is_stored_for_24_hours(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
     await pay(checkout)
@@ -131,7 +131,7 @@ async def test_failed_request_releases_its_idempotency_key_for_the_next_request(
     assert (await duplicate).status == 201
 
 
-async def test_claim_renewal_does_not_reacquire_a_released_idempotency_key(harness: Harness) -> None:
+async def test_released_idempotency_key_is_not_locked_again_by_a_later_lease_renewal(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(500)
     await pay(checkout)
@@ -140,7 +140,7 @@ async def test_claim_renewal_does_not_reacquire_a_released_idempotency_key(harne
     assert (await pay(checkout, body=b"6 EUR")).status == 500
 
 
-async def test_retry_gets_response_of_duplicate_that_succeeded_meanwhile(harness: Harness) -> None:
+async def test_retry_gets_the_response_of_a_duplicate_call_that_has_succeeded_in_the_meantime(harness: Harness) -> None:
     orders, checkout = await start(harness)
     sent = [await pay_durably(checkout) for _ in range(2)]
     (await orders.app.next_request()).respond(500)
@@ -224,7 +224,7 @@ async def test_duplicate_is_not_reprocessed_when_stored_response_is_unreadable(
     assert ((await pay(checkout)).error, len(orders.app.requests)) == ("answer-not-kept", 1)
 
 
-async def test_response_is_stored_before_call_is_settled(harness: Harness) -> None:
+async def test_response_is_stored_before_the_message_is_acknowledged(harness: Harness) -> None:
     orders, checkout = await start(harness)
     call_id = await pay_durably(checkout)
     request = await orders.app.next_request()
@@ -341,7 +341,7 @@ async def test_idempotency_claim_is_no_longer_renewed_once_another_instance_take
     assert (await pay(checkout, body=b"6 EUR")).status == 200
 
 
-async def test_only_request_reply_duplicates_stop_waiting_for_the_original_after_one_lease_period(
+async def test_request_reply_duplicate_stops_waiting_for_the_original_but_a_durable_duplicate_does_not(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness)
@@ -359,7 +359,9 @@ async def test_only_request_reply_duplicates_stop_waiting_for_the_original_after
     assert await other.metric("meshq_retries_total") == 0
 
 
-async def test_claim_is_taken_over_after_15_seconds_without_renewal(harness: Harness) -> None:
+async def test_another_instance_takes_over_an_idempotency_key_after_15_s_without_a_lease_renewal(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout)
     lost = await orders.app.next_request()
@@ -379,7 +381,7 @@ async def test_claim_is_taken_over_after_15_seconds_without_renewal(harness: Har
 # --- store outages ----------------------------------------------------------------------------------------------------
 
 
-async def test_store_outage_blocks_a_durable_call_and_its_ordering_key_without_counting_attempts(
+async def test_store_outage_delays_an_ordered_call_with_an_idempotency_key_without_using_up_attempts(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness, MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="5s")
@@ -410,7 +412,9 @@ async def test_request_reply_call_waits_three_seconds_for_an_unavailable_store(h
     assert await orders.metric("meshq_store_unavailable_total") > 0
 
 
-async def test_idempotency_claim_with_a_lost_store_response_is_released_after_the_outage(harness: Harness) -> None:
+async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted_its_acquisition(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
     with harness.faults.latency("store", 1, orders):
@@ -425,7 +429,7 @@ async def test_idempotency_claim_with_a_lost_store_response_is_released_after_th
 
 
 @pytest.mark.parametrize(("outage", "freed"), [(33, 3), (36, 0)])
-async def test_tracking_of_unconfirmed_idempotency_claims_is_limited_in_count_and_duration(
+async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_count_and_age(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
     monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCERTAIN_CLAIMS", 3)
@@ -441,7 +445,7 @@ async def test_tracking_of_unconfirmed_idempotency_claims_is_limited_in_count_an
 
 
 @pytest.mark.parametrize(("outage", "processed"), [(33, 1), (37, 2)])
-async def test_response_is_returned_during_a_store_outage_and_stored_before_the_claim_expires(
+async def test_response_is_stored_after_a_store_outage_unless_the_idempotency_lease_has_expired(
     harness: Harness, outage: int, processed: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")

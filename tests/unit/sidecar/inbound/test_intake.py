@@ -79,7 +79,7 @@ async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_pr
     assert await harness.depth(queue) == (0, 0)
 
 
-async def test_call_over_memory_budget_fails_as_retryable_if_republish_fails(harness: Harness) -> None:
+async def test_call_over_the_memory_budget_gets_a_retryable_503_if_it_cannot_be_republished(harness: Harness) -> None:
     """A requeue would set the redelivered flag, which means that the call may have started."""
     orders, checkout = await start(harness)
 
@@ -112,7 +112,7 @@ async def test_prefetch_shrinks_for_large_messages_and_recovers_with_small_ones(
     assert await harness.depth(WORK) == (0, 32)
 
 
-async def test_large_results_awaiting_a_publisher_confirm_stop_the_fetching_of_messages(harness: Harness) -> None:
+async def test_consuming_pauses_while_unconfirmed_results_exceed_the_memory_budget(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=2)
     orders.app.respond_with(200, LARGE_BODY)
     await orders.api("POST /v1/self/pause", json={})

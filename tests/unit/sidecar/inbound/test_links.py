@@ -88,7 +88,7 @@ async def test_link_request_without_the_upgrade_headers_gets_426(harness: Harnes
     assert (response.status, response.headers["Upgrade"]) == (426, "meshq-link/1")
 
 
-async def test_link_and_each_of_its_requests_need_the_api_token(harness: Harness) -> None:
+async def test_opening_a_link_and_each_request_over_it_require_the_api_token(harness: Harness) -> None:
     orders = await harness.start_client("orders", MESHQ_API_TOKEN=TOKEN)
     authorized = {**UPGRADE, "Meshq-Token": TOKEN}
 
@@ -103,7 +103,7 @@ async def test_link_and_each_of_its_requests_need_the_api_token(harness: Harness
         await orders.sdk(token="other").call("orders", "GET /")
 
 
-async def test_link_endpoint_path_is_forwarded_as_an_ordinary_call_in_other_addressing_modes(harness: Harness) -> None:
+async def test_request_for_the_link_path_is_proxied_normally_if_it_is_addressed_to_a_service(harness: Harness) -> None:
     intercepted, named = harness.network.new_port(), harness.network.new_port()
     orders = await harness.start("orders", MESHQ_INTERCEPT=f"{intercepted}=orders", MESHQ_HOST_PORTS=str(named))
     orders.app.respond_with(200)
@@ -174,7 +174,7 @@ async def test_response_over_a_link_is_limited_by_max_body(harness: Harness, siz
 # --- an application without a port ------------------------------------------------------------------------------------
 
 
-async def test_app_without_port_starts_serving_when_first_serving_link_opens(harness: Harness) -> None:
+async def test_app_without_an_http_port_gets_calls_once_it_opens_a_link_that_accepts_requests(harness: Harness) -> None:
     orders = await harness.start_client("orders", "2.0.0", MESHQ_SERVES="1,2")
     callback = {"Prefer": "respond-async", "Meshq-Callback": "/done"}
     await open_link(harness, orders, serves=False)
@@ -192,7 +192,7 @@ async def test_app_without_port_starts_serving_when_first_serving_link_opens(har
     assert [(await orders.call(f"orders@{major}", "GET /x")).body for major in (1, 2)] == [b"/x", b"/x"]
 
 
-async def test_calls_wait_in_the_queue_while_the_app_has_no_serving_link(harness: Harness) -> None:
+async def test_calls_wait_in_the_queue_while_the_app_has_no_link_that_accepts_requests(harness: Harness) -> None:
     orders = await harness.start_client("orders")
     worker = await open_link(harness, orders)
     running = orders.call("orders")
@@ -213,7 +213,7 @@ async def test_calls_wait_in_the_queue_while_the_app_has_no_serving_link(harness
     assert harness.now - started_at < 0.1, "a new link is probed immediately"
 
 
-def test_request_without_link_or_port_fails_with_connection_refused() -> None:
+def test_request_to_an_app_with_no_link_and_no_http_port_fails_with_connection_refused() -> None:
     # Not on the harness: the sidecar stops consuming when the last link ends, so only a race gets here.
     outcomes: list[HttpResponse | RequestFailure] = []
 
@@ -295,7 +295,7 @@ async def test_app_stays_ready_when_one_of_two_links_ends(harness: Harness, end:
     assert (await orders.status())["links"] == 1
 
 
-async def test_one_healthy_link_keeps_the_app_healthy_and_one_overloaded_link_throttles_it(harness: Harness) -> None:
+async def test_app_stays_ready_while_at_least_one_of_its_links_is_healthy(harness: Harness) -> None:
     orders = await harness.start_client("orders")
     first, second = await open_link(harness, orders), await open_link(harness, orders, echo_target)
 

@@ -106,7 +106,7 @@ async def test_mirrored_call_is_requeued_after_a_refused_connection(harness: Har
     assert (await mirror.app.next_request()).headers["Meshq-Mirror"] == "1"
 
 
-async def test_mirrored_call_of_a_denied_caller_is_counted(harness: Harness) -> None:
+async def test_mirrored_call_from_a_denied_caller_is_discarded_and_counted_as_failed(harness: Harness) -> None:
     mirror, checkout = await start(harness)
     harness.faults.outage("registry", checkout)  # otherwise the caller's own sidecar rejects the call
     await harness.set_route("orders", allow=["shop"])

@@ -152,7 +152,7 @@ async def test_message_from_an_external_queue_is_requeued_to_that_queue_only_onc
         await harness.settle()
 
 
-async def test_message_is_not_started_while_its_republish_is_unconfirmed(harness: Harness) -> None:
+async def test_message_is_not_sent_to_the_app_while_its_republished_copy_is_unconfirmed(harness: Harness) -> None:
     orders = await start(harness)
     for number in range(4):
         await publish(harness, id=f"m{number}")
@@ -202,7 +202,7 @@ async def test_identical_ordered_messages_each_start_at_first_attempt_after_reco
     assert [request.attempt for request in orders.app.requests] == [1, 1, 1]
 
 
-async def test_message_with_other_properties_is_not_mistaken_for_a_redelivery_after_a_lost_ack(
+async def test_message_that_differs_only_in_amqp_properties_is_not_mistaken_for_a_redelivery(
     harness: Harness,
 ) -> None:
     orders = await start(harness)
@@ -348,7 +348,7 @@ async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external
     ],
     ids=["mesh message", "mesh queue", "truncated properties", "unknown field type"],
 )
-async def test_only_genuine_native_dead_letters_can_be_returned_to_an_external_queue(
+async def test_dead_letter_without_valid_native_amqp_data_cannot_be_returned_to_an_external_queue(
     harness: Harness, native: Any
 ) -> None:
     orders = await start(harness)
@@ -561,7 +561,7 @@ async def test_reply_over_size_limit_becomes_502(
         (PublishOutcome.UNROUTABLE, 1, True),
     ],
 )
-async def test_dead_letter_goes_to_the_external_queue_and_falls_back_to_the_mesh_dead_letter_queue(
+async def test_dead_letter_stays_in_the_mesh_only_if_the_external_dead_letter_queue_does_not_accept_it(
     harness: Harness, failure: PublishOutcome, times: int, stays_in_mesh: bool
 ) -> None:
     orders = await start(harness, deadLetters={"queue": "rejected"})

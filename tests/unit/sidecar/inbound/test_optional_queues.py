@@ -7,7 +7,7 @@ from tests.support.harness import Harness
 DURABLE = {"Prefer": "respond-async, wait=5"}
 
 
-async def test_service_without_durable_messages_has_only_a_call_queue_and_a_reply_queue(harness: Harness) -> None:
+async def test_service_with_durable_calls_disabled_has_only_a_call_queue_and_a_reply_queue(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_DURABLE="0")
     orders.app.respond_with(201)
 
@@ -20,7 +20,7 @@ async def test_service_without_durable_messages_has_only_a_call_queue_and_a_repl
 
 
 @pytest.mark.parametrize(("setting", "headers"), [("MESHQ_DURABLE", DURABLE), ("MESHQ_ORDERED", {"Meshq-Key": "k"})])
-async def test_queues_of_an_earlier_run_stay_in_use_after_they_are_disabled(
+async def test_existing_durable_or_ordered_queues_are_still_consumed_after_the_feature_is_disabled(
     harness: Harness, setting: str, headers: dict[str, str]
 ) -> None:
     await (await harness.start("orders", **{setting: "1"})).terminate()

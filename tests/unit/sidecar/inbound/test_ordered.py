@@ -277,7 +277,7 @@ async def test_order_is_kept_if_the_instance_resumes_while_a_call_is_still_runni
 
 
 @pytest.mark.parametrize(("failures", "attempt"), [(0, 1), (1, 3)])
-async def test_instance_that_takes_over_a_partition_repeats_the_running_call_and_keeps_order(
+async def test_call_in_progress_is_retried_first_when_another_instance_takes_over_its_partition(
     harness: Harness, failures: int, attempt: int
 ) -> None:
     orders, checkout = await start(harness)
@@ -416,7 +416,9 @@ async def test_request_reply_call_that_expires_while_waiting_for_its_ordering_ke
 
 
 @pytest.mark.parametrize("name", ["a2", "b1"], ids=["behind its key", "at concurrency limit"])
-async def test_unstarted_request_reply_call_goes_to_next_instance_after_pause(harness: Harness, name: str) -> None:
+async def test_unstarted_request_reply_call_moves_to_another_instance_after_a_pause(
+    harness: Harness, name: str
+) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     other = await start_orders(harness)
     other.app.respond_with(201)

@@ -87,7 +87,7 @@ async def test_reply_is_buffered_during_a_broker_outage_and_delays_the_drain(har
     assert ((await call).status, (await drained).status) == (201, 200)
 
 
-async def test_new_reply_does_not_wait_behind_a_buffered_one(harness: Harness) -> None:
+async def test_new_reply_is_sent_without_waiting_for_an_earlier_buffered_reply(harness: Harness) -> None:
     orders, checkout = await start(harness)
     first, second = checkout.call("orders"), checkout.call("orders")
     requests = await orders.app.next_requests(2)
@@ -119,7 +119,7 @@ async def test_replies_beyond_the_buffer_limit_are_dropped_and_acknowledged(
     assert await orders.metric("meshq_dropped_replies_total") == 1
 
 
-async def test_replies_sent_just_before_a_broker_outage_are_resent_once_ahead_of_buffered_replies(
+async def test_replies_sent_just_before_a_broker_outage_are_resent_ahead_of_buffered_replies(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness)
@@ -153,7 +153,7 @@ async def test_recent_reply_is_resent_once_after_each_broker_outage(harness: Har
         assert len(batches(orders)) == sent
 
 
-async def test_at_most_8_mib_of_replies_are_resent(harness: Harness) -> None:
+async def test_at_most_8_mib_of_replies_are_resent_after_a_broker_outage(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200, bytes(8 * 2**20 // 3))
     for _ in range(3):

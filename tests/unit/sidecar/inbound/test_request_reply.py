@@ -108,7 +108,7 @@ async def test_app_token_is_sent_with_calls_events_and_health_probes(harness: Ha
     assert {probe.headers.get("Meshq-App-Token") for probe in orders.app.probes} == {"s3cret"}
 
 
-async def test_app_host_replaces_the_host_of_calls_and_health_probes(harness: Harness) -> None:
+async def test_app_host_setting_overrides_the_host_header_of_calls_and_health_probes(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_HOST="shop.example", MESHQ_APP_HEALTH="/health")
     headers = {"X-Forwarded-Prefix": "/forged"}
 
@@ -148,7 +148,7 @@ async def test_mesh_and_framing_headers_in_a_forged_message_are_removed(harness:
 @pytest.mark.parametrize(
     ("user", "header"), [("checkout", "Meshq-Caller"), ("intruder", "Meshq-Caller-Claimed")], ids=["own", "other"]
 )
-async def test_only_the_broker_user_authenticates_the_caller_of_a_call_or_its_retry(
+async def test_caller_name_is_authenticated_only_if_it_matches_the_broker_user_even_after_a_retry(
     harness: Harness, user: str, header: str
 ) -> None:
     orders = await harness.start("orders")
@@ -254,7 +254,7 @@ async def test_call_that_fails_after_its_deadline_is_not_retried(harness: Harnes
     assert published(orders, "call") == []
 
 
-async def test_call_whose_selector_excludes_the_instance_is_requeued_three_times_and_then_fails(
+async def test_call_fails_after_three_requeues_if_its_version_range_excludes_the_instance(
     harness: Harness,
 ) -> None:
     orders = await harness.start("orders", "1.1.0")
@@ -459,7 +459,7 @@ async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_o
     assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
-async def test_call_possibly_started_by_another_instance_is_still_detected_after_a_broker_outage(
+async def test_redelivered_post_call_gets_502_instead_of_running_even_after_a_broker_outage(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
@@ -535,7 +535,7 @@ async def test_pause_requeues_calls_that_have_not_started(
 
 
 @pytest.mark.parametrize("state", ["prefetched", "in transit"])
-async def test_call_possibly_started_by_another_instance_is_still_detected_after_a_pause(
+async def test_redelivered_post_call_gets_502_instead_of_being_requeued_by_a_pause(
     harness: Harness, state: str
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
@@ -557,7 +557,9 @@ async def test_call_possibly_started_by_another_instance_is_still_detected_after
     assert await harness.depth(QUEUE) == (0, 1)
 
 
-async def test_call_that_cannot_be_republished_is_requeued_if_idempotent_and_fails_otherwise(harness: Harness) -> None:
+async def test_pause_requeues_idempotent_calls_and_fails_the_others_if_republishing_is_blocked(
+    harness: Harness,
+) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     _, _, post = (checkout.call("orders", operation) for operation in ("GET /running", "GET /", "POST /"))
     await harness.settle()
@@ -767,7 +769,7 @@ async def test_failed_call_without_a_reply_address_is_dead_lettered_and_unblocks
     assert await harness.depth(KEY_QUEUE) == (0, 1)
 
 
-async def test_native_amqp_message_is_posted_to_the_root_path_and_dead_lettered_as_a_mesh_request(
+async def test_native_amqp_message_is_delivered_as_a_post_to_the_root_path(
     harness: Harness,
 ) -> None:
     orders = await harness.start("orders")

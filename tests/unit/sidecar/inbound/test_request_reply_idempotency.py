@@ -45,7 +45,7 @@ async def test_stored_response_is_not_returned_to_another_caller(harness: Harnes
     assert (await pay(other)).body == b"for the other"
 
 
-async def test_concurrent_duplicates_wait_for_the_response_without_taking_a_slot(harness: Harness) -> None:
+async def test_duplicates_wait_for_the_first_response_without_using_a_concurrency_slot(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="2")
     calls = [pay(checkout) for _ in range(3)]
     first = await orders.app.next_request()
@@ -84,7 +84,9 @@ async def test_duplicate_gets_the_retry_state_of_the_failed_call(harness: Harnes
 
 
 @pytest.mark.parametrize(("target", "body"), [("/pay", b"other"), ("/pay?other", b"x")])
-async def test_duplicate_is_rejected_if_no_stored_response_matches(harness: Harness, target: str, body: bytes) -> None:
+async def test_reused_idempotency_key_with_another_body_or_query_gets_422(
+    harness: Harness, target: str, body: bytes
+) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
     await pay(checkout)
@@ -109,7 +111,7 @@ async def test_response_over_max_body_marks_the_idempotency_key_processed_only_o
     assert (second.error, len(orders.app.requests)) == (error, processed)
 
 
-async def test_store_outage_fails_only_calls_with_an_idempotency_key_and_only_after_three_seconds(
+async def test_call_with_an_idempotency_key_gets_503_after_3_s_of_store_outage(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness)

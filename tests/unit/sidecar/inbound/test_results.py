@@ -98,7 +98,9 @@ async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness,
 
 
 @pytest.mark.parametrize("headers", [CALLBACK, {}])
-async def test_result_with_unverified_callback_is_stored_but_not_posted(harness: Harness, headers: Any) -> None:
+async def test_result_with_a_forged_callback_path_is_stored_but_its_callback_is_not_called(
+    harness: Harness, headers: Any
+) -> None:
     """After the broker password is rotated, the ids of all earlier calls fail verification too."""
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=headers)
@@ -135,7 +137,7 @@ async def test_results_stay_unacknowledged_until_store_is_available(harness: Har
     assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 1), 1)
 
 
-async def test_drain_waits_for_result_being_stored_and_leaves_its_callback_to_another_instance(
+async def test_drain_waits_for_a_result_to_be_stored_but_leaves_its_callback_to_another_instance(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness)
@@ -242,7 +244,7 @@ async def test_paused_instance_stores_result_and_delays_callback_without_countin
     assert (callback.attempt, round(callback.received_at - started_at)) == (1, 10)
 
 
-async def test_callback_is_republished_separately_from_its_batch_if_the_app_refuses_the_connection(
+async def test_callback_is_retried_without_storing_its_result_again_if_the_app_refuses_the_connection(
     harness: Harness,
 ) -> None:
     _, checkout = await start(harness)
@@ -259,7 +261,7 @@ async def test_callback_is_republished_separately_from_its_batch_if_the_app_refu
 
 
 @pytest.mark.parametrize("moment", ["while storing", "during callback", "before response"])
-async def test_callback_is_posted_once_if_connection_is_lost(harness: Harness, moment: str) -> None:
+async def test_callback_is_posted_only_once_if_the_broker_connection_is_lost(harness: Harness, moment: str) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
     checkout.app.respond_with(200, after=2)

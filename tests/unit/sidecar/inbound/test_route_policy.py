@@ -50,7 +50,7 @@ async def dead_letter_reasons(harness: Harness) -> list[str]:
         pytest.param("shared", ["shop-1", "shop-2"], id="shared broker user"),
     ],
 )
-async def test_allow_list_accepts_claimed_name_only_if_broker_cannot_authenticate_callers(
+async def test_allow_list_trusts_an_unauthenticated_caller_name_only_if_services_share_a_broker_user(
     harness: Harness, mode: str, receiver_user: str, accepted: list[str]
 ) -> None:
     orders = await harness.start("orders", user=receiver_user, MESHQ_ORDERED="1")
@@ -84,7 +84,9 @@ async def test_denied_caller_gets_403_and_a_policy_change_applies_to_the_next_ca
 
 
 @pytest.mark.parametrize(("user", "allow"), [("shop", "gateway"), ("intruder", "shop")])
-async def test_denied_call_does_not_wait_for_a_free_slot(harness: Harness, user: str, allow: str) -> None:
+async def test_denied_call_is_rejected_without_waiting_for_a_concurrency_slot(
+    harness: Harness, user: str, allow: str
+) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
     shop = await start_caller(harness, "shop", user)
     shop.call("orders")
@@ -198,7 +200,9 @@ async def test_operator_can_call_a_service_only_if_its_allow_list_permits_it(har
 
 
 @pytest.mark.parametrize("receiver_user", ["orders", "shared"])
-async def test_native_message_is_denied_although_its_publisher_is_allowed(harness: Harness, receiver_user: str) -> None:
+async def test_native_amqp_message_is_denied_even_if_its_broker_user_is_on_the_allow_list(
+    harness: Harness, receiver_user: str
+) -> None:
     await harness.start("orders", user=receiver_user)
     await harness.set_route("orders", allow=["legacy"])
 
@@ -245,7 +249,9 @@ async def test_message_in_a_newer_wire_version_is_deferred_only_if_its_publisher
     assert await dead_letter_reasons(harness) == ([] if waits else ["undecodable"])
 
 
-async def test_deferred_message_is_dead_lettered_once_the_allow_list_excludes_its_publisher(harness: Harness) -> None:
+async def test_message_in_a_newer_wire_version_is_dead_lettered_once_its_publisher_is_no_longer_allowed(
+    harness: Harness,
+) -> None:
     orders = await harness.start("orders")
     await publish(harness, DURABLE, "shop", body=NEWER_VERSION)
 
@@ -256,7 +262,7 @@ async def test_deferred_message_is_dead_lettered_once_the_allow_list_excludes_it
     assert await orders.metric("meshq_unsupported_wire_version_total") == 1
 
 
-async def test_redelivered_call_from_a_denied_caller_gets_an_unknown_outcome_error_instead_of_403(
+async def test_call_that_may_have_run_gets_502_instead_of_403_if_it_is_denied_on_redelivery(
     harness: Harness,
 ) -> None:
     killed = await harness.start("orders")

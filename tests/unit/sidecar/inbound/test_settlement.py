@@ -80,7 +80,7 @@ async def test_acknowledgement_and_drain_wait_for_the_publisher_confirm(
 
 
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
-async def test_failed_publish_is_retried_and_message_stays_unacknowledged(
+async def test_message_stays_unacknowledged_until_its_result_retry_or_dead_letter_is_published(
     harness: Harness, status: int, exchange: str
 ) -> None:
     orders, checkout = await start(harness)
@@ -107,7 +107,7 @@ async def test_failed_publish_is_retried_and_message_stays_unacknowledged(
 @pytest.mark.parametrize(
     ("failure", "delays"), [(PublishOutcome.REJECTED, [1, 2, 4, 8, 15, 15]), (PublishOutcome.FULL, [0.05] * 4)]
 )
-async def test_publish_retry_backs_off_unless_it_failed_for_too_many_unconfirmed_messages(
+async def test_publish_retries_back_off_after_a_nack_but_not_if_the_confirm_window_is_full(
     harness: Harness, failure: PublishOutcome, delays: list[float]
 ) -> None:
     orders, checkout = await start(harness)
@@ -223,7 +223,7 @@ async def test_dead_letter_or_retry_over_the_broker_size_limit_becomes_a_truncat
 # --- missing permissions ----------------------------------------------------------------------------------------------
 
 
-async def test_each_result_that_the_broker_denies_permission_to_publish_is_dead_lettered(harness: Harness) -> None:
+async def test_result_is_dead_lettered_if_the_broker_denies_permission_to_publish_it(harness: Harness) -> None:
     orders, checkout = await start(harness)
     requests = await start_calls(orders, checkout, 3)
     denial = harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
@@ -257,7 +257,7 @@ async def test_rejected_call_gets_only_one_dead_letter_even_if_publishing_its_re
     assert await harness.depth(WORK) == (0, 0)
 
 
-async def test_reply_to_waiting_caller_is_not_published_again_after_denial(harness: Harness) -> None:
+async def test_reply_address_of_a_prefer_wait_caller_is_not_used_again_after_a_broker_denial(harness: Harness) -> None:
     """Each denial closes a channel that other messages use too."""
     orders, checkout = await start(harness)
     denial = harness.faults.deny(topology.REPLIES_EXCHANGE, checkout.broker.reply_to)
@@ -290,7 +290,9 @@ async def test_message_redelivered_while_its_result_is_unconfirmed_is_not_proces
 
 
 @pytest.mark.parametrize("status", [200, 500, 400])
-async def test_response_during_broker_outage_is_settled_after_reconnect(harness: Harness, status: int) -> None:
+async def test_call_completed_during_a_broker_outage_is_settled_after_the_reconnect(
+    harness: Harness, status: int
+) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders")
     request = await orders.app.next_request()
@@ -321,7 +323,7 @@ async def test_retry_is_published_even_if_another_instance_took_the_redelivery(h
 
 @pytest.mark.parametrize("has_result", [True, False])
 @pytest.mark.parametrize("second", [CALL, CALL._replace(body=b"other"), CALL._replace(attempt=2)])
-async def test_only_one_identical_message_is_treated_as_a_redelivery_after_a_lost_ack(
+async def test_lost_ack_does_not_cause_a_second_message_with_the_same_id_to_be_dropped(
     harness: Harness, second: Request, has_result: bool
 ) -> None:
     orders, _ = await start(harness, MESHQ_APP_CONCURRENCY="1")

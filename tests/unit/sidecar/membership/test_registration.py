@@ -47,7 +47,7 @@ async def test_idle_instance_sends_only_a_heartbeat_every_five_seconds(harness: 
     assert pop_registry_writes(orders) in (["heartbeat"] * count for count in (10, 11, 12))
 
 
-async def test_changes_are_sent_immediately_and_only_once(harness: Harness) -> None:
+async def test_instance_changes_are_written_to_the_registry_immediately_and_only_once(harness: Harness) -> None:
     orders = await harness.start("orders")
     pop_registry_writes(orders)
 
@@ -93,7 +93,7 @@ async def test_paused_instance_is_already_marked_paused_when_it_registers_again(
     assert [instance["state"] for instance in await registrations(harness)] == ["paused"]
 
 
-async def test_registrations_are_rate_limited_and_stop_at_shutdown(
+async def test_repeated_registration_is_limited_to_once_per_second_and_stops_at_shutdown(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def unknown_instance(*_: object) -> None: ...
@@ -160,7 +160,7 @@ async def test_unexpected_heartbeat_error_is_logged_once_and_retried(harness: Ha
     harness.exceptions.remove(error)
 
 
-async def test_deregistration_waits_for_the_request_in_progress(harness: Harness) -> None:
+async def test_deregistration_waits_for_the_registry_write_in_progress(harness: Harness) -> None:
     orders = await harness.start("orders")
     pop_registry_writes(orders)
     harness.faults.latency("registry", 0.2, orders)

@@ -67,7 +67,7 @@ async def test_sidecar_without_a_snapshot_is_not_ready_until_the_registry_respon
     assert await services(orders) == ({"orders"}, False)
 
 
-async def test_first_message_waits_for_the_route_policy_in_the_first_snapshot(harness: Harness) -> None:
+async def test_first_message_is_checked_against_the_route_policy_even_if_the_registry_is_slow(harness: Harness) -> None:
     await (await harness.start("orders")).terminate()
     checkout = await harness.start_client("checkout")
     await checkout.send("orders")
@@ -108,7 +108,7 @@ async def test_snapshot_is_refreshed_on_each_change_but_at_most_four_times_a_sec
     assert checkout.revision == (await harness.registry.snapshot()).revision
 
 
-async def test_unchanged_snapshot_has_its_revision_checked_every_5_s_and_is_reread_every_minute(
+async def test_unchanged_registry_snapshot_is_reread_only_once_a_minute(
     harness: Harness,
 ) -> None:
     checkout = await harness.start_client("checkout")
@@ -197,7 +197,7 @@ async def test_instances_stay_in_the_snapshot_for_15_seconds_after_registry_data
     assert (await checkout.request("GET /v1/services/orders")).json()["instances"] == []
 
 
-async def test_service_lost_by_the_registry_stays_in_the_snapshot_until_reregistered_and_retired(
+async def test_service_stays_in_the_snapshot_after_registry_data_loss_until_it_is_retired(
     harness: Harness,
 ) -> None:
     await (await harness.start("orders")).terminate()
@@ -213,7 +213,7 @@ async def test_service_lost_by_the_registry_stays_in_the_snapshot_until_reregist
     assert await services(checkout) == ({"checkout"}, False)
 
 
-async def test_route_policies_survive_registry_data_loss_and_each_service_restores_its_own(harness: Harness) -> None:
+async def test_sidecar_restores_only_its_own_route_policy_after_registry_data_loss(harness: Harness) -> None:
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout")
     for service in ("orders", "billing"):
@@ -227,7 +227,7 @@ async def test_route_policies_survive_registry_data_loss_and_each_service_restor
     assert (await checkout.call("orders")).error == "denied"
 
 
-async def test_route_policy_lost_by_the_registry_still_applies_if_the_sidecar_may_not_restore_it(
+async def test_route_policy_still_applies_after_registry_data_loss_if_restoring_it_is_denied(
     harness: Harness, tmp_path: Path
 ) -> None:
     orders = await harness.start("orders", **disk_cache_settings(tmp_path))

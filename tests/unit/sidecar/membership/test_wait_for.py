@@ -31,7 +31,7 @@ async def test_dependency_needs_a_ready_instance_that_matches_the_selector(harne
     assert (await shop.status())["waitFor"] == dict.fromkeys(ready, "ready") | dict.fromkeys(missing, "missing")
 
 
-async def test_instance_becomes_ready_once_all_dependencies_are_ready_together_and_then_stays_ready(
+async def test_instance_becomes_ready_only_once_all_its_dependencies_are_ready_at_the_same_time(
     harness: Harness,
 ) -> None:
     shop = await start_waiting(harness, "orders@^2,billing")

@@ -170,7 +170,7 @@ def call_by_name(pod: Pod, port: int, name: str = "orders.shop", timeout: str = 
     return pod.request("GET /a?b", port=port, headers={"Host": f"{name}:{port}", "Meshq-Timeout": timeout})
 
 
-async def test_service_that_left_the_mesh_is_reached_through_its_kubernetes_service(harness: Harness) -> None:
+async def test_service_without_mesh_instances_is_reached_through_its_kubernetes_service(harness: Harness) -> None:
     server = await start_server(harness)
     checkout = await start_caller_of_stopped_service(harness, server.port)
 

@@ -68,7 +68,7 @@ async def test_stored_response_is_separate_for_each_principal(harness: Harness) 
     assert len(orders.app.requests) == 2
 
 
-async def test_durable_calls_and_events_with_propagated_headers_are_delivered_without_the_deadline(
+async def test_durable_calls_and_events_do_not_inherit_the_deadline_of_the_current_request(
     harness: Harness,
 ) -> None:
     orders, received = await start(harness, KEY)

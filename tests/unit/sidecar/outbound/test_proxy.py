@@ -61,7 +61,7 @@ async def test_every_addressing_mode_supports_request_reply_and_durable_calls(
 @pytest.mark.parametrize(
     ("mode", "status"), [("path", 202), ("host", 202), ("proxy", 200), ("port", 200), ("name", 200)]
 )
-async def test_prefer_header_is_ignored_in_addressing_modes_for_unmodified_apps(
+async def test_prefer_respond_async_is_honoured_only_in_the_path_and_host_addressing_modes(
     harness: Harness, mode: str, status: int
 ) -> None:
     orders, checkout = await start_pods(harness)
@@ -240,7 +240,9 @@ async def test_origin_is_not_checked_by_default(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("mode", ["path", "port", "name"])
-async def test_app_may_forward_a_cross_site_origin_header_but_not_a_cors_preflight(harness: Harness, mode: str) -> None:
+async def test_cross_origin_request_that_needs_a_cors_preflight_is_allowed_but_its_preflight_is_denied(
+    harness: Harness, mode: str
+) -> None:
     _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
 
     for needs_preflight in [
@@ -258,7 +260,9 @@ async def test_app_may_forward_a_cross_site_origin_header_but_not_a_cors_preflig
 
 
 @pytest.mark.parametrize("mode", ["path", "port", "name"])
-async def test_local_web_page_is_allowed(harness: Harness, mode: str) -> None:
+async def test_request_from_a_local_web_page_is_allowed_if_the_origins_setting_is_local(
+    harness: Harness, mode: str
+) -> None:
     _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
 
     for headers in [
@@ -323,7 +327,7 @@ async def test_every_api_path_needs_the_token(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("mode", ["port", "name"])
-async def test_ports_for_unmodified_apps_need_no_token(harness: Harness, mode: str) -> None:
+async def test_intercept_ports_and_host_ports_do_not_require_the_api_token(harness: Harness, mode: str) -> None:
     _, checkout = await start_pods(harness, MESHQ_API_TOKEN=TOKEN)
 
     assert (await call(checkout, mode)).status == 200

@@ -153,7 +153,7 @@ async def test_unsent_message_keeps_its_position_in_the_spool_and_is_retried_at_
     assert forwarded(checkout) == "0 1 2"
 
 
-async def test_forwarding_restarts_with_one_message_in_flight_after_a_lost_connection_and_ramps_up(
+async def test_forwarding_ramps_up_from_one_message_in_flight_after_a_lost_broker_connection(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()
@@ -174,7 +174,7 @@ async def test_forwarding_restarts_with_one_message_in_flight_after_a_lost_conne
 # --- rejected messages ------------------------------------------------------------------------------------------------
 
 
-async def test_rejected_message_is_retried_before_newer_ones(harness: Harness, start: Start) -> None:
+async def test_nacked_spooled_message_is_retried_before_newer_ones(harness: Harness, start: Start) -> None:
     checkout = await start()
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, *range(4))
@@ -209,7 +209,7 @@ async def test_messages_with_one_ordering_key_are_forwarded_one_at_a_time(
     assert await unconfirmed(harness, hold) == "other none1 none2 a2 last"
 
 
-async def test_undecodable_message_of_an_earlier_process_is_forwarded(
+async def test_undecodable_message_spooled_by_an_earlier_process_is_forwarded(
     harness: Harness, start: Start, tmp_path: Path
 ) -> None:
     """A newer version of the sidecar may have written it, so its ordering key is unknown."""
@@ -258,7 +258,7 @@ async def test_message_is_dead_lettered_after_its_last_attempt(
     assert await checkout.metric("meshq_dead_lettered_total", reason="unsendable") == 1
 
 
-async def test_rejections_of_messages_that_were_in_flight_together_count_as_one_attempt(
+async def test_nacks_of_messages_that_were_in_flight_together_count_as_one_attempt(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()
@@ -273,7 +273,7 @@ async def test_rejections_of_messages_that_were_in_flight_together_count_as_one_
     assert forwarded(checkout) == " ".join(map(str, range(12)))
 
 
-async def test_messages_for_a_failing_destination_get_one_attempt_each_until_one_is_accepted(
+async def test_messages_for_a_failing_destination_are_dead_lettered_early_until_a_publish_succeeds(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()
@@ -291,7 +291,7 @@ async def test_messages_for_a_failing_destination_get_one_attempt_each_until_one
     assert await unconfirmed(harness, hold) == "3"
 
 
-async def test_only_the_latest_failing_destinations_are_remembered(
+async def test_spool_forwarder_tracks_only_the_most_recent_failing_destinations(
     harness: Harness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool_forwarder, "MAX_DESTINATIONS", 2)
@@ -425,7 +425,7 @@ async def test_failing_destination_is_suspended_for_60_s_and_does_not_block_othe
     assert (forwarded(checkout), await spool_status(checkout)) == ("other 0 1", (0, "ok"))
 
 
-async def test_message_that_fails_again_after_its_destination_was_suspended_stops_blocking_others(
+async def test_message_that_still_fails_after_a_suspension_stays_spooled_without_blocking_later_ones(
     harness: Harness, start: Start
 ) -> None:
     checkout = await start()

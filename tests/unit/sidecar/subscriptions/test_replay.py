@@ -88,7 +88,9 @@ async def test_stream_replay_does_not_treat_a_forged_publisher_in_a_batch_as_aut
     assert [request.headers.get("Meshq-Caller") for request in shop.app.requests] == [None, "mallory"]
 
 
-async def test_stream_replay_does_not_unwrap_a_forged_deferral_envelope(harness: Harness) -> None:
+async def test_stream_replay_dead_letters_a_forged_envelope_instead_of_delivering_the_event_inside(
+    harness: Harness,
+) -> None:
     await log_events(harness, 0)
     envelope = DeadLetter("raw", version_skew.ENVELOPE_REASON, "", LOG, 0, "", event("payments"), sender="payments")
     await log_raw(harness, encode(envelope), "mallory")
@@ -164,7 +166,7 @@ async def test_replayed_events_are_still_deduplicated_after_another_instance_tak
     assert (len(shop.app.requests), len(copied_events(successor)), successor.app.requests) == (1, 1, [])
 
 
-async def test_stream_offset_advances_only_up_to_the_first_unconfirmed_copy(harness: Harness) -> None:
+async def test_stream_offset_is_not_advanced_past_an_event_whose_copy_is_unconfirmed(harness: Harness) -> None:
     payments = await log_events(harness, 4)
     shop = await harness.start("shop")
     confirms = harness.faults.hold_confirms(shop, exchange=topology.DELAY_EXCHANGE).on_end
@@ -177,7 +179,7 @@ async def test_stream_offset_advances_only_up_to_the_first_unconfirmed_copy(harn
     assert await take_over(harness, shop) == [publication.message_id for publication in payments.broker.published[2:]]
 
 
-async def test_event_with_unreadable_headers_is_copied_in_stream_order(harness: Harness) -> None:
+async def test_stream_offset_is_tracked_correctly_for_events_with_unreadable_headers(harness: Harness) -> None:
     class Unreadable:
         def __init__(self, delivery: Delivery) -> None:
             self._delivery = delivery
@@ -205,7 +207,7 @@ async def test_event_with_unreadable_headers_is_copied_in_stream_order(harness: 
     assert [copy.message_id for copy in copied_events(successor)] == [payments.broker.published[-1].message_id]
 
 
-async def test_log_reader_limits_unconfirmed_copies_and_lowers_the_limit_after_failures(harness: Harness) -> None:
+async def test_stream_replay_ramps_up_from_one_unconfirmed_publish_after_publish_failures(harness: Harness) -> None:
     await log_events(harness, 0)
     for _ in range(WINDOW + 10):
         await log_raw(harness, event("payments"), "payments")
@@ -234,7 +236,9 @@ async def test_log_reader_limits_unconfirmed_copies_and_lowers_the_limit_after_f
 @pytest.mark.parametrize(
     ("outcome", "delay"), [(PublishOutcome.FULL, 0.05), (PublishOutcome.REJECTED, 1), (PublishOutcome.UNROUTABLE, 1)]
 )
-async def test_failed_copy_is_retried_after_a_delay(harness: Harness, outcome: PublishOutcome, delay: float) -> None:
+async def test_stream_replay_retries_a_failed_publish_after_a_delay(
+    harness: Harness, outcome: PublishOutcome, delay: float
+) -> None:
     await log_events(harness, 1)
     shop = await harness.start("shop")
     harness.faults.fail_publishes(outcome, shop, exchange=topology.DELAY_EXCHANGE, times=1)
@@ -244,7 +248,7 @@ async def test_failed_copy_is_retried_after_a_delay(harness: Harness, outcome: P
     assert (await shop.app.next_request()).received_at - started_at == pytest.approx(delay, abs=0.01)
 
 
-async def test_event_that_is_too_large_to_copy_is_skipped(harness: Harness) -> None:
+async def test_stream_replay_skips_an_event_that_is_too_large_to_publish(harness: Harness) -> None:
     await log_events(harness, 2)
     shop = await harness.start("shop")
     harness.faults.fail_publishes(PublishOutcome.TOO_LARGE, shop, exchange=topology.DELAY_EXCHANGE, times=1)
@@ -255,7 +259,7 @@ async def test_event_that_is_too_large_to_copy_is_skipped(harness: Harness) -> N
     assert await take_over(harness, shop) == []
 
 
-async def test_nothing_is_copied_after_the_subscription_is_deleted(harness: Harness) -> None:
+async def test_stream_replay_stops_when_the_subscription_is_deleted(harness: Harness) -> None:
     payments = await log_events(harness, 1)
     shop = await harness.start("shop")
     harness.faults.fail_publishes(PublishOutcome.UNAVAILABLE, shop, exchange=topology.DELAY_EXCHANGE, times=1)
