@@ -59,7 +59,7 @@ class SingleFlight:
         """The error message of the last request, or "" if it succeeded."""
 
     async def run(self, is_needed: Callable[[], bool]) -> None:
-        """Perform the request, or share the outcome of one that another caller starts after this call.
+        """Perform the request, coalescing concurrent calls. A call shares only a request that starts after it.
 
         The request is skipped if `is_needed()` returns False once the lock is acquired.
 

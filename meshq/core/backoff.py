@@ -5,5 +5,5 @@ _MAX_DOUBLINGS = 64
 
 
 def backoff_seconds(doublings: int, initial_seconds: float, max_seconds: float) -> float:
-    """Return `initial * 2**doublings`, but at most `max_seconds`. Both durations are in seconds."""
+    """Return `initial_seconds * 2**doublings`, but at most `max_seconds`."""
     return min(initial_seconds * 2.0 ** min(doublings, _MAX_DOUBLINGS), max_seconds)

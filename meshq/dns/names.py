@@ -253,7 +253,7 @@ def get_instance_ips(instance: Instance) -> list[str]:
 
 
 def get_http_port(instance: Instance) -> int | None:
-    """Return the app's HTTP port, or None unless the instance registered an endpoint with an IP address and port."""
+    """Return the app's HTTP port, or None if the instance registered no endpoint with an IP address and port."""
     host, port = _split_host_port(instance.endpoints.get("http", ""))
     return port if port and _normalize_ip(host) else None
 

@@ -464,7 +464,7 @@ WORKER_RESULT_UNSUPPORTED_PROBLEM = Problem(
 )
 WORKER_DELAY_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,
-    "Meshq-Delay: this service is an external AMQP client (MESHQ_CALL), which does not support delays: omit the header",
+    "Meshq-Delay: the called service is an external AMQP client (MESHQ_CALL), which does not support delays: omit the header",
 )
 DURABLE_CALLS_DISABLED_PROBLEM = Problem(
     Code.BAD_HEADER, "durable calls are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"

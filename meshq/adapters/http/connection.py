@@ -3,15 +3,12 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from meshq.adapters.http.request import Limits
 from meshq.core.errors import Code, Problem
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.interfaces import HttpHandler, UpgradedConnection
-
-if TYPE_CHECKING:
-    from meshq.adapters.http.http1 import Http1Connection
 
 LARGE_BODY_BYTES = 256 * 1024
 """A body of this size or more needs a reservation in the server's memory budget before it is read."""
@@ -55,6 +52,17 @@ class HttpConnection(asyncio.Protocol, ABC):
         """Reject this connection's slowly arriving requests. Requests already at the handler still get responses."""
 
 
+class ManagedConnection(Protocol):
+    """A connection whose limits the server enforces."""
+
+    def reject_over_limit(self, limit: int) -> None:
+        """Respond with 503, because the server has reached its limit of `limit` connections."""
+
+    def check_timeouts(self, now: float) -> None: ...
+    def drain(self) -> None: ...
+    def abort(self) -> None: ...
+
+
 class ConnectionOwner(Protocol):
     """The interface that a connection uses to access its server."""
 
@@ -71,10 +79,10 @@ class ConnectionOwner(Protocol):
 
     def now(self) -> float: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
-    def on_connection_made(self, connection: "Http1Connection", client: str) -> None: ...
-    def on_connection_lost(self, connection: "Http1Connection | UpgradedConnection") -> None: ...
+    def on_connection_made(self, connection: ManagedConnection, client: str) -> None: ...
+    def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None: ...
     def on_connection_upgraded(
-        self, connection: "Http1Connection", upgraded_connection: UpgradedConnection
+        self, connection: ManagedConnection, upgraded_connection: UpgradedConnection
     ) -> None: ...
 
 

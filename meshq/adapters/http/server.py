@@ -14,11 +14,10 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from itertools import islice
-from typing import Protocol
 
 from meshq.adapters.http.acceptor import LISTEN_BACKLOG, Acceptor, PendingHandshakes, ProtocolFactory
 from meshq.adapters.http.client_index import ClientIndex
-from meshq.adapters.http.connection import ClientContext, Http2Factory, HttpConnection
+from meshq.adapters.http.connection import ClientContext, Http2Factory, HttpConnection, ManagedConnection
 from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.request import Limits
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
@@ -36,17 +35,6 @@ GUARANTEED_CONNECTIONS_PER_CLIENT = 100
 
 ClientIdentifier = Callable[[asyncio.Transport, str | None], ClientContext]
 """Identifies a new connection's client from its transport and its PROXY header address (None if absent)."""
-
-
-class ManagedConnection(Protocol):
-    """A connection whose limits the server enforces."""
-
-    def reject_over_limit(self, limit: int) -> None:
-        """Respond with 503, because the server has reached its limit of `limit` connections."""
-
-    def check_timeouts(self, now: float) -> None: ...
-    def drain(self) -> None: ...
-    def abort(self) -> None: ...
 
 
 class ConnectionTracker:
@@ -231,7 +219,7 @@ class Server:
             connection.abort()
         return True
 
-    def on_connection_upgraded(self, connection: Http1Connection, upgraded_connection: UpgradedConnection) -> None:
+    def on_connection_upgraded(self, connection: ManagedConnection, upgraded_connection: UpgradedConnection) -> None:
         self._connections.pop(connection, None)
         self._connections[upgraded_connection] = None
         self._shared_connections.add(upgraded_connection, self._shared_connections.remove(connection))

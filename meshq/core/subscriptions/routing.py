@@ -68,8 +68,9 @@ class EventRoutes:
     def consumers(self, queue: str) -> Weights:
         """Return the versions that consume a durable subscription queue, and their shares of its events.
 
-        A queue that no version declares is assigned as if all did: the registry may have lost the declarations. The
-        result is empty only for another kind of queue, or if the service has no major version.
+        If no version declares the queue, every version is treated as declaring it, because the registry may have lost
+        the declarations. The result is empty only if `queue` is not a durable subscription queue, or if the service has
+        no major version.
         """
         parsed_name = topology.parse_subscription_queue(queue)
         if parsed_name is None or not self._service.majors:
