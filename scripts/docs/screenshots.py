@@ -65,7 +65,7 @@ def _take_screenshots(dev: DevProcess, page: "Page") -> None:
     page.emulate_media(color_scheme="dark")
     page.evaluate("() => { location.hash = '#/' }")
     page.wait_for_timeout(2_000)
-    _save(page, "now-dark")
+    _save(page, "overview-dark")
 
 
 def _save(page: "Page", name: str) -> None:
