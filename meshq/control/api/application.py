@@ -103,10 +103,10 @@ def _build_openapi_document() -> bytes:
             operation["security"].append({})  # the token is required only if one is configured
         if "application/yaml" in (content := operation.get("requestBody", {}).get("content", {})):
             content["application/yaml"] = content["application/json"]
-        for parameter in operation.get("parameters", ()):
-            match parameter["schema"].get("anyOf"):
-                case [schema, {"type": "null"}]:  # a query parameter cannot be null
-                    parameter["schema"] = schema
+        for request_part in (*operation.get("parameters", ()), *content.values()):
+            match request_part.get("schema", {}).get("anyOf"):
+                case [schema, {"type": "null"}]:  # an optional parameter or body can be omitted, but cannot be null
+                    request_part["schema"] = schema
     return bytes(JSONResponse(document).body)
 
 

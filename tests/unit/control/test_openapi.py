@@ -62,3 +62,12 @@ async def test_http_404_and_405_responses_are_problem_json(harness: Harness) -> 
         assert (response.status, response.json()["status"]) == (status, status)
         assert response.headers.get("Content-Type", "") == "application/problem+json"
     assert "/v1/services" in response.json()["detail"]
+
+
+async def test_document_does_not_allow_a_null_request_body(harness: Harness) -> None:
+    paths = (await harness.control("GET /openapi.json")).json()["paths"]
+    operations = [operation for path in paths.values() for operation in path.values()]
+    bodies = [body for operation in operations for body in operation.get("requestBody", {}).get("content", {}).values()]
+
+    assert bodies
+    assert [body for body in bodies if {"type": "null"} in body.get("schema", {}).get("anyOf", ())] == []
