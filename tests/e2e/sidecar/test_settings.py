@@ -118,7 +118,7 @@ def test_tls_cert_authenticates_to_the_broker_and_the_registry(
         assert http_request(sidecar.port, f"/v1/requests/{'0' * 48}").status == 404
 
 
-def test_sidecar_rejects_server_certificates_not_signed_by_the_configured_ca(
+def test_tls_ca_rejects_servers_with_certificates_of_another_authority(
     start: Start, authority: trustme.CA, tls_settings: dict[str, str]
 ) -> None:
     trustme.CA().cert_pem.write_to_path(tls_settings["MESHQ_TLS_CA"])
