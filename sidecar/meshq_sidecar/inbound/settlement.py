@@ -472,7 +472,7 @@ class Settler:
             if outcome is PublishOutcome.FULL
             else backoff_seconds(retry_count, MIN_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS)
         )
-        self._timers.call_later(delay, self._publish, settlements, publication, min(retry_count + 1, 8))
+        self._timers.call_later(delay, self._publish, settlements, publication, retry_count + 1)
 
     def _on_reply_undelivered(self, settlement: PendingSettlement) -> None:
         """Continue a settlement whose reply or result could not be routed to any recipient."""
