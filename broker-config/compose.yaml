@@ -1,4 +1,4 @@
-# A three-node RabbitMQ cluster, so that queues are replicated as in production, and a Redis, all on one machine.
+# Runs Redis and a three-node RabbitMQ cluster on one machine. Queues are replicated as in production.
 #
 #   docker compose -f broker-config/compose.yaml up --wait
 #
@@ -7,7 +7,8 @@
 #   management: http://localhost:15672, user meshq, password meshq
 #
 # For local experiments only: the ports are bound to the loopback address, and the passwords are public. All services
-# share one user, so the broker cannot authenticate callers; see docs/deploying.md for per-service users.
+# share one user, so the broker cannot authenticate callers. For per-service users, see
+# docs/how-to/restrict-access.md.
 name: meshq
 
 x-rabbitmq: &rabbitmq

@@ -1,4 +1,4 @@
-"""boxoffice: a FastAPI app whose routes serve both people and other services.
+"""boxoffice: a FastAPI app whose routes serve both browsers and other services.
 
 `Service` is a subclass of `FastAPI` that adds event handlers (`app.on`) and a mesh client (`app.mesh`).
 """

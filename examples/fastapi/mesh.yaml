@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
 # A FastAPI app in the mesh:   meshq dev mesh.yaml
 #
-#   people --> boxoffice (FastAPI) --> seats
-#                  ^.....................'   its event seats.freed
+#   browser --> boxoffice (FastAPI) --> seats
+#                   ^.....................'   its event seats.freed
 mesh: theatre
 broker: embedded
 registry: embedded
@@ -10,7 +10,7 @@ registry: embedded
 apps:
   - service: boxoffice     # sidecar on 3600
     version: 1.0.0
-    # People and the sidecar both reach the app at http://localhost:8000.
+    # Browsers and the sidecar both reach the app at http://localhost:8000.
     command: exec uvicorn app:app --port $PORT --log-level warning
     port: 8000
     sidecar:

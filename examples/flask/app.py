@@ -1,6 +1,6 @@
 """guestbook: a Flask app that checks entries for rude words by calling another service.
 
-Its views serve both people and other services. The sidecar posts events to the view that mesh.yaml names.
+Its views serve both browsers and other services. The sidecar posts events to the view that mesh.yaml names.
 """
 
 from flask import Flask, abort, request

@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
 # A Flask app in the mesh:   meshq dev mesh.yaml
 #
-#   people --> guestbook (Flask) --> words
-#                  ^...................'   its event words.banned
+#   browser --> guestbook (Flask) --> words
+#                   ^...................'   its event words.banned
 mesh: guestbook
 broker: embedded
 registry: embedded
@@ -11,7 +11,7 @@ apps:
   - service: guestbook     # sidecar on 3600
     version: 1.0.0
     command: exec gunicorn --bind 127.0.0.1:$PORT --threads 8 --log-level warning --no-control-socket app:app
-    port: 8000             # http://localhost:8000, for people and the mesh alike
+    port: 8000             # http://localhost:8000, for both browsers and the sidecar
     # In broadcast mode every replica receives the event, because each has its own entries.
     subscribe: [{event: words.banned, path: /on/banned, mode: broadcast}]
 

@@ -10,5 +10,5 @@ apps:
     # Run through the shell, so $PORT is the port that the sidecar calls.
     command: exec gunicorn --bind 127.0.0.1:$PORT --threads 8 --no-control-socket httpbin:app
     health: /status/200
-    # An app's own sidecar routes its calls too, so on this machine http://localhost:8085 is httpbin through the mesh.
+    # Requests to http://localhost:8085 reach httpbin through the mesh.
     intercept: {8085: httpbin}

@@ -1,5 +1,5 @@
 # An app with its sidecar: the output of `meshq inject`. `meshq uninject pod.yaml` prints the original manifest.
-# It needs a Secret named meshq-greeter with the broker and Redis URLs; see docs/deploying.md.
+# It needs a Secret named meshq-greeter with the broker and Redis URLs; see docs/how-to/inject-sidecars.md.
 #
 # The app serves calls on port 8000, and also calls a service through a plain localhost URL.
 apiVersion: v1

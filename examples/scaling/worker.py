@@ -32,7 +32,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class Server(ThreadingHTTPServer):
-    request_queue_size = 64  # a sidecar opens several connections at once
+    request_queue_size = 64  # a sidecar opens several connections concurrently
 
 
 def main() -> None:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
-# The shop again, its Python apps with the SDK and its Node apps as they are:   meshq dev mesh.yaml
+# The shop with its Python apps rewritten for the SDK, and its Node apps unchanged:   meshq dev mesh.yaml
 #
 #   shopper (SDK) --> storefront (SDK) --> billing (plain, 2 replicas)
 #      |                ^         '------> orders 1 (SDK)

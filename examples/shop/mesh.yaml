@@ -2,7 +2,7 @@
 # A small shop, each app with a sidecar of its own:   meshq dev mesh.yaml
 #
 #   shopper --> storefront --> billing (2 replicas)
-#      |        ^    '-------> orders 2  (or as a route policy says)
+#      |        ^    '-------> orders 2  (or the version that a route policy selects)
 #      |        '.............   its event orders.placed
 #      |---------------------> orders 1
 #      '---------------------> orders 2
@@ -17,7 +17,7 @@ apps:
   - service: storefront   # sidecar on 3600
     version: 1.0.0
     command: python3 storefront.py
-    health: /healthz      # the app is ready while this returns 2xx (default: while its port accepts connections)
+    health: /healthz      # the app is ready while this returns 2xx or 3xx (default: while its port accepts connections)
     # The app calls billing at http://localhost:8081/charges. The sidecar intercepts that port and routes it to major
     # version 1 of billing. All apps here share one localhost, so each port can be intercepted only once.
     intercept: {8081: billing@1}
@@ -46,4 +46,4 @@ apps:
     command: python3 shopper.py
     port: 0               # a client: it serves no requests
     intercept: {8090: storefront}
-    env: {RATE: 8}        # calls a second
+    env: {RATE: 8}        # calls per second

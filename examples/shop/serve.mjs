@@ -39,9 +39,9 @@ export function serve(name, version, defaultPort, handle) {
       ...(stopping && { Connection: "close" }),
       ...reply.headers,
     });
-    outgoing.end(body); // Node itself leaves the body out for HEAD
+    outgoing.end(body); // Node omits the body for HEAD
   });
-  // Node would drop an idle connection after 5 s, perhaps just as the next request is on its way.
+  // By default Node closes an idle connection after 5 s, which can race with the next request.
   server.keepAliveTimeout = 75_000;
   server.listen(Number(process.env.PORT || defaultPort), "127.0.0.1", () =>
     console.log(`${name} ${version} on http://127.0.0.1:${server.address().port}`),

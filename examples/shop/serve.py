@@ -67,7 +67,7 @@ def whole(document: dict[str, Any], name: str, minimum: int, maximum: int) -> in
 
 def serve(name: str, version: str, default_port: int, handle: Callable[[Request], Reply]) -> None:
     """Serve on 127.0.0.1:$PORT until SIGTERM or SIGINT, then finish the requests in flight and return."""
-    # Blocked before any thread starts, so that only the sigwait below takes them.
+    # Block the signals before any thread starts, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     server = _Server(name, version, int(os.environ.get("PORT") or default_port), handle)
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
@@ -80,7 +80,7 @@ def serve(name: str, version: str, default_port: int, handle: Callable[[Request]
 
 
 class _Server(ThreadingHTTPServer):
-    daemon_threads = True  # an idle kept-alive connection must not hold up the stop
+    daemon_threads = True  # an idle keep-alive connection must not delay shutdown
     request_queue_size = 128
 
     def __init__(self, name: str, version: str, port: int, handle: Callable[[Request], Reply]) -> None:

@@ -29,7 +29,7 @@ ORDERS_V2_URL = f"{MESHQ_URL}/v1/call/orders@2" if MESHQ_URL else "http://localh
 
 RATE = float(os.environ.get("RATE", "8"))
 TIMEOUT_SECONDS = 35  # longer than a call may wait in a queue
-STARTUP_TIMEOUT_SECONDS = 60  # how long the shop may take to open
+STARTUP_TIMEOUT_SECONDS = 60  # how long to wait for the other apps to start
 MAX_CONCURRENCY = 16  # calls in flight; at this limit, the call rate drops
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 

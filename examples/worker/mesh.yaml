@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
-# Background work through the mesh, as with Celery:   meshq dev mesh.yaml
+# Celery-style background tasks:   meshq dev mesh.yaml
 #
 #   client --> tasks (2 replicas, one queue)
 mesh: worker

@@ -15,8 +15,8 @@ def resize(image: dict[str, int]) -> dict[str, int]:
 
 @tasks.post("/fetch")
 async def fetch(page: dict[str, str], ctx: Context) -> dict[str, object]:
-    if ctx.attempt < 3:  # as if the page were busy twice
-        ctx.retry(after=1, reason=f"{page['url']} is busy")  # ends this attempt; the next one comes in a second
+    if ctx.attempt < 3:  # simulate two temporary failures
+        ctx.retry(after=1, reason=f"{page['url']} is busy")  # ends this attempt; the next one starts in a second
     return {"url": page["url"], "attempts": ctx.attempt}
 
 

@@ -48,8 +48,8 @@ def test_relative_links_in_markdown_resolve(page: Path) -> None:
 
 
 def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: Path) -> None:
-    for page in ("sdk.md", "testing.md"):
-        for name, text in extract_files(code_blocks(ROOT / "docs" / page)):
+    for page in ("write-a-service.md", "test-services.md"):
+        for name, text in extract_files(code_blocks(ROOT / "docs" / "how-to" / page)):
             (tmp_path / name).write_text(text)
     (tmp_path / "pytest.ini").write_text("[pytest]\n")  # else pytest looks for settings in every folder above
     command = [
@@ -67,4 +67,4 @@ def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: P
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
-    assert "1 passed" in done.stdout, done.stdout + done.stderr
+    assert "2 passed" in done.stdout, done.stdout + done.stderr

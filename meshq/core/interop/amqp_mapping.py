@@ -1,7 +1,7 @@
 """Maps native AMQP messages, which external AMQP clients send, to HTTP requests and back.
 
 Properties and headers become HTTP headers. Path and routing key templates are filled from those headers.
-docs/from-rabbitmq.md describes both.
+docs/reference/amqp-mapping.md describes both.
 """
 
 import json

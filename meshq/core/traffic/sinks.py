@@ -1,4 +1,7 @@
-"""Events and calls that leave the mesh as native AMQP messages for external AMQP clients (docs/from-rabbitmq.md)."""
+"""Events and calls that leave the mesh as native AMQP messages for external AMQP clients.
+
+See docs/reference/amqp-mapping.md, "From HTTP to AMQP".
+"""
 
 import json
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Runs the recipe in docs/api-compatibility.md, with the oasdiff that the Makefile builds."""
+"""Runs the recipe in docs/how-to/check-api-compatibility.md, with the oasdiff that the Makefile builds."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ from tests.support.servers.requirements import MissingRequirementError
 pytestmark = pytest.mark.long
 
 TOOLS = ROOT / "build" / "tools"
-BLOCKS = list(code_blocks(ROOT / "docs" / "api-compatibility.md"))
+BLOCKS = list(code_blocks(ROOT / "docs" / "how-to" / "check-api-compatibility.md"))
 SERVICE = dict(extract_files(BLOCKS))["orders.py"]
 INSTALL, SAVE, CHECK = (block.text for block in BLOCKS if block.language == "sh")
 
