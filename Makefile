@@ -9,6 +9,8 @@ FOR ?=
 bin := .venv/bin
 ready := .venv/.installed
 pytest := $(bin)/python -m pytest
+# Fails on a broken link or anchor.
+build-site := $(bin)/zensical build --clean --strict
 
 # Keep bytecode caching on: without it, every test subprocess recompiles the package.
 unexport PYTHONDONTWRITEBYTECODE
@@ -18,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo check lint format clean
 .PHONY: test test-all unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
-.PHONY: definitions screenshots docs stats proto lock pin image release
+.PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-h2spec
 
 ##@ Development
@@ -29,11 +31,12 @@ help:  ## List the targets
 demo: $(ready) need-node  ## Run the example shop on the embedded broker, until Ctrl-C or for FOR=20s
 	@exec $(bin)/meshq dev examples/shop/mesh.yaml $(if $(FOR),--for $(FOR))
 
-check: $(ready)  ## Check lint, formatting, types and layering
+check: $(ready)  ## Check lint, formatting, types, layering and the documentation site
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
-	@$(pytest) -q tests/repo/test_layering.py tests/typing
+	@$(pytest) -q tests/repo/test_layering.py tests/repo/test_pages.py::test_generated_files_are_up_to_date tests/typing
+	@$(build-site)
 
 lint: $(ready)  ## Run ruff and apply its fixes
 	@$(bin)/ruff check --fix .
@@ -42,7 +45,7 @@ format: $(ready)  ## Format the code with ruff
 	@$(bin)/ruff format .
 
 clean:  ## Remove .venv, caches and build output
-	rm -rf .venv .meshq .hypothesis .pytest_cache .mypy_cache .ruff_cache build dist
+	rm -rf .venv .meshq .hypothesis .pytest_cache .mypy_cache .ruff_cache .cache build dist
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 ##@ Test
@@ -149,8 +152,12 @@ definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/cor
 screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/images/
 	@$(bin)/python -m scripts.docs.screenshots
 
-docs: $(ready)  ## Generate docs/settings.md, docs/mesh-yaml.md, docs/metrics.md and docs/schemas
+docs: $(ready)  ## Regenerate the reference pages and build the documentation site in build/site
 	@$(bin)/python -m scripts.docs
+	@$(build-site)
+
+docs-serve: docs  ## Preview the documentation site at http://localhost:8000
+	@$(bin)/zensical serve $(ARGS)
 
 stats: $(ready)  ## Print source statistics and update their totals in docs/architecture.md
 	@$(bin)/python -m scripts.stats
@@ -256,7 +263,7 @@ need-browser: .venv/browser
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
 	@touch $@
 
-# For the test of docs/api-compatibility.md, which names the same version.
+# For the test of docs/how-to/check-api-compatibility.md, which names the same version.
 build/tools/oasdiff: Makefile
 	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \
 		echo "make: could not build oasdiff (needs Go 1.26); continuing without its tests"

@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from functools import cache
 
-from scripts.docs.reference import format_table
+from scripts.docs.markdown import format_table
 from scripts.imports import FILES, ROOT, find_all_imports
 
 ARCHITECTURE_PAGE = ROOT / "docs" / "architecture.md"

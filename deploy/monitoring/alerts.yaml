@@ -1,4 +1,4 @@
-# Prometheus alert rules for meshq. Each description suggests how to investigate. See docs/metrics.md for the metrics.
+# Prometheus alert rules for meshq. Each description suggests how to investigate. See docs/reference/metrics.md for the metrics.
 groups:
   - name: messages
     rules:

@@ -1,6 +1,6 @@
 """Parses mesh.yaml and reports all errors together, each with its location in the file.
 
-`make docs` copies the docstring of each model field into docs/mesh-yaml.md.
+`make docs` copies the docstring of each model field into docs/reference/mesh-yaml.md.
 """
 
 import re

@@ -20,7 +20,14 @@ WILDCARD = "*"
 
 def _source_schema(kind: str, **optional_properties: dict[str, Any]) -> dict[str, Any]:
     properties = {kind: {"type": "string", "description": f"The name of the {kind}."}, **optional_properties}
-    return {"type": "object", "properties": properties, "required": [kind], "additionalProperties": False}
+    title = kind.capitalize()
+    return {
+        "title": title,
+        "type": "object",
+        "properties": properties,
+        "required": [kind],
+        "additionalProperties": False,
+    }
 
 
 QUEUE_SCHEMA = _source_schema("queue")

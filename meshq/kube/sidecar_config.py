@@ -19,13 +19,13 @@ EXIT_MARGIN_SECONDS = 5
 """Seconds of the pod's termination grace period reserved for the app and the sidecar to exit after draining."""
 
 OPTION_ANNOTATIONS = {
-    "inject": "`disabled` skips injection for this pod",
-    "secret": "the Secret with the sidecar's settings; by default `meshq-<service>`",
-    "sidecar-image": "the sidecar's image",
-    "sidecar-cpu-request": "by default `50m`",
-    "sidecar-cpu-limit": "by default none: a limit throttles calls long before the node is busy",
-    "sidecar-memory-request": "by default `64Mi`",
-    "sidecar-memory-limit": "by default `256Mi`; `MESHQ_MAX_MEMORY` is set to half of it",
+    "inject": "Set it to `disabled` to skip injection for this pod.",
+    "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
+    "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
+    "sidecar-cpu-request": "The sidecar's CPU request. Default: `50m`.",
+    "sidecar-cpu-limit": "The sidecar's CPU limit. Default: none, because throttling delays calls.",
+    "sidecar-memory-request": "The sidecar's memory request. Default: `64Mi`.",
+    "sidecar-memory-limit": "The sidecar's memory limit. Default: `256Mi`. `MESHQ_MAX_MEMORY` is set to half of it.",
 }
 """The annotations that configure injection itself instead of a sidecar setting, with their descriptions."""
 

@@ -33,7 +33,7 @@ def find_unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingEr
     for variable in meshq_variables(environment):
         if variable not in FIELD_BY_VARIABLE and variable not in OTHER_COMPONENT_VARIABLES:
             suggestion = closest_variable(variable, [*FIELD_BY_VARIABLE, *OTHER_COMPONENT_VARIABLES])
-            hint = f"did you mean {suggestion}?" if suggestion else "docs/settings.md lists all settings"
+            hint = f"did you mean {suggestion}?" if suggestion else "docs/reference/settings.md lists all settings"
             yield SettingError(variable, f"is ignored, because there is no such setting; {hint}")
 
 

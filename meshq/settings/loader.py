@@ -36,7 +36,7 @@ class SettingRule(NamedTuple):
     """The type and parser of one setting."""
 
     type_description: str
-    """The type as shown in docs/settings.md."""
+    """The type as shown in docs/reference/settings.md."""
     parse: Callable[[Any], Any]
     """Parses a string or a YAML value. Raises ValueError with a description of the valid values."""
 

@@ -53,7 +53,7 @@ class InvalidSettingsError(Exception):
 class Settings:
     """The settings of one sidecar. Durations are in seconds, and sizes in bytes.
 
-    Each field's docstring is its description in docs/settings.md, which `make docs` generates.
+    Each field's docstring is its description in docs/reference/settings.md, which `make docs` generates.
     """
 
     service: str

@@ -1,6 +1,6 @@
-"""`make docs`: write the generated pages and JSON Schemas."""
+"""`make docs`: update the generated reference pages and JSON Schemas."""
 
-from scripts.docs import metrics, reference, schemas
+from scripts.docs.pages import render_files
 
-for file, text in (reference.render_pages() | metrics.render_pages() | schemas.render_pages()).items():
+for file, text in render_files().items():
     file.write_text(text)

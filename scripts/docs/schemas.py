@@ -19,9 +19,10 @@ from meshq.formats.types import Size
 from meshq.gateway.config.model import GatewayFile
 from meshq.settings.loader import SETTING_RULES, camel_case, variable_name
 from meshq.settings.model import Settings
-from scripts.docs.reference import ROOT, read_field_docstrings
+from scripts.docs.schema_reference import Schema
+from scripts.docs.settings import read_field_docstrings
+from scripts.imports import ROOT
 
-Schema = dict[str, Any]
 DIRECTORY = ROOT / "docs" / "schemas"
 
 
@@ -52,10 +53,16 @@ def _from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _E
 # keys and types, and leave the syntax of text values to the sidecar.
 
 
-def _object_schema(keys: tuple[str, ...], required: list[str], **properties: Schema) -> Schema:
+def _object_schema(title: str, keys: tuple[str, ...], required: list[str], **properties: Schema) -> Schema:
     """Takes the keys from the parser, so that a new key without a schema is an error."""
     described = {key: properties[key] for key in keys}
-    return {"type": "object", "properties": described, "required": required, "additionalProperties": False}
+    return {
+        "title": title,
+        "type": "object",
+        "properties": described,
+        "required": required,
+        "additionalProperties": False,
+    }
 
 
 def _optional_schema(kind: str, description: str) -> Schema:
@@ -69,6 +76,7 @@ def _list_or_text(item: Schema) -> Schema:
 _CELERY = _optional_schema("boolean", "Whether the messages are Celery tasks.")
 _DESTINATION = {"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA], "description": "The external queue or exchange."}
 _SUBSCRIPTION = _object_schema(
+    "Subscription",
     parser.SUBSCRIPTION_KEYS,
     ["path"],
     name=_optional_schema("string", "The name of the subscription. Default: derived from the event."),
@@ -96,6 +104,7 @@ _SUBSCRIPTION = _object_schema(
     },
 ) | {"type": ["object", "string"]}  # the string is the short form, name:event@1=/path
 _SINK = _object_schema(
+    "ExternalEvent",
     sinks.SINK_KEYS,
     ["event", "to"],
     event={"type": "string", "description": "The event to publish outside the mesh."},
@@ -104,6 +113,7 @@ _SINK = _object_schema(
     celery=_CELERY,
 )
 _WORKER = _object_schema(
+    "ExternalWorker",
     sinks.WORKER_KEYS,
     ["service", "to"],
     service={"type": "string", "description": "The service name by which the app calls the external worker."},
@@ -126,7 +136,7 @@ _SCHEMAS_BY_KIND: dict[str, Schema] = {
     "list of events and exchanges": _list_or_text(_SINK),
     "list of services and queues": _list_or_text(_WORKER),
     "map": {"type": ["object", "string"], "additionalProperties": {"type": "string"}},
-    "attempts and delays": _object_schema(tuple(_RETRY_KEYS), [], **_RETRY_KEYS)
+    "attempts and delays": _object_schema("Retry", tuple(_RETRY_KEYS), [], **_RETRY_KEYS)
     | {"type": ["object", "string", "integer"]},
 }
 """By `SettingRule.type_description`, or by its first word."""
@@ -148,7 +158,7 @@ def _settings_schema() -> Schema:
         | {"description": f"{docstrings[name]} ({variable_name(name)})"}
         for name, rule in SETTING_RULES.items()
     }
-    return {"type": ["object", "null"], "properties": properties, "additionalProperties": False}
+    return {"title": "Settings", "type": ["object", "null"], "properties": properties, "additionalProperties": False}
 
 
 def _sidecar_schema() -> Schema:
@@ -159,6 +169,8 @@ def _sidecar_schema() -> Schema:
 def _mesh_schema() -> Schema:
     schema = _from_model(MeshFile)
     schema["$defs"]["Subscription"] = _SUBSCRIPTION
+    for key in ("broker", "registry"):
+        schema["properties"][key]["default"] = "embedded"  # the model holds the parsed form, `embedded:`
     app = schema["properties"]["apps"]["items"]["properties"]
     app["sidecar"] |= _settings_schema()
     app["subscribe"] |= {"type": ["array", "null"], "items": {"$ref": "#/$defs/Subscription"}}
@@ -171,15 +183,19 @@ def _unwrap_descriptions(node: Schema) -> Schema:
     return node | {"description": " ".join(description.split())} if isinstance(description, str) else node
 
 
-def render_pages() -> dict[Path, str]:
-    """Return the content of each generated file, by path."""
-    schemas = {
+def build_schemas() -> dict[str, Schema]:
+    """Return the schema of each configuration file, by name."""
+    return {
         "mesh": _mesh_schema(),
         "gateway": _from_model(GatewayFile, _NonNullSchemaGenerator),
         "route-policy": _from_model(RoutePolicy),
         "access-policy": _from_model(AccessPolicy),
         "sidecar": _sidecar_schema(),
     }
+
+
+def render_files(schemas: dict[str, Schema]) -> dict[Path, str]:
+    """Return the content of each schema's file, by path."""
     files = {}
     for name, schema in schemas.items():
         header = {

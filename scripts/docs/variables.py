@@ -1,4 +1,4 @@
-"""Descriptions for docs/settings.md of the environment variables that are not sidecar settings."""
+"""Descriptions for docs/reference/settings.md of the environment variables that are not sidecar settings."""
 
 from typing import NamedTuple
 
@@ -13,61 +13,60 @@ class Variable(NamedTuple):
 
 NON_SIDECAR_VARIABLES = {
     "MESHQ_CONFIG": Variable(
-        "path", "none", "A YAML file with the sidecar's settings. Environment variables take precedence."
+        "path", "", "A YAML file with the sidecar's settings. Environment variables take precedence."
     ),
     "MESHQ_URL": Variable("URL", "`http://127.0.0.1:3600`", "The URL of the app's sidecar. `meshq dev` sets it."),
-    "MESHQ_TOKEN": Variable(
-        "text", "none", "The token that the app presents if its sidecar has `MESHQ_API_TOKEN` set."
-    ),
+    "MESHQ_TOKEN": Variable("text", "", "The token that the app presents if its sidecar has `MESHQ_API_TOKEN` set."),
     "MESHQ_HEALTH_TIMEOUT": Variable("duration", "`60s`", "How long the SDK waits for its sidecar."),
     "MESHQ_CONTROL_URL": Variable(
         "URL or path",
-        "see meaning",
+        "",
         "The control API that the CLI connects to, or the directory of a mesh run by `meshq dev`. If unset, the CLI "
         "tries `MESHQ_BROKER_URL` and `MESHQ_REGISTRY_URL`, then a dev mesh in the current directory or a parent, "
         "then port 3590 on localhost.",
     ),
     "MESHQ_SIGNALS_URL": Variable(
-        "URL", "none", "The `meshq signals` server that `meshq scale` queries. If unset, it queries the control API."
+        "URL", "", "The `meshq signals` server that `meshq scale` queries. If unset, it queries the control API."
     ),
     "MESHQ_CONTROL_SECRET": Variable(
         "list",
-        "none",
+        "",
         "Secrets used to sign and verify the tokens of containers without a sidecar, and to derive the passwords of "
         "`meshq policy`. The first secret signs, and all are accepted. Without a secret, no container can register.",
     ),
     "MESHQ_API_READ_TOKEN": Variable(
         "text",
-        "none",
+        "",
         "A token that grants read-only access to the control API. If it is set, read requests require either this "
         "token or `MESHQ_API_TOKEN`.",
     ),
     "MESHQ_MANAGEMENT_URL": Variable(
         "URL",
-        "port 15672 of the broker's first host",
-        "The RabbitMQ management API, from which meshq reads the queues and their depths.",
+        "",
+        "The RabbitMQ management API, from which meshq reads the queues and their depths. The default is port "
+        "15672 of the broker's first host.",
     ),
     "MESHQ_PROMETHEUS_URLS": Variable(
         "list",
-        "none",
+        "",
         "The Prometheus endpoints of all broker nodes. If set, autoscaling reads queue statistics from them instead "
         "of the management API.",
     ),
     "MESHQ_SIGNALS_DIRECT": Variable(
         "list",
-        "none",
+        "",
         "Deployments that `meshq signals` scales directly: `namespace/deployment=service.vN`.",
     ),
     "MESHQ_SIGNALS_CERT": Variable(
-        "path", "none", "The TLS certificate for gRPC and HTTPS. If unset, TLS and port 3593 are disabled."
+        "path", "", "The TLS certificate for gRPC and HTTPS. If unset, TLS and port 3593 are disabled."
     ),
-    "MESHQ_SIGNALS_KEY": Variable("path", "none", "The private key for `MESHQ_SIGNALS_CERT`."),
+    "MESHQ_SIGNALS_KEY": Variable("path", "", "The private key for `MESHQ_SIGNALS_CERT`."),
     "MESHQ_SIGNALS_CLIENT_CA": Variable(
-        "path", "none", "The CA that must have issued client certificates. If unset, clients are not authenticated."
+        "path", "", "The CA that must have issued client certificates. If unset, clients are not authenticated."
     ),
     "MESHQ_SIGNALS_SERVICE": Variable(
         "text",
-        "none",
+        "",
         "The Kubernetes Service of `meshq signals`, as `namespace/name`. If set, HTTPS stays disabled when another "
         "Service already serves the cluster's external metrics.",
     ),

@@ -28,7 +28,7 @@ from tests.support.gateway import RunningGateway
 from tests.support.servers.kubernetes import KubernetesCluster, running_cluster
 
 HERE = Path(__file__).parent
-DOCS_PAGE = HERE.parents[1] / "docs" / "conformance.md"
+DOCS_PAGE = HERE.parents[1] / "docs" / "reference" / "conformance.md"
 BUILD_DIR = HERE.parents[1] / "build" / "conformance"
 GO_MODULE = "sigs.k8s.io/gateway-api"
 SUITE_TIMEOUT_MINUTES = 60
@@ -48,56 +48,72 @@ EXTRA_SERVICES = (
     *("headless-manual-endpoints", "headless-manual-endpointslices"),
 )
 """Additional Services that select the first Deployment's pods. In the mesh, each is a service of its own."""
-FILE_ONLY_REASON = "`clientCa` is only for listeners in `gateway.yaml`."
-NO_CONNECTION_REASON = "No connection leads from the gateway to a backend."
-NO_STREAMING_REASON = "The mesh carries single HTTP requests."
-RETRIES_REASON = "The mesh decides what is tried again."
+FILE_ONLY_REASON = "Client certificates can be configured only in `gateway.yaml`, with `clientCa`."
+NO_CONNECTION_REASON = "The gateway reaches backends through the broker, and never connects to them."
+NO_STREAMING_REASON = "The mesh carries complete requests and responses, not streams."
+RETRIES_REASON = "Retries follow the mesh's own rules, not those of a route."
 UNSUPPORTED = {
     "BackendTLSPolicy": NO_CONNECTION_REASON,
     "BackendTLSPolicySANValidation": NO_CONNECTION_REASON,
     "GatewayBackendClientCertificate": NO_CONNECTION_REASON,
     "GatewayFrontendClientCertificateValidation": FILE_ONLY_REASON,
     "GatewayFrontendClientCertificateValidationInsecureFallback": FILE_ONLY_REASON,
-    "GatewayInfrastructure": "The Service of a Gateway is beside the gateway's pods, which may be in another namespace.",
+    "GatewayInfrastructure": "A Gateway's Service is created in the namespace of the gateway's pods.",
     "GatewayStaticAddresses": "The load balancer chooses the address.",
     "HTTPRouteBackendProtocolH2C": NO_STREAMING_REASON,
     "HTTPRouteBackendProtocolWebSocket": NO_STREAMING_REASON,
-    "HTTPRouteDestinationPortMatching": "It is for meshes: the port that a caller asked for.",
+    "HTTPRouteDestinationPortMatching": "This feature applies to service meshes that implement the API, not to gateways.",
     "HTTPRouteRetry": RETRIES_REASON,
     "HTTPRouteRetryBackendTimeout": RETRIES_REASON,
     "HTTPRouteRetryConnectionError": RETRIES_REASON,
-    "ListenerSet": "The gateway reads no ListenerSets yet.",
+    "ListenerSet": "The gateway does not read ListenerSet objects.",
 }
 """Unsupported features, each with the reason."""
 
 PAGE_TEMPLATE = """\
-For operators who ask how closely the gateway keeps to the Gateway API of Kubernetes.
+# Gateway API conformance
 
-# Conformance with the Gateway API
+This page shows the results of the [official conformance suite](https://gateway-api.sigs.k8s.io/concepts/conformance/)
+for `meshq gateway`, and the Gateway API features that it does not support.
 
-This is the report of the [official conformance suite](https://gateway-api.sigs.k8s.io/concepts/conformance/). It ran with a real Kubernetes API
-server, and with [an address for each Gateway](gateway-kubernetes.md#an-address-for-each-gateway). The gateway and the suite's own backends were processes of one
-machine, and the backends were services of a mesh, named like their Services. The gateway goes by this name and never looks at a Service's endpoints,
-so HTTPRouteServiceTypes, which makes endpoints by hand, shows less here than elsewhere.
+## Results
+
+| {profile} tests | Passed | Failed | Skipped |
+| --- | ---: | ---: | ---: |
+{results}
+
+The suite ran against a real Kubernetes API server, but not in a full cluster: the gateway and the suite's backends were
+processes on one machine. Each Gateway had its own address (`servicePerGateway: true`, see
+[Use the Gateway API and Ingress](../how-to/gateway-api-and-ingress.md)).
+
+Each backend was a mesh service with the same name as its Kubernetes Service. The gateway routes by that name and never
+reads a Service's endpoints. The test HTTPRouteServiceTypes, which creates endpoints manually, therefore proves less for
+meshq than for other gateways.
+
+## Unsupported features
+
+| Feature | Reason |
+| --- | --- |
+{rows}
+
+## Full report
 
 ```yaml
 {report}```
 
-What the report calls unsupported:
-
-| feature | why |
-|---|---|
-{rows}
-
-`make conformance ARGS=--write` makes this page anew.
+To regenerate this page, run `make conformance ARGS=--write`.
 """
 
 
 def render_page(report: str) -> str:
     (profile,) = yaml.safe_load(report)["profiles"]
-    missing = profile["extended"]["unsupportedFeatures"]
+    results = (
+        "| {} | {Passed} | {Failed} | {Skipped} |".format(level.capitalize(), **profile[level]["statistics"])
+        for level in ("core", "extended")
+    )
+    rows = (f"| {feature} | {UNSUPPORTED[feature]} |" for feature in profile["extended"]["unsupportedFeatures"])
     return PAGE_TEMPLATE.format(
-        report=report, rows="\n".join(f"| {feature} | {UNSUPPORTED[feature]} |" for feature in missing)
+        profile=profile["name"], results="\n".join(results), rows="\n".join(rows), report=report
     )
 
 
@@ -164,7 +180,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.conformance", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--write", action="store_true", help=f"the page docs/{DOCS_PAGE.name}")
+    parser.add_argument("--write", action="store_true", help=f"write docs/reference/{DOCS_PAGE.name}")
     options, suite_arguments = parser.parse_known_args()
     if shutil.which("go") is None:
         print("the conformance suite needs Go 1.26 or later: install it", file=sys.stderr)
@@ -173,7 +189,7 @@ def main() -> int:
         socket.create_server(("127.1.0.1", 80)).close()
     except OSError as error:
         print(
-            f"the suite asks on port 80, where this user cannot listen: {error.strerror}. Run it as root",
+            f"cannot listen on port 80, which the suite needs: {error.strerror}. Run it as root",
             file=sys.stderr,
         )
         return 1

@@ -5,14 +5,15 @@ import subprocess
 
 import pytest
 
-from scripts.docs.metrics import METRICS_PATH
+from scripts.docs.pages import REFERENCE_DIR
 from tests.support.monitoring import MONITORING_DIR, load_alert_rules, load_queries
 
+METRICS_PATH = REFERENCE_DIR / "metrics.md"
 PROMETHEUS_LABELS = {"instance", "le"}
 
 
 def exported_series() -> dict[str, set[str]]:
-    """Return the labels of each series in docs/metrics.md, which another test checks against the real metrics."""
+    """Return the labels of each series in the metrics reference, which is generated from the real metrics."""
     found: dict[str, set[str]] = {}
     for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \| (.*?) \|", METRICS_PATH.read_text(), re.MULTILINE):
         series = [f"{name}_{part}" for part in ("bucket", "count", "sum")] if kind == "histogram" else [name]

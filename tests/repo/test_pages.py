@@ -3,30 +3,35 @@
 import re
 from collections.abc import Iterable
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
 from meshq.settings.loader import OTHER_COMPONENT_VARIABLES
 from meshq.settings.model import Settings
-from scripts.docs import metrics, reference
+from scripts.docs.pages import REFERENCE_DIR, render_files
+from scripts.docs.settings import find_variable_readers
 from tests.support import EXTENDED_MARKS, ROOT
 
 
-@pytest.mark.parametrize("file", [reference.SETTINGS_PATH, reference.MESH_YAML_PATH], ids=lambda file: file.name)
-def test_generated_reference_page_is_up_to_date(file: Path) -> None:
-    assert file.read_text() == reference.render_pages()[file], "it differs: run `make docs` and look at the change"
+def test_generated_files_are_up_to_date() -> None:
+    stale = [str(file.relative_to(ROOT)) for file, text in render_files().items() if file.read_text() != text]
+    assert stale == [], "run `make docs` and review the changes"
 
 
-def test_metrics_page_is_up_to_date() -> None:
-    assert metrics.METRICS_PATH.read_text() == metrics.render_metrics_page(), (
-        "it differs: run `make docs` and look at the change"
-    )
+@pytest.mark.parametrize(("package", "page"), [("meshq", "sdk.md"), ("meshq.testing", "testing.md")])
+def test_api_reference_includes_every_exported_name(package: str, page: str) -> None:
+    included = re.findall(r"^::: [\w.]+\.(\w+)$", (REFERENCE_DIR / page).read_text(), re.MULTILINE)
+    assert set(import_module(package).__all__) - {"__version__", *included} == set()
+
+
+def test_site_navigation_lists_every_page_once() -> None:
+    listed = re.findall(r": ([\w/-]+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    assert sorted(listed) == sorted(page.relative_to(ROOT / "docs").as_posix() for page in ROOT.glob("docs/**/*.md"))
 
 
 def test_every_environment_variable_read_by_the_code_is_a_known_setting() -> None:
     shown = {*OTHER_COMPONENT_VARIABLES, *(f"MESHQ_{name.upper()}" for name in Settings.__dataclass_fields__)}
-    assert set(reference.find_variable_readers()) <= shown
+    assert set(find_variable_readers()) <= shown
 
 
 def runs_in_main_suite(path: str, name: str) -> bool:
@@ -76,16 +81,15 @@ def test_tests_code_symbols_and_make_targets_cited_in_the_docs_exist(page: str) 
 
 
 def test_docs_pages_and_headings_cited_in_source_exist() -> None:
-    """Checks citations such as `docs/behaviour.md`, or `docs/architecture.md, "The broker"` with a heading."""
-    sources = [
-        file
-        for folder in ("meshq", "sidecar", "tests", "examples", "benchmarks", "scripts")
-        for file in (ROOT / folder).rglob("*.py")
-    ]
-    named = {
-        found for file in sources for found in re.findall(r'docs/([a-z-]+\.md)(?:, "([^"\n]+)")?', file.read_text())
-    }
-    assert named
-    for page, heading in named:
-        text = (ROOT / "docs" / page).read_text()
-        assert not heading or f"\n## {heading}\n" in text, f"{page} has no heading {heading!r}"
+    """Checks citations such as `docs/reference/cli.md`, or `docs/reference/cli.md, "Exit codes"` with a heading."""
+    folders = ("meshq", "sidecar", "tests", "examples", "benchmarks", "scripts", "broker-config", "deploy")
+    suffixes = {".py", ".js", ".lua", ".yaml", ".json", ".conf", ".txt"}
+    sources = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in suffixes]
+    broken = []
+    for source in (*sources, ROOT / "Makefile", ROOT / "pyproject.toml"):
+        for path, heading in re.findall(r'\b(docs/[\w/-]+\.md)(?:, "([^"\n]+)")?', source.read_text()):
+            page = ROOT / path
+            headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE) if page.exists() else []
+            if not page.exists() or (heading and heading not in headings):
+                broken.append(f"{source.relative_to(ROOT)}: {path} {heading}")
+    assert broken == []

@@ -1,4 +1,4 @@
-"""The JSON Schemas in docs/schemas: they are current, accept every example, and reject misspelled keys."""
+"""The JSON Schemas in docs/schemas: they accept every example and reject misspelled keys."""
 
 import json
 import re
@@ -68,12 +68,6 @@ def examples() -> Iterator[Any]:
 
 
 EXAMPLES = list(examples())
-
-
-def test_json_schemas_are_up_to_date() -> None:
-    assert {file: file.read_text() for file in schemas.DIRECTORY.glob("*.json")} == schemas.render_pages(), (
-        "run `make docs`"
-    )
 
 
 @pytest.mark.parametrize("name", PARSERS)

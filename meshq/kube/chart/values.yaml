@@ -5,10 +5,11 @@ mesh: default
 
 # --- RabbitMQ and Redis connections -----------------------------------------------------------------------------------
 
-# The URLs of RabbitMQ and Redis, as seen from this namespace: amqp://user:password@rabbitmq.infra/default and
-# redis://user:password@redis.infra. Leave them empty if `secret` provides them, or if you use the bundled servers (see
-# the end of this file).
+# The URL of RabbitMQ, as seen from this namespace: `amqp://user:password@rabbitmq.infra/default`. Leave it empty if you
+# set `secret` or `rabbitmq.create`.
 brokerUrl: ""
+# The URL of Redis, as seen from this namespace: `redis://user:password@redis.infra`. Leave it empty if you set `secret`
+# or `redis.create`.
 registryUrl: ""
 # The URL of RabbitMQ's management API. If empty, port 15672 on the broker's first host is used.
 managementUrl: ""
@@ -27,37 +28,44 @@ caSecret: ""
 
 # --- Components -------------------------------------------------------------------------------------------------------
 
-# The image of the components below.
+# The image of the control API, the autoscaling service, the webhook and the gateway.
 image: meshq:0.1.0
 # The sidecar image that the webhook injects.
 sidecarImage: meshq-sidecar:0.1.0
-# Pull secrets for these images: [{name: registry}]. Pods with a sidecar need their own.
+# Pull secrets for these images: `[{name: registry}]`. Pods with a sidecar need their own.
 imagePullSecrets: []
 
 # `meshq control`: the control plane API, which the CLI uses. It also marks vanished instances as `down`.
 control:
-  # Two, so that one stays up while a node is drained.
+  # The number of replicas. With two, one stays up while a node is drained.
   replicas: 2
-  # Additional environment variables: [{name: MESHQ_LOG_LEVEL, value: debug}]
+  # Additional environment variables: `[{name: MESHQ_LOG_LEVEL, value: debug}]`.
   env: []
-  # No CPU limit: throttling would delay responses long before the node is busy.
+  # The container's resources. There is no CPU limit, because throttling would delay responses.
   resources: {requests: {cpu: 50m, memory: 96Mi}, limits: {memory: 512Mi}}
 
 # `meshq signals`: the autoscaling service. It computes replica counts for KEDA, an HPA or direct scaling.
 signals:
+  # Whether to deploy this component.
   enabled: true
+  # The number of replicas.
   replicas: 2
+  # Additional environment variables.
   env: []
   # Whether to mount a token for the Kubernetes API, which direct scaling (MESHQ_SIGNALS_DIRECT) and external metrics
   # need. `meshq scale manifest` prints the required RBAC rules.
   serviceAccountToken: false
+  # The container's resources.
   resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 512Mi}}
 
 # `meshq webhook`: injects a sidecar into pods labelled meshq.io/inject=enabled, and into all pods in namespaces with
 # that label.
 webhook:
+  # Whether to deploy this component.
   enabled: true
+  # The number of replicas.
   replicas: 2
+  # Additional environment variables.
   env: []
   # What happens to new pods while the webhook is unavailable. Fail: creation fails and is retried, because the pod is
   # useless without a sidecar. Ignore: the pod starts without one. Pods that the label does not select are unaffected.
@@ -67,15 +75,20 @@ webhook:
   # Inject the sidecar as a regular container instead of a native sidecar. Required for Kubernetes before 1.29.
   classic: false
   # Use cert-manager to issue the webhook's certificate (recommended if it is installed). Otherwise the webhook issues
-  # and renews its own, and needs permission to patch its MutatingWebhookConfiguration (see SECURITY.md).
+  # and renews its own, and needs permission to patch its MutatingWebhookConfiguration
+  # (see docs/concepts/security.md).
   certManager: false
+  # The container's resources.
   resources: {requests: {cpu: 50m, memory: 192Mi}, limits: {memory: 512Mi}}
 
-# `meshq gateway`: the ingress gateway (docs/gateway-kubernetes.md). `meshq policy` creates its user and Secret if the
-# policy has a service `gateway` in meshq's namespace: {calls: [orders], namespace: meshq}.
+# `meshq gateway`: the ingress gateway (docs/how-to/run-the-gateway.md). `meshq policy` creates its user and Secret if
+# the policy has a service `gateway` in meshq's namespace: `{calls: [orders], namespace: meshq}`.
 gateway:
+  # Whether to deploy this component.
   enabled: false
+  # The number of replicas.
   replicas: 2
+  # Additional environment variables.
   env: []
   # The contents of gateway.yaml. The Service exposes the gateway's port 8080 as port 80, and 8443 as 443.
   config: ""
@@ -85,12 +98,13 @@ gateway:
   # Give each Gateway object its own address (requires `kubernetes`). This grants the gateway permission to create,
   # update and delete Services in its namespace.
   servicePerGateway: false
-  # Annotation keys to ignore although they look like access restrictions, such as ["example.com/*"].
+  # Annotation keys to ignore although they look like access restrictions, such as `["example.com/*"]`.
   ignoredAnnotations: []
-  # The name of a TLS Secret for listeners to use as {cert: /etc/meshq-tls/tls.crt, key: /etc/meshq-tls/tls.key}.
+  # The name of a TLS Secret for listeners to use as `{cert: /etc/meshq-tls/tls.crt, key: /etc/meshq-tls/tls.key}`.
   tlsSecret: ""
-  # LoadBalancer, NodePort, or ClusterIP if you run your own load balancer.
+  # The type of the gateway's Service. Use ClusterIP if you run your own load balancer.
   serviceType: LoadBalancer
+  # The container's resources.
   resources: {requests: {cpu: 100m, memory: 192Mi}, limits: {memory: 512Mi}}
 
 # Create NetworkPolicies that expose only each component's intended ports. `meshq policy` restricts the services.
@@ -98,12 +112,14 @@ networkPolicies: true
 
 # --- Scheduling and security contexts ---------------------------------------------------------------------------------
 
-# The node selector and the tolerations of all pods.
+# The node selector of all pods.
 nodeSelector: {}
+# The tolerations of all pods.
 tolerations: []
-# The security contexts of pods and containers.
+# The security context of all pods.
 # On OpenShift, unset runAsUser, runAsGroup and fsGroup: {runAsUser: null, ...}.
 podSecurityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+# The security context of all containers.
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 
 # --- Bundled RabbitMQ and Redis ---------------------------------------------------------------------------------------
@@ -111,27 +127,35 @@ securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
 # For clusters without RabbitMQ or Redis. Both keep their data when meshq is uninstalled. Services reach them as
 # amqp://meshq-rabbitmq.meshq and redis://meshq-redis.meshq (the part after the dot is the namespace).
 
-# The administrator password of both servers (the RabbitMQ user is meshq-control): at least 16 letters or digits, such
+# The administrator password of both bundled servers (the RabbitMQ user is meshq-control): at least 16 letters or digits, such
 # as the output of `openssl rand -hex 16`. Do not change it: RabbitMQ reads it only when it first starts.
 password: ""
 
 # A three-node RabbitMQ cluster, used instead of `brokerUrl`.
 rabbitmq:
+  # Whether to deploy this server.
   create: false
   # Deploy through the RabbitMQ Cluster Operator, which must be installed. Do not change this later: the queues would
   # not be migrated.
   operator: false
+  # The server's image.
   image: rabbitmq:4-management
-  # The volume of each node. An empty storageClassName selects the cluster's default.
+  # The size of each node's volume.
   storage: 20Gi
+  # The storage class. If empty, the cluster's default is used.
   storageClassName: ""
-  # Keep the memory request equal to the limit: RabbitMQ blocks publishers at a fraction of the limit.
+  # Each node's resources. Keep the memory request equal to the limit: RabbitMQ blocks publishers at a fraction of it.
   resources: {requests: {cpu: 500m, memory: 2Gi}, limits: {memory: 2Gi}}
 
 # A single Redis instance with persistent storage, used instead of `registryUrl`. An outage does not delay calls.
 redis:
+  # Whether to deploy this server.
   create: false
+  # The server's image.
   image: redis:8
+  # The size of the volume.
   storage: 2Gi
+  # The storage class. If empty, the cluster's default is used.
   storageClassName: ""
+  # The container's resources.
   resources: {requests: {cpu: 100m, memory: 768Mi}, limits: {memory: 768Mi}}

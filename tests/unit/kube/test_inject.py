@@ -11,13 +11,10 @@ from meshq import __version__
 from meshq.cli.main import app
 from meshq.kube.inject import InjectionResult, inject, uninject
 from meshq.kube.pod import SidecarDefaults
-from meshq.kube.sidecar_config import OPTION_ANNOTATIONS
 from meshq.settings import load_settings
 from tests.data.corpus.manifests import MANIFESTS, Case
-from tests.support import ROOT
 from tests.support.kube_schema import schema_errors
 
-DEPLOYING_DOC = ROOT / "docs" / "deploying.md"
 ORDERS = """\
 # The shop's orders.
 apiVersion: apps/v1
@@ -287,8 +284,3 @@ def test_invalid_yaml_is_usage_error(text: str) -> None:
     result = CliRunner().invoke(app, ["inject", "-"], input=text)
     assert (result.exit_code, result.stdout) == (2, "")
     assert "is not valid YAML: line" in result.stderr
-
-
-def test_deployment_docs_mention_every_option_annotation() -> None:
-    text = DEPLOYING_DOC.read_text()
-    assert [name for name in OPTION_ANNOTATIONS if f"`{name}`" not in text and f"`meshq.io/{name}`" not in text] == []

@@ -1,0 +1,143 @@
+# The documentation site. `make docs` builds it with Zensical, and `make docs-serve` previews it.
+site_name: meshq
+site_description: A service mesh that carries HTTP requests over message queues
+site_dir: build/site
+
+validation:
+  links: {not_found: warn, anchors: warn}
+
+theme:
+  font: false  # system fonts, instead of fonts from another site
+  icon: {logo: lucide/waypoints}
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - navigation.top
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: lucide/sun, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: lucide/moon, name: Switch to light mode}
+
+extra_css: [site.css]
+
+markdown_extensions:
+  - attr_list
+  - tables
+  - toc:
+      permalink: true
+      # The same anchors as on a repository host, so that a link to a heading works in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+  - pymdownx.highlight
+  - pymdownx.snippets: {check_paths: true}
+  - pymdownx.superfences:
+      custom_fences:
+        - {name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format ""}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_overloads: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            docstring_section_style: list
+
+nav:
+  - Home: index.md
+  - Getting started:
+      - Install: getting-started/install.md
+      - "Quickstart: local": getting-started/quickstart-local.md
+      - "Quickstart: Kubernetes": getting-started/quickstart-kubernetes.md
+      - Tutorial: getting-started/tutorial.md
+  - Concepts:
+      - Architecture: concepts/architecture.md
+      - Request-reply: concepts/request-reply.md
+      - Durable calls: concepts/durable-calls.md
+      - Publish-subscribe: concepts/publish-subscribe.md
+      - Delivery guarantees: concepts/delivery-guarantees.md
+      - Resilience: concepts/resilience.md
+      - Versions and routing: concepts/versions-and-routing.md
+      - Service discovery and health: concepts/service-discovery.md
+      - Autoscaling: concepts/autoscaling.md
+      - Security model: concepts/security.md
+      - Comparison: concepts/comparison.md
+      - Glossary: concepts/glossary.md
+  - How-to guides:
+      - Develop:
+          - Call a service: how-to/call-a-service.md
+          - Write a service with the SDK: how-to/write-a-service.md
+          - Use FastAPI, Flask or Django: how-to/web-frameworks.md
+          - Run a mesh locally: how-to/run-locally.md
+          - Test your services: how-to/test-services.md
+          - Check API compatibility: how-to/check-api-compatibility.md
+      - Deploy:
+          - Install with Helm: how-to/install-with-helm.md
+          - Inject sidecars: how-to/inject-sidecars.md
+          - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
+          - Restrict access: how-to/restrict-access.md
+          - Production checklist: how-to/production-checklist.md
+      - Expose:
+          - Run the gateway: how-to/run-the-gateway.md
+          - Configure TLS and authentication: how-to/gateway-tls-and-authentication.md
+          - Use the Gateway API and Ingress: how-to/gateway-api-and-ingress.md
+      - Operate:
+          - Release a canary: how-to/release-a-canary.md
+          - Find and replay dead letters: how-to/replay-dead-letters.md
+          - Autoscale with KEDA or an HPA: how-to/autoscale.md
+          - Monitor: how-to/monitor.md
+          - Trace messages: how-to/trace-messages.md
+          - Pause and drain: how-to/pause-and-drain.md
+          - Upgrade meshq: how-to/upgrade.md
+      - Migrate:
+          - From RabbitMQ consumers: how-to/migrate-from-rabbitmq.md
+          - From Celery: how-to/migrate-from-celery.md
+      - Troubleshoot: how-to/troubleshoot.md
+  - Reference:
+      - Interfaces:
+          - CLI: reference/cli.md
+          - Sidecar HTTP API: reference/sidecar-api.md
+          - Control API: reference/control-api.md
+          - Python SDK: reference/sdk.md
+          - TestMesh: reference/testing.md
+          - Native AMQP messages: reference/amqp-mapping.md
+      - Configuration:
+          - Environment variables: reference/settings.md
+          - mesh.yaml: reference/mesh-yaml.md
+          - gateway.yaml: reference/gateway-yaml.md
+          - Route policy: reference/route-policy.md
+          - Access policy: reference/access-policy.md
+          - Kubernetes annotations: reference/annotations.md
+          - Helm values: reference/helm-values.md
+          - JSON Schemas: schemas/README.md
+      - Operations:
+          - Metrics and alerts: reference/metrics.md
+          - Limits and defaults: reference/limits.md
+      - Project:
+          - Compatibility: reference/compatibility.md
+          - Gateway API conformance: reference/conformance.md
+          - Benchmarks: reference/benchmarks.md
+          - Changelog: reference/changelog.md
+  - Internals:
+      - Contributing: internals/contributing.md
+      - Code tour: internals/code-tour.md
+      - Broker topology: internals/broker-topology.md
+      - Wire formats: internals/wire-formats.md
+      - Registry schema: internals/registry-schema.md
+      - Guarantees and their tests: internals/guarantee-tests.md

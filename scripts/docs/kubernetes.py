@@ -1,0 +1,50 @@
+"""Generates the references for pod annotations and Helm values."""
+
+import json
+import re
+from typing import Any
+
+import yaml
+
+from meshq.kube.install import CHART_DIR
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, OPTION_ANNOTATIONS
+from meshq.settings.loader import SETTING_RULES, variable_name
+from scripts.docs.markdown import format_table
+from scripts.docs.schema_reference import Schema
+
+
+def render_annotation_parts() -> dict[str, str]:
+    options = [[f"`{ANNOTATION_PREFIX}{name}`", description] for name, description in OPTION_ANNOTATIONS.items()]
+    settings = [
+        [f"`{ANNOTATION_PREFIX}{name.replace('_', '-')}`", f"`{variable_name(name)}`", rule.type_description]
+        for name, rule in sorted(SETTING_RULES.items())
+    ]
+    return {
+        "options": format_table(["Annotation", "Description"], options),
+        "settings": format_table(["Annotation", "Variable", "Type"], settings),
+    }
+
+
+def build_values_schema() -> Schema:
+    """Return the chart's schema, with the defaults of values.yaml, and its comments as descriptions."""
+    text = (CHART_DIR / "values.yaml").read_text()
+    schema = json.loads((CHART_DIR / "values.schema.json").read_text())
+    return _annotate(schema, yaml.safe_load(text), yaml.compose(text), text.splitlines())
+
+
+def _annotate(schema: Schema, default: Any, node: yaml.Node, lines: list[str]) -> Schema:
+    if "properties" not in schema:
+        return schema | {"default": default}
+    properties = {
+        key.value: _annotate(schema["properties"][key.value], default[key.value], value, lines)
+        | {"description": _read_comment(lines[: key.start_mark.line])}
+        for key, value in node.value
+    }
+    return schema | {"properties": properties}
+
+
+def _read_comment(preceding_lines: list[str]) -> str:
+    """Return the text of the comment at the end of the lines."""
+    comment = re.search(r"(^ *#.*\n)*\Z", "\n".join([*preceding_lines, ""]), re.MULTILINE)
+    assert comment
+    return " ".join(line.lstrip(" #") for line in comment[0].splitlines())

@@ -1,0 +1,56 @@
+"""The documentation site in a real browser: a search for a feature's standard name leads to its page."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.browser import browser_page
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page, Route
+
+pytestmark = pytest.mark.browser
+
+SITE_DIR = ROOT / "build" / "site"
+SITE_URL = "http://localhost/"
+
+
+def serve_file(route: "Route") -> None:
+    path = urlsplit(route.request.url).path
+    file = SITE_DIR / (f"{path}index.html" if path.endswith("/") else path).lstrip("/")
+    if route.request.url.startswith(SITE_URL) and file.is_file():
+        route.fulfill(path=file)
+    else:
+        route.abort()
+
+
+@pytest.fixture(scope="module")
+def page() -> Iterator["Page"]:
+    with browser_page() as page:
+        subprocess.run([sys.executable, "-m", "zensical", "build", "--clean"], cwd=ROOT, check=True, timeout=300)
+        page.context.route("**/*", serve_file)
+        yield page
+
+
+@pytest.mark.parametrize(
+    ("term", "pages"),
+    [
+        ("autoscaling", {"concepts/autoscaling"}),
+        ("service discovery", {"concepts/service-discovery"}),
+        ("request-reply", {"concepts/request-reply"}),
+        ("canary", {"how-to/release-a-canary", "concepts/versions-and-routing"}),
+        ("backpressure", {"concepts/resilience"}),
+        ("circuit breaker", {"concepts/resilience"}),
+    ],
+)
+def test_first_search_result_is_the_page_about_the_term(page: "Page", term: str, pages: set[str]) -> None:
+    page.goto(f"{SITE_URL}getting-started/install/")
+    page.locator(".md-search__button").click()
+    page.get_by_role("combobox", name="Search").fill(term)
+    link = page.get_by_role("listbox", name="Search results").get_by_role("option").first.get_attribute("href")
+    assert urlsplit(link or "").path.strip("/") in pages
