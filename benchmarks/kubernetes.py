@@ -1,4 +1,4 @@
-"""`make bench-kubernetes`: time the commands in docs/deploying.md, starting from an empty cluster.
+"""`make bench-kubernetes`: time the commands in docs/how-to/install-with-helm.md, starting from an empty cluster.
 
 Uses a real Kubernetes API server, RabbitMQ and Redis. No pods run in the cluster, so the results exclude image pulls
 and pod startup. Each command runs as a separate process, as it would from a shell.
@@ -39,8 +39,8 @@ spec:
 
 
 def read_documented_commands() -> list[str]:
-    """Return the commands in docs/deploying.md, preceded by a preflight check and followed by a large injection."""
-    texts = (block.text for block in code_blocks(ROOT / "docs" / "deploying.md"))
+    """Return the documented install commands, preceded by a preflight check and followed by a large injection."""
+    texts = (block.text for block in code_blocks(ROOT / "docs" / "how-to" / "install-with-helm.md"))
     (script,) = (text for text in texts if text.startswith("meshq policy apply policy.yaml"))
     return ["meshq check --pre", *re.sub(" +#.*", "", script).splitlines(), "meshq inject many.yaml"]
 

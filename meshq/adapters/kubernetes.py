@@ -341,7 +341,8 @@ def _parse_deletion_cost(text: str | None) -> int | None:
 
 RBAC_HINT = (
     "`meshq install` grants the RBAC permissions for `meshq webhook`; `meshq scale manifest SERVICE --for direct` "
-    "prints the RBAC rules for `meshq signals`; docs/gateway-kubernetes.md lists the rules for `meshq gateway`"
+    "prints the RBAC rules for `meshq signals`; "
+    'docs/how-to/gateway-api-and-ingress.md, "Deploy without the chart", lists the rules for `meshq gateway`'
 )
 
 

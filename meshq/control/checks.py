@@ -145,7 +145,10 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
     RabbitMQ applies only the matching regular policy and the matching operator policy with the highest priority, so
     only those two are checked.
     """
-    hint = 'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
+    hint = (
+        "give the mesh a policy of its own with a higher priority: "
+        'docs/how-to/configure-rabbitmq-and-redis.md, "Queue length limits"'
+    )
     for is_operator_policy in (False, True):
         matching_policies = [
             policy

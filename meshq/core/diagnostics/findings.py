@@ -9,7 +9,7 @@ from typing import NamedTuple
 CONNECTIONS_PER_SIDECAR, CHANNELS_PER_SIDECAR = 2, 7
 """The number of broker connections and channels that a sidecar opens if its app serves one major version.
 
-docs/deploying.md, "What a mesh takes of the broker", lists the features that need more.
+docs/how-to/configure-rabbitmq-and-redis.md, "Size the broker", lists the features that need more.
 """
 
 

@@ -1,4 +1,4 @@
-"""A gateway that reads its routes from a real API server, with the RBAC rules in docs/gateway-kubernetes.md."""
+"""A gateway that reads its routes from a real API server, with the documented RBAC rules."""
 
 import asyncio
 import json
@@ -99,10 +99,10 @@ async def in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
-    """A service account with the RBAC rules in docs/gateway-kubernetes.md, in a cluster with our GatewayClass."""
+    """A service account with the RBAC rules in docs/how-to/gateway-api-and-ingress.md, and our GatewayClass."""
     kube.install_gateway_api()
     kube.make_namespaces("infra", "web")
-    files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "gateway-kubernetes.md")}
+    files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "how-to" / "gateway-api-and-ingress.md")}
     kube.apply(*yaml.safe_load_all(files["access.yaml"]), *yaml.safe_load_all(files["services.yaml"]))
     wait_for(lambda: can_list_routes(kube), WAIT_TIMEOUT_SECONDS, "the rights of the gateway")
     kube.apply(

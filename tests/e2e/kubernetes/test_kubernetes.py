@@ -418,7 +418,7 @@ SECRET = "0123456789abcdef"
 
 
 def set_up_mesh(kube: KubernetesCluster, policy: dict[str, Any], administrator: dict[str, str]) -> dict[str, Any]:
-    """Follow docs/deploying.md after `meshq install`: apply the access policy and label the namespace.
+    """Follow docs/how-to/install-with-helm.md after `meshq install`: apply the access policy and label the namespace.
 
     Returns a control API pod. It must start first, because it loads the Redis functions that sidecars call.
     """

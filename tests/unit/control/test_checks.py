@@ -58,7 +58,7 @@ def test_healthy_broker_and_redis_pass_all_checks() -> None:
 
 
 def test_broker_check_reports_required_queues_connections_and_channels() -> None:
-    """docs/deploying.md computes the same example."""
+    """docs/how-to/configure-rabbitmq-and-redis.md computes the same example."""
     messages = [finding.message for finding in check_broker(HEALTHY_BROKER, "shop", SIZE)]
     for need in ("91 queues", "60 connections", "210 channels"):
         assert f"the mesh needs about {need} for 10 services in 30 instances" in messages

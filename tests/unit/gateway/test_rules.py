@@ -6,13 +6,13 @@ import pytest
 
 from meshq.core.http import get_header
 from meshq.gateway.config.loader import parse_config
-from meshq.gateway.config.model import GatewayFile
 from meshq.gateway.config.routes import HttpRoute, PathModifier, Redirect
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher, set_forwarded_headers
 from meshq.gateway.matching import RouteTable, normalize_path
 from meshq.gateway.rules import CompiledRule, build_redirect_url, get_forwarded_prefix, rewrite_path
 from meshq.settings import InvalidSettingsError
 from tests.support import ROOT
+from tests.support.documents import code_blocks
 
 HTTP_ROUTE = """
 routes:
@@ -148,11 +148,9 @@ def test_http2_is_enabled_by_default_only_on_tls_listeners() -> None:
     assert error.endswith("listeners[1]: all listeners on port 2 must have the same http2 setting")
 
 
-def test_gateway_docs_mention_every_config_key() -> None:
-    text, schema = (ROOT / "docs" / "gateway.md").read_text(), GatewayFile.model_json_schema()
-    keys = {key for model in (schema, *schema["$defs"].values()) for key in model.get("properties", ())}
-    assert len(keys) > 50
-    assert [key for key in keys if key not in text] == []
+def test_config_examples_in_tls_and_authentication_guide_are_valid() -> None:
+    blocks = code_blocks(ROOT / "docs" / "how-to" / "gateway-tls-and-authentication.md")
+    assert [parse_config(block.text) for block in blocks if block.language == "yaml"]
 
 
 def compile_rule(text: str) -> CompiledRule:

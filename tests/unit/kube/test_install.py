@@ -69,10 +69,11 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     """The control API gets its settings from the Secret that `meshq policy render` makes."""
     blocks = [
         block.text.replace(" ...", " 0123456789abcdef")
-        for block in code_blocks(BROKER_CONFIG.parent / "docs/deploying.md")
+        for page in ("how-to/install-with-helm.md", "getting-started/quickstart-kubernetes.md")
+        for block in code_blocks(BROKER_CONFIG.parent / "docs" / page)
     ]
     with_servers, bundled = (text for text in blocks if text.startswith("# values.yaml"))
-    (policy,) = (text for text in blocks if text.startswith("# policy.yaml"))
+    policy, bundled_policy = (text for text in blocks if text.startswith("# policy.yaml"))
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"})
     printed = (
         runner.invoke(app, [*command, "-"], input=text).stdout
@@ -89,6 +90,7 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     assert control["metadata"]["namespace"] == "meshq"
     assert control["spec"]["template"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "meshq-control"}}]
     assert runner.invoke(app, ["install", "-f", "-"], input=bundled).exit_code == 0
+    assert runner.invoke(app, ["policy", "render", "-"], input=bundled_policy).exit_code == 0
 
 
 def test_chart_matches_package_version_and_documents_every_value() -> None:
@@ -143,11 +145,13 @@ def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes
 
 
 def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> None:
-    blocks = list(code_blocks(BROKER_CONFIG.parent / "docs/gateway-kubernetes.md"))
-    (values,) = (yaml.safe_load(block.text) for block in blocks if block.text.startswith("# values.yaml"))
+    guides = BROKER_CONFIG.parent / "docs" / "how-to"
+    blocks = [*code_blocks(guides / "run-the-gateway.md"), *code_blocks(guides / "gateway-api-and-ingress.md")]
+    documented = [yaml.safe_load(block.text)["gateway"] for block in blocks if block.text.startswith("# values.yaml")]
+    assert documented
     file = tmp_path / "gateway.yaml"
     of_kubernetes = {"enabled": True, "kubernetes": True, "servicePerGateway": True, "config": "limits: {waiting: 7}\n"}
-    for given in (values["gateway"], of_kubernetes):
+    for given in (*documented, of_kubernetes):
         found = render_gateway(**given)
         file.write_text(found["ConfigMap"]["data"][file.name])
         checked = CliRunner().invoke(app, ["gateway", "--config", str(file), "--check"])
