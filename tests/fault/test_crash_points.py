@@ -1,4 +1,4 @@
-"""The delivery guarantees (docs/behaviour.md) hold wherever a sidecar is killed.
+"""The delivery guarantees (docs/concepts/delivery-guarantees.md) hold wherever a sidecar is killed.
 
 Each scenario runs repeatedly. Run n kills the victim just before its n-th operation, starts a replacement, waits until
 the mesh is idle and checks what happened. The first run in which the victim survives is the last.

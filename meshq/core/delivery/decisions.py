@@ -4,10 +4,10 @@
 handle durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
 or the copy before it acknowledges the original. docs/architecture.md describes the whole path of a call.
 
-A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in docs/behaviour.md).
-The only evidence that a consumer died is the broker's `redelivered` flag, so a non-idempotent call with that flag is
-rejected. For the same reason such a call is never requeued, which would set the flag. It is republished as a new
-message instead.
+A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
+docs/concepts/delivery-guarantees.md). The only evidence that a consumer died is the broker's `redelivered` flag, so a
+non-idempotent call with that flag is rejected. For the same reason such a call is never requeued, which would set the
+flag. It is republished as a new message instead.
 """
 
 from datetime import UTC, datetime

@@ -1,8 +1,8 @@
 """Deduplicates messages that carry an `Idempotency-Key`.
 
 Each key is processed once within its retention window, across all instances, and every message with that key receives
-the same response (guarantee 2 in docs/behaviour.md). `meshq.core.delivery.idempotency` defines the scope of a key,
-which responses complete it, and who may read them.
+the same response (guarantee 2 in docs/concepts/delivery-guarantees.md). `meshq.core.delivery.idempotency` defines the
+scope of a key, which responses complete it, and who may read them.
 
 The first message claims the key in the store and is processed. Its claim is renewed until `complete` or `release` is
 called. Later messages poll the store until a response is stored, the key is released, or the claim is no longer

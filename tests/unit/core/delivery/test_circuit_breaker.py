@@ -1,4 +1,4 @@
-"""The circuit breaker (guarantee 11 of docs/behaviour.md)."""
+"""The circuit breaker (guarantee 11 of docs/concepts/delivery-guarantees.md)."""
 
 import pytest
 
