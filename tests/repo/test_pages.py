@@ -65,7 +65,9 @@ def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
     assert untested == []
 
 
-@pytest.mark.parametrize("page", ["docs/architecture.md", "docs/behaviour.md", "docs/deploying.md", "CONTRIBUTING.md"])
+@pytest.mark.parametrize(
+    "page", ["docs/architecture.md", "docs/behaviour.md", "docs/concepts/security.md", "CONTRIBUTING.md"]
+)
 def test_tests_code_symbols_and_make_targets_cited_in_the_docs_exist(page: str) -> None:
     """Checks names that follow a link to their file, and make targets. test_documents.py checks the links."""
     file = ROOT / page
