@@ -6,7 +6,8 @@ import typer
 from typer.core import TyperGroup
 
 EXAMPLES = {
-    "": ("dev", "check", "call orders /orders/7"),
+    "": ("init my-project", "dev", "check", "call orders /orders/7"),
+    "init": ("init my-project",),
     "dev": ("dev", "dev shop/mesh.yaml --for 20s"),
     "call": ("call orders /orders/7", 'call orders@^2 /orders -d \'{"item": "tea"}\' --async'),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),

@@ -14,6 +14,7 @@ from meshq.cli.commands import (
     contracts,
     control,
     dead_letters,
+    init,
     inspect,
     install,
     instances,
@@ -37,6 +38,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+app.command("init")(init.init)
 app.command("dev")(serve.dev)
 app.command("call")(call.call)
 app.command("publish")(call.publish)

@@ -68,11 +68,14 @@ def _format_port_conflict(process_description: str, ports: list[_RequiredPort]) 
     return f"{summary} by {process_description or 'another process'}: stop that process, or change {settings}"
 
 
-def build_command_line(command: str) -> str:
-    """Prefix a simple command with `exec`, so that it receives signals and reports its exit code directly."""
+def build_command_line(command: str, path: str | None = None) -> str:
+    """Prefix a simple command with `exec`, so that it receives signals and reports its exit code directly.
+
+    `path` is the app's PATH. Shell built-ins are not on it, and cannot be run with `exec`.
+    """
     executable = parse_executable(command)
     is_simple = executable and not re.search(r"[;&|<>()\n`]", command) and command.lstrip().startswith(executable)
-    return f"exec {command.lstrip()}" if is_simple and shutil.which(executable) else command
+    return f"exec {command.lstrip()}" if is_simple and shutil.which(executable, path=path) else command
 
 
 def parse_executable(command: str) -> str:

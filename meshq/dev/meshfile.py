@@ -156,7 +156,10 @@ class App(StrictModel):
     ]
     """The app's full SemVer version: `1.0.0`."""
     command: Annotated[Text, Field(min_length=1)]
-    """The shell command that starts the app."""
+    """The shell command that starts the app.
+
+    `python3` is the interpreter that runs meshq, unless you have activated a different virtual environment.
+    """
     directory: Text = "."
     """The command's working directory, relative to the directory of mesh.yaml."""
     port: Annotated[int, integer(0, 65535)] | None = None

@@ -3,6 +3,7 @@
 This module does no I/O of its own; checks.py probes the machine.
 """
 
+import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -221,6 +222,19 @@ def make_plan(
         tuple(dict.fromkeys(warnings)),
         max_drain_seconds,
     )
+
+
+def add_python_to_path(environment: Mapping[str, str], python: Path) -> dict[str, str]:
+    """Return the environment with the directory of `python` first on PATH, unless it is already listed there.
+
+    `python3` in an app's command is then the interpreter that has meshq, even if its virtual environment is not
+    activated. A different environment that the user has activated keeps precedence, since it has the apps' packages.
+    """
+    path = environment.get("PATH", os.defpath)
+    is_activated = environment.get("VIRTUAL_ENV") or environment.get("CONDA_DEFAULT_ENV", "base") != "base"
+    if is_activated or str(python.parent) in path.split(os.pathsep):
+        return dict(environment)
+    return {**environment, "PATH": f"{python.parent}{os.pathsep}{path}"}
 
 
 def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, int]:

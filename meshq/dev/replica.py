@@ -59,7 +59,7 @@ class Replica:
         spec = self.spec
         self.label = spec.label
         self.app = SupervisedProcess(
-            [checks.SHELL, "-c", checks.build_command_line(spec.app.command)],
+            [checks.SHELL, "-c", checks.build_command_line(spec.app.command, spec.environment.get("PATH"))],
             spec.directory,
             spec.environment,
             partial(self.output.write_app_line, spec.label),

@@ -66,12 +66,13 @@ def dev(
 
 def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
     from meshq.dev import checks, meshfile
-    from meshq.dev.plan import make_plan
+    from meshq.dev.plan import add_python_to_path, make_plan
     from meshq.settings import InvalidSettingsError
 
     with exit_on_invalid_settings(str(file)):
         mesh_config = meshfile.read_mesh_file(file).with_servers(broker, registry)
-        plan = make_plan(mesh_config, file.resolve().parent, os.environ, control_port, checks.find_free_port)
+        environment = add_python_to_path(os.environ, Path(sys.executable))
+        plan = make_plan(mesh_config, file.resolve().parent, environment, control_port, checks.find_free_port)
         errors = checks.check_directories_and_commands(plan)
         if errors:
             raise InvalidSettingsError(errors)

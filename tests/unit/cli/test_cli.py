@@ -142,7 +142,7 @@ def test_command_without_mesh_exits_with_69_and_prints_hint(arguments: list[str]
 def test_help_lists_everyday_commands_first() -> None:
     commands = run(app, ["--help"]).stdout.partition("Commands:\n")[2].partition("\n\n")[0]
     names = [line.split()[0] for line in commands.splitlines()]
-    assert names[:4] == ["dev", "call", "publish", "check"]
+    assert names[:5] == ["init", "dev", "call", "publish", "check"]
     assert names.index("dead") < names.index("retire") < names.index("install")
 
 
