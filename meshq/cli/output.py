@@ -1,11 +1,16 @@
 """Writes command output as kubectl-style tables, JSON or YAML, either once or on every change (`--watch`).
 
+On a terminal, a table is fitted to the width, unless the format is `wide`. A pipe always receives every column, with one
+line per row.
+
 rich is imported lazily, so that `meshq --help` is fast.
 """
 
 import io
 import json
+import shutil
 import sys
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
@@ -15,7 +20,7 @@ import typer
 
 from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
-from meshq.cli.tables import Cell, Table
+from meshq.cli.tables import Cell, Column, Table
 from meshq.core.http import get_header
 
 if TYPE_CHECKING:
@@ -32,6 +37,9 @@ In-flight counts and ages change without a new registry revision.
 MIN_POLL_INTERVAL_SECONDS = 0.1
 """Minimum time between two registry requests, however fast the registry changes."""
 COLUMN_GAP = "  "
+MIN_WRAPPED_WIDTH = 30
+"""Minimum width at which the last column is word-wrapped in place. With less room, it moves below its row."""
+CONTINUATION_PREFIX = "  └ "
 
 TableBuilder = Callable[[Any], Table]
 ProgressCallback = Callable[[float, str], None]
@@ -41,15 +49,22 @@ class OutputFormat(StrEnum):
     """The output formats of `-o`."""
 
     TABLE = "table"
+    WIDE = "wide"
     JSON = "json"
     YAML = "yaml"
+
+    @property
+    def is_table(self) -> bool:
+        return self in (OutputFormat.TABLE, OutputFormat.WIDE)
 
 
 def format_option(help: str) -> Any:
     return typer.Option("-o", "--output", help=help)
 
 
-FormatOption = Annotated[OutputFormat, format_option("Output format.")]
+FormatOption = Annotated[
+    OutputFormat, format_option("Output format. `table` fits the terminal, and `wide` shows every column.")
+]
 WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Keep updating the output until interrupted.")]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would happen, without changing anything.")]
 ControlOption = Annotated[
@@ -122,7 +137,7 @@ def show(bodies: Iterator[Any], table_builder: TableBuilder, output: OutputForma
         write_output(next(bodies), table_builder, output)
         return
     with suppress(KeyboardInterrupt):
-        if output is not OutputFormat.TABLE:
+        if not output.is_table:
             for body in bodies:
                 write_stream_document(body, output)
         elif sys.stdout.isatty():
@@ -131,7 +146,8 @@ def show(bodies: Iterator[Any], table_builder: TableBuilder, output: OutputForma
 
             with Live(console=_create_console(), auto_refresh=False) as live:
                 for table in map(table_builder, bodies):
-                    live.update(render_table(table) if table.rows else Text(table.empty_message), refresh=True)
+                    text = render_table(table, get_table_width(output)) if table.rows else Text(table.empty_message)
+                    live.update(text, refresh=True)
         else:
             for body in bodies:
                 write_output(body, table_builder, output)
@@ -140,17 +156,17 @@ def show(bodies: Iterator[Any], table_builder: TableBuilder, output: OutputForma
 
 def write_output(body: Any, table_builder: TableBuilder, output: OutputFormat) -> None:
     """Print `body` in the given format. For an empty table, print its `empty_message` to stderr instead."""
-    if output is not OutputFormat.TABLE:
+    if not output.is_table:
         write_document(body, output)
     elif (table := table_builder(body)).rows:
-        _create_console().print(render_table(table))
+        _create_console().print(render_table(table, get_table_width(output)))
     else:
         print(table.empty_message, file=sys.stderr)
 
 
 def write_summary(body: Any, summary: str, output: OutputFormat) -> None:
     """Like `write_output`, but print `summary` in place of a table."""
-    if output is OutputFormat.TABLE:
+    if output.is_table:
         typer.echo(summary)
     else:
         write_document(body, output)
@@ -212,28 +228,73 @@ def print_row(cells: Sequence[Cell]) -> None:
     _create_console().print(Text(COLUMN_GAP).join(Text(cell.text, cell.style) for cell in cells if cell.text))
 
 
-def render_table(table: Table, gap: str = COLUMN_GAP) -> "Text":
+def get_table_width(output: OutputFormat) -> int | None:
+    """Return the width that a table must fit, or None for `-o wide` or if stdout is not a terminal."""
+    return shutil.get_terminal_size().columns if output is OutputFormat.TABLE and sys.stdout.isatty() else None
+
+
+def render_table(table: Table, width: int | None = None, gap: str = COLUMN_GAP) -> "Text":
+    """Render a table, with every column and one line per row if `width` is None.
+
+    Otherwise, optional columns are dropped until the table fits, and a last line lists them. Any other column that does
+    not fit is word-wrapped, either in place or below its row.
+    """
     from rich.text import Text
 
-    widths = [
-        max(len(heading), *(len(row[column].text) for row in table.rows), 0)
-        for column, heading in enumerate(table.headings)
-    ]
-    lines = [
-        Text(gap.join(_pad_cell(h, widths, i, table) for i, h in enumerate(table.headings)).rstrip(), style="bold")
-    ]
-    for row in table.rows:
-        line = Text()
-        for column, cell in enumerate(row):
-            line.append(gap if column else "")
-            line.append(_pad_cell(cell.text, widths, column, table), style=cell.style)
-        line.rstrip()
-        lines.append(line)
+    if width is None:
+        return Text("\n").join(_render_lines(table.columns, sys.maxsize, gap))
+    columns = table.fit(width, len(gap)).columns
+    lines = list(_render_lines(columns, width, gap))
+    if dropped_headings := [column.heading for column in table.columns if column not in columns]:
+        lines += (Text(line, "dim") for line in _wrap(f"(-o wide adds {', '.join(dropped_headings)})", width))
     return Text("\n").join(lines)
 
 
-def _pad_cell(text: str, widths: list[int], column: int, table: Table) -> str:
-    return text.rjust(widths[column]) if column in table.right_aligned_columns else text.ljust(widths[column])
+def _render_lines(columns: Sequence[Column], width: int, gap: str) -> Iterator["Text"]:
+    from rich.text import Text
+
+    widths: list[int] = []  # of the columns that are printed side by side
+    for column in columns:
+        room = width - sum(widths) - len(gap) * len(widths)
+        if not widths or column.width <= room:
+            widths.append(column.width)
+        elif column is columns[-1] and room >= max(MIN_WRAPPED_WIDTH, *map(_longest_word, column.cells)):
+            widths.append(room)
+        else:
+            break
+
+    def join(cells: Sequence[Cell]) -> Text:
+        line = Text(gap).join(
+            Text(cell.text.rjust(cell_width) if column.align_right else cell.text.ljust(cell_width), cell.style)
+            for cell, column, cell_width in zip(cells, columns, widths, strict=False)
+        )
+        line.rstrip()
+        return line
+
+    yield join([Cell(column.heading, "bold") for column in columns])
+    last_index = len(widths) - 1
+    for row in zip(*(column.cells for column in columns), strict=True):
+        for number, text in enumerate(_wrap(row[last_index].text, widths[last_index]) or [""]):
+            yield join([*([Cell("")] * last_index if number else row[:last_index]), Cell(text, row[last_index].style)])
+        for column, cell in zip(columns[len(widths) :], row[len(widths) :], strict=True):
+            label = "" if column.heading == "NOTE" or not cell.text else f"{column.heading.lower()}: "
+            yield from (Text(line, cell.style) for line in _wrap(label + cell.text, width, CONTINUATION_PREFIX))
+
+
+def _longest_word(cell: Cell) -> int:
+    return max(map(len, cell.text.split()), default=0)
+
+
+def _wrap(text: str, width: int, prefix: str = "") -> list[str]:
+    """Wrap text at spaces only, so that names and IDs stay intact and can be copied."""
+    return textwrap.wrap(
+        text,
+        width,
+        initial_indent=prefix,
+        subsequent_indent=" " * len(prefix),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
 
 
 def _create_console() -> "Console":

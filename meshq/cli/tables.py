@@ -24,32 +24,66 @@ class Cell(NamedTuple):
     style: str = ""
 
 
+class Column(NamedTuple):
+    """One column of a table, with a cell for each row."""
+
+    heading: str
+    cells: Sequence[Cell]
+    align_right: bool = False
+
+    @property
+    def width(self) -> int:
+        return max([len(self.heading), *(len(cell.text) for cell in self.cells)])
+
+
 class Table(NamedTuple):
     """A table that is ready to be rendered."""
 
-    headings: tuple[str, ...]
-    rows: Sequence[tuple[Cell, ...]]
+    columns: Sequence[Column]
     empty_message: str
     """The message to print instead of the table if there are no rows."""
-    right_aligned_columns: frozenset[int] = frozenset()
-    """The indexes of the right-aligned columns."""
+    drop_order: Sequence[str] = ()
+    """The headings of the columns that a narrow terminal may omit, least important first."""
+
+    @property
+    def rows(self) -> list[tuple[Cell, ...]]:
+        return list(zip(*(column.cells for column in self.columns), strict=True))
+
+    def fit(self, width: int, gap_width: int) -> "Table":
+        """Return the table without as many of its optional columns as necessary to fit `width` characters.
+
+        The NOTE column does not count, because a note that does not fit is printed below its row.
+        """
+        columns = self.columns
+        for heading in self.drop_order:
+            if sum(column.width + gap_width for column in columns if column.heading != "NOTE") - gap_width > width:
+                columns = [column for column in columns if column.heading != heading]
+        return self._replace(columns=columns)
 
 
 Columns = Mapping[str, str | Callable[[Any], object]]
 """Maps each heading to a row key, or to a function of the row. A heading that starts with `>` is right-aligned."""
 
 
-def build_table(body: Iterable[Any], empty_message: str, columns: Columns) -> Table:
-    """Build a table with one row per item of `body`. A final NOTE column is omitted if it is empty in every row."""
-    rows = [tuple(_build_cell(row, column) for column in columns.values()) for row in body]
-    column_count = len(columns) - ("NOTE" in columns and not any(row[-1].text for row in rows))
-    headings = tuple(columns)[:column_count]
-    right_aligned_columns = frozenset(number for number, heading in enumerate(headings) if heading.startswith(">"))
+def build_table(body: Iterable[Any], empty_message: str, columns: Columns, drop_order: Sequence[str] = ()) -> Table:
+    """Build a table with one row per item of `body`.
+
+    Args:
+        body: The rows.
+        empty_message: The message to print if there are no rows.
+        columns: The columns. A NOTE column comes last, and is omitted if it is empty in every row.
+        drop_order: The headings (without `>`) of the columns that a narrow terminal may omit, least important first.
+            The other columns are always shown.
+    """
+    rows = list(body)
+    built_columns = [
+        Column(heading.lstrip(">"), [_build_cell(row, source) for row in rows], heading.startswith(">"))
+        for heading, source in columns.items()
+    ]
     return Table(
-        tuple(heading.lstrip(">") for heading in headings),
-        [row[:column_count] for row in rows],
+        [column for column in built_columns if column.heading != "NOTE" or any(cell.text for cell in column.cells)],
         empty_message,
-        right_aligned_columns,
+        drop_order,
     )
 
 

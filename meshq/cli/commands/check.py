@@ -77,7 +77,7 @@ def check(
     has_errors = any(
         finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
     )
-    if output is OutputFormat.TABLE:  # the format of `linkerd check`
+    if output.is_table:  # the format of `linkerd check`
         for group, findings in findings_by_group.items():
             print_findings(group, findings)
         typer.echo(f"Status check results are {(CheckStatus.FAILED if has_errors else CheckStatus.OK).value}")

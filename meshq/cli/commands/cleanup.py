@@ -88,9 +88,9 @@ _PROBLEM_FIELDS = ("type", "title", "status", "detail")
 
 
 def _print_retire_result(result: dict[str, Any], output: OutputFormat) -> None:
-    if output is not OutputFormat.TABLE or result["reasons"]:
+    if not output.is_table or result["reasons"]:
         write_output(result, tables.retire_blockers_table, output)
-    if output is OutputFormat.TABLE and (result["retired"] or not result["reasons"]):
+    if output.is_table and (result["retired"] or not result["reasons"]):
         verb = "was" if result["retired"] else "can be"
         queues_note = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
         typer.echo(f"{result['topic']} {verb} retired; {queues_note}")

@@ -148,7 +148,7 @@ def show(
     )
     if ids and not rows:
         exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining_count))
-    if output is OutputFormat.TABLE:
+    if output.is_table:
         for number, dead_letter in enumerate(rows):
             typer.echo("\n" * bool(number) + format_dead_letter(dead_letter))
     else:
@@ -285,7 +285,7 @@ def _run_action(
             count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
             typer.confirm(f"{action} {limit_prefix}{count_text} of {topic}?", abort=True, err=True)
         result = json.loads(_send_with_progress(client, request, topic, action).body)
-    if output is OutputFormat.TABLE:
+    if output.is_table:
         _print_action_result(result, action)
     else:
         write_document(result, output)

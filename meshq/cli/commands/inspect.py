@@ -99,7 +99,7 @@ def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
 
 def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> None:
     for message in messages:
-        if output is OutputFormat.TABLE:
+        if output.is_table:
             print_row(format_message_row(message))
             for part in format_payload(message["payload"]):
                 print(part, flush=True)
@@ -171,7 +171,7 @@ def trace(
         result = request_json(
             client, build_request("GET", f"/v1/trace/{quote_segment(message_id)}"), TRACE_TIMEOUT_SECONDS
         )
-    if output is not OutputFormat.TABLE:
+    if not output.is_table:
         write_output(result, steps_table, output)
         return
     label = " ".join(filter(None, (result["request"], result["topic"] and f"to {result['topic']}")))

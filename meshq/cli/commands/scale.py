@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import replace
 from enum import StrEnum
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -135,12 +136,8 @@ def status_table(body: list[dict[str, Any]]) -> Table:
 
 def explanation_table(body: list[dict[str, Any]]) -> Table:
     """Return the table of `meshq scale explain`, with one row for each term of each topic."""
-    return Table(
-        ("TERM", "VALUE", "DESCRIPTION"),
-        [line for row in body for line in _build_explanation_rows(row)],
-        "",
-        frozenset({1}),
-    )
+    columns: Columns = {"TERM": itemgetter(0), ">VALUE": itemgetter(1), "DESCRIPTION": itemgetter(2)}
+    return build_table((line for row in body for line in _build_explanation_rows(row)), "", columns)
 
 
 def _build_explanation_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:

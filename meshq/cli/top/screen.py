@@ -96,7 +96,7 @@ class RowsWidget(Widget):
         visible_rows = self.rows[self._first_visible_index : self._first_visible_index + max(1, self.size.height - 1)]
         if not visible_rows:
             return Text(self.empty_message)
-        heading, *lines = render_table(views.as_table(self.view, visible_rows, self.sort_column), " ").split(
+        heading, *lines = render_table(views.as_table(self.view, visible_rows, self.sort_column), gap=" ").split(
             "\n", allow_blank=True
         )
         for number, line in enumerate(lines, self._first_visible_index):

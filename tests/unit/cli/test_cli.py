@@ -320,8 +320,25 @@ QUEUES = [
 ]  # fmt: skip
 
 
-def render_lines(table: tables.Table) -> list[str]:
-    return [line.rstrip() for line in str(output.render_table(table)).splitlines()]
+def render_lines(table: tables.Table, width: int | None = None) -> list[str]:
+    return str(output.render_table(table, width)).splitlines()
+
+
+@pytest.mark.parametrize(
+    ("width", "expected"),
+    [
+        (None, ["NAME    ADDRESS    DEAD  STATE    NOTE", "orders  host:3600     2  suspect  the last heartbeat of host-a was 40s ago"]),
+        (66, ["NAME    ADDRESS    DEAD  STATE    NOTE", "orders  host:3600     2  suspect  the last heartbeat of host-a was", f"{' ' * 34}40s ago"]),
+        (30, ["NAME    DEAD  STATE", "orders     2  suspect", "  └ the last heartbeat of", "    host-a was 40s ago", "(-o wide adds ADDRESS)"]),
+        (14, ["NAME", "orders", "  └ state:", "    suspect", "  └ the last", "    heartbeat", "    of host-a", "    was 40s", "    ago", "(-o wide adds", "ADDRESS, DEAD)"]),
+    ],
+)  # fmt: skip
+def test_narrow_table_drops_optional_columns_and_wraps_the_rest(width: int | None, expected: list[str]) -> None:
+    note = "the last heartbeat of host-a was 40s ago"
+    row = {"NAME": "orders", "ADDRESS": "host:3600", ">DEAD": 2, "STATE": "suspect", "NOTE": note}
+    assert (
+        render_lines(tables.build_table([row], "", {key: key for key in row}, ("ADDRESS", "DEAD")), width) == expected
+    )
 
 
 def test_services_table_has_expected_layout() -> None:
