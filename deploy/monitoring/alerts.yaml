@@ -22,7 +22,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The oldest message for {{ $labels.topic }} has been queued for {{ $value | humanizeDuration }}"
+          summary: "The oldest message for {{ $labels.topic }} has been queued for about {{ $value | humanizeDuration }}"
           description: "`meshq queues` shows the backlog, and `meshq scale explain` shows what limits the replica count."
       - alert: MeshqNoConsumers
         expr: max by (topic) (meshq_scale_ready_messages) > 0 and max by (topic) (meshq_scale_replicas) == 0

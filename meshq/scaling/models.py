@@ -30,9 +30,11 @@ class _Decision(CamelCaseModel):
     reason: str
     ready: int | None = Field(description="Messages that are waiting in the queues.")
     in_flight: int | None
-    arrival_rate: float | None = Field(description="Messages per second.")
-    service_seconds: float | None = Field(description="The mean service time.")
-    oldest_age_seconds: float | None
+    arrival_rate: float | None = Field(description="The forecast arrival rate, in messages per second.")
+    service_seconds: float | None = Field(description="The estimated mean service time.")
+    oldest_age_seconds: float | None = Field(
+        description="The age of the oldest queued message, estimated from the queue counters."
+    )
     stale: bool
 
 

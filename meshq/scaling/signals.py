@@ -85,7 +85,7 @@ GAUGES = {
     "in_flight_messages": "Messages delivered to instances and not yet settled",
     "arrival_rate": "Forecast arrival rate, in messages per second",
     "service_seconds": "Mean time that the app takes to process a message",
-    "oldest_age_seconds": "Age of the oldest waiting message",
+    "oldest_age_seconds": "Estimated age of the oldest waiting message",
     "signal_stale": "1 while statistics are missing or stale; the topic's other gauges are then absent",
 }
 """Help text by gauge name, without the metric prefix."""

@@ -65,7 +65,7 @@ def build_decision(
         "replicasForArrivals": float(estimates.for_arrivals),
         "replicasForBacklog": float(estimates.for_backlog),
         "replicasForInFlight": float(estimates.for_in_flight),
-        "failing": failure_ratio,
+        "failing": failure_ratio if sample.handled or failure_ratio else None,
     }
     if load is not None:
         terms |= {
@@ -129,18 +129,18 @@ def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None
     if estimates.for_backlog >= max(estimates.for_arrivals, estimates.for_in_flight):
         return (
             f"{_format_waiting_messages(load)}, the oldest for {_format_age(load)}, "
-            f"and {_format_arrival_rate(load.arrival_rate)}: "
-            f"{_format_replicas_with_verb(estimates.for_backlog, 'clear')} the backlog in time"
+            f"and about {_format_arrival_rate(load.arrival_rate)}: "
+            f"{_format_replicas(estimates.for_backlog)} should clear the backlog in time"
         )
     if estimates.for_in_flight > estimates.for_arrivals:
         busy_replicas_text = f"{_format_replicas(estimates.for_in_flight)} busy"
         if round(load.in_flight) == 1:
-            return f"1 message of {load.service_seconds:.3g} s keeps {busy_replicas_text}"
-        return f"{load.in_flight:.0f} messages of {load.service_seconds:.3g} s each keep {busy_replicas_text}"
+            return f"1 message of about {load.service_seconds:.3g} s keeps {busy_replicas_text}"
+        return f"{load.in_flight:.0f} messages of about {load.service_seconds:.3g} s each keep {busy_replicas_text}"
     return (
-        f"{_format_messages(load.arrival_rate)} per second of {load.service_seconds:.3g} s each, "
+        f"about {_format_messages(load.arrival_rate)} per second of {load.service_seconds:.3g} s each, "
         f"concurrency {load.slots:g} per replica: "
-        f"{_format_replicas_with_verb(estimates.for_arrivals, 'keep')} up"
+        f"{_format_replicas(estimates.for_arrivals)} should keep up"
     )
 
 
@@ -149,19 +149,13 @@ def _format_waiting_messages(load: ConsumerGroupLoad) -> str:
 
 
 def _format_age(load: ConsumerGroupLoad) -> str:
-    return (
-        f"{load.oldest_age:.1f} s (target {load.target_wait:g} s)"
-        if math.isfinite(load.oldest_age)
-        else "longer than the recorded history"
-    )
+    # An age of 0 means that the messages are prefetched or spooled, where their age is not measured.
+    age = f"about {max(1.0, load.oldest_age):.0f} s" if 0 < load.oldest_age < math.inf else "an unknown time"
+    return f"{age} (target {load.target_wait:g} s)"
 
 
 def _format_replicas(replicas: int) -> str:
     return "1 replica" if replicas == 1 else f"{replicas} replicas"
-
-
-def _format_replicas_with_verb(replicas: int, verb: str) -> str:
-    return f"{_format_replicas(replicas)} {verb}{'s' if replicas == 1 else ''}"
 
 
 def _format_messages(count: float) -> str:

@@ -89,6 +89,8 @@ class ScalingHistory:
     """Multiplier of the stabilization window. It grows each time a scale-down is reversed."""
     last_busy_at: float | None = None
     """The last time at which the consumer group had messages or other work."""
+    last_empty_at: float | None = None
+    """The last time at which no message was waiting. Every waiting message was queued after it."""
     throughput: float | None = None
     """Smoothed dequeue rate, in messages per second."""
     scale_up_trial: ScaleUpTrial | None = None

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from meshq.core.scaling import explain, queueing_model
 from meshq.core.scaling.arrivals import estimate_oldest_age, forecast_rate, forecast_rising_rate, update_arrivals
-from meshq.core.scaling.history import ScalingHistory
+from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, ScalingHistory
 from meshq.core.scaling.model import (
     DEFAULT_STARTUP_SECONDS,
     SAMPLE_INTERVAL_SECONDS,
@@ -152,6 +152,7 @@ def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
         ),
         last_sample=sample,
         last_busy_at=last_busy_at,
+        last_empty_at=history.last_empty_at if sample.waiting else sample.at,
         first_sample_at=sample.at if history.first_sample_at is None else history.first_sample_at,
     )
 
@@ -210,11 +211,15 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
 
 
 def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
-    """Return the age of the oldest waiting message in seconds, or None if it predates the history."""
-    age = estimate_oldest_age(history.arrivals, sample.waiting or 0, sample.at)
-    if sample.oldest_call_seconds is None:
-        return age
-    return sample.oldest_call_seconds if age is None else min(age, sample.oldest_call_seconds)
+    """Estimate the age of the oldest waiting message in seconds. Return None if it predates the history.
+
+    The arrival history misses a message if a counter was unavailable, reset or late when the message arrived. The FIFO
+    estimate is then the age of an earlier message, however long ago that was handled, so it is only an upper bound.
+    """
+    upper_bounds = [estimate_oldest_age(history.arrivals, sample.waiting or 0, sample.at), sample.oldest_call_seconds]
+    if history.last_empty_at is not None and sample.at - history.last_empty_at <= ARRIVAL_HISTORY_SECONDS:
+        upper_bounds.append(sample.at - history.last_empty_at)
+    return min((bound for bound in upper_bounds if bound is not None), default=None)
 
 
 def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimates:

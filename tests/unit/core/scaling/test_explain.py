@@ -31,16 +31,16 @@ def build_reason(
 @pytest.mark.parametrize(
     ("needs", "work", "reason"),
     [
-        (ReplicaEstimates(2, 3, 0), LOAD, "40 messages are waiting, the oldest for 2.2 s (target 10 s), and 12.5 arrive per second: 3 replicas clear the backlog in time"),
-        (ReplicaEstimates(2, 3, 0), LOAD._replace(oldest_age=math.inf), "40 messages are waiting, the oldest for longer than the recorded history, and 12.5 arrive per second: 3 replicas clear the backlog in time"),
-        (ReplicaEstimates(0, 1, 0), LOAD._replace(waiting=1.0), "1 message is waiting, the oldest for 2.2 s (target 10 s), and 12.5 arrive per second: 1 replica clears the backlog in time"),
-        (ReplicaEstimates(3, 2, 0), LOAD, "12.5 messages per second of 0.2 s each, concurrency 4 per replica: 3 replicas keep up"),
-        (ReplicaEstimates(1, 0, 1), LOAD, "12.5 messages per second of 0.2 s each, concurrency 4 per replica: 1 replica keeps up"),
-        (ReplicaEstimates(1, 0, 3), LOAD._replace(service_seconds=60.0), "3 messages of 60 s each keep 3 replicas busy"),
-        (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=1.0), "1 message of 60 s keeps 1 replica busy"),
-        (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=4.0), "4 messages of 60 s each keep 1 replica busy"),
-        (ReplicaEstimates(3, 2, 0), LOAD._replace(arrival_rate=1.0), "1 message per second of 0.2 s each, concurrency 4 per replica: 3 replicas keep up"),
-        (ReplicaEstimates(2, 3, 0), LOAD._replace(arrival_rate=1.0), "40 messages are waiting, the oldest for 2.2 s (target 10 s), and 1 arrives per second: 3 replicas clear the backlog in time"),
+        (ReplicaEstimates(2, 3, 0), LOAD, "40 messages are waiting, the oldest for about 2 s (target 10 s), and about 12.5 arrive per second: 3 replicas should clear the backlog in time"),
+        (ReplicaEstimates(2, 3, 0), LOAD._replace(oldest_age=math.inf), "40 messages are waiting, the oldest for an unknown time (target 10 s), and about 12.5 arrive per second: 3 replicas should clear the backlog in time"),
+        (ReplicaEstimates(0, 1, 0), LOAD._replace(waiting=1.0), "1 message is waiting, the oldest for about 2 s (target 10 s), and about 12.5 arrive per second: 1 replica should clear the backlog in time"),
+        (ReplicaEstimates(3, 2, 0), LOAD, "about 12.5 messages per second of 0.2 s each, concurrency 4 per replica: 3 replicas should keep up"),
+        (ReplicaEstimates(1, 0, 1), LOAD, "about 12.5 messages per second of 0.2 s each, concurrency 4 per replica: 1 replica should keep up"),
+        (ReplicaEstimates(1, 0, 3), LOAD._replace(service_seconds=60.0), "3 messages of about 60 s each keep 3 replicas busy"),
+        (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=1.0), "1 message of about 60 s keeps 1 replica busy"),
+        (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=4.0), "4 messages of about 60 s each keep 1 replica busy"),
+        (ReplicaEstimates(3, 2, 0), LOAD._replace(arrival_rate=1.0), "about 1 message per second of 0.2 s each, concurrency 4 per replica: 3 replicas should keep up"),
+        (ReplicaEstimates(2, 3, 0), LOAD._replace(arrival_rate=1.0), "40 messages are waiting, the oldest for about 2 s (target 10 s), and about 1 arrives per second: 3 replicas should clear the backlog in time"),
         (ReplicaEstimates(0, 0, 0), LOAD, "there is nothing to do"),
         (ReplicaEstimates(0, 0, 0), None, "there is nothing to do"),
     ],
@@ -62,7 +62,7 @@ def test_reason_reports_queue_depth_while_service_time_is_unknown() -> None:
 
 def test_limiting_rule_is_appended_to_reason() -> None:
     assert build_reason(ReplicaEstimates(2, 0, 0), limited_by="stabilization") == (
-        "12.5 messages per second of 0.2 s each, concurrency 4 per replica: 2 replicas keep up; "
+        "about 12.5 messages per second of 0.2 s each, concurrency 4 per replica: 2 replicas should keep up; "
         "stabilizing: a change must be sustained and large enough"
     )
 
