@@ -257,23 +257,15 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
     for problem in mesh_problems:
         status = CheckStatus.FAILED if problem.severity == problems.CRITICAL else CheckStatus.WARNING
         yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
-    if versions_without_rate := _find_versions_without_rate(overview):
-        hint = "a control API has rates 30 s after the instances start: retry then, or select one with --control"
-        yield Finding(
-            CheckStatus.WARNING, f"the failure rate of {abbreviate_list(versions_without_rate)} is not known yet", hint
-        )
-    elif not mesh_problems:
-        yield ok_finding(f"no problems found in {get_mesh_size(overview).description}")
+    missing_data = problems.find_missing_data(overview)
+    for value in missing_data:
+        yield _unchecked(value, "it has not been reported yet: try again in a few seconds")
+    if not (mesh_problems or missing_data):
+        yield ok_finding(f"no problems detected in {get_mesh_size(overview).description}")
 
 
-def _find_versions_without_rate(overview: Overview) -> list[str]:
-    """Return the ready versions whose request rate is still unknown. A rate needs two load reports."""
-    return [
-        f"{name} {version['version']}"
-        for name, service in overview["services"].items()
-        for version in service["versions"]
-        if version["topic"] and version["ready"] and version["rate"] is None
-    ]
+def _unchecked(subject: str, hint: str) -> Finding:
+    return Finding(CheckStatus.WARNING, f"cannot check {subject}", hint)
 
 
 def get_mesh_size(overview: Overview) -> MeshSize:

@@ -214,7 +214,7 @@ class TopApp(App[None]):
             has_errors = any(problem["severity"] == "bad" for problem in problems.values())
             header.append(f"{pluralize(len(problems), 'problem')} (press 4)", "red" if has_errors else "yellow")
         else:
-            header.append("no problems" if mesh else "loading")
+            header.append(views.describe_no_problems(self._overview) if mesh else "loading")
         header.append("\n")
         for number, view in enumerate(VIEWS, 1):
             header.append(f"{number} {view.name}", "bold reverse" if view is self._view else "")

@@ -60,7 +60,18 @@ def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Re
 def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
     if not overview.records_by_kind or (view is INSTANCES_VIEW and "instances" not in overview.records_by_kind):
         return "loading"
+    if view is PROBLEMS_VIEW and not options.filter:
+        return describe_no_problems(overview)
     return f"no rows match {options.filter!r}" if options.filter else view.empty_message
+
+
+def describe_no_problems(overview: Overview) -> str:
+    """Return the message for an overview without problems. It names any checks that lacked their data."""
+    if overview.connection_error:
+        return "unknown: the data is stale"
+    if missing_data := overview.get_records("mesh").get("mesh", Record())["missingData"]:
+        return tables.sanitize_line(f"cannot check {' or '.join(missing_data)}")
+    return PROBLEMS_VIEW.empty_message
 
 
 def _get_search_text(view: View, row: Record) -> str:
@@ -226,7 +237,7 @@ PROBLEMS_VIEW = View(
             align_right=False,
         ),
     },
-    "no problems",
+    "no problems detected",
 )
 VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW)
 """The views that the user selects with the keyboard keys 1 to 4."""

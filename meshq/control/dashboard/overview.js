@@ -3,7 +3,7 @@ import { lineChart, sumSeries } from "./chart.js";
 import { h } from "./dom.js";
 import { getRecords } from "./live.js";
 import { serviceGraph } from "./graph.js";
-import { getProblems, problemList } from "./problems.js";
+import { getProblems, missingDataNote, problemList } from "./problems.js";
 import { formatCount, formatRate, pluralize } from "./format.js";
 
 const MAX_INITIAL_PROBLEMS = 6;
@@ -13,13 +13,14 @@ export function overviewPage(render) {
   let showAllServices = false;
   const title = () => {
     const count = getProblems().length;
-    return count ? pluralize(count, "problem") : "No problems";
+    return count ? pluralize(count, "problem") : "No problems detected";
   };
   return {
     title,
     draw: () => [
       h("h1", null, title()),
       h("p.subtitle", null, formatTotals()),
+      missingDataNote(),
       problemList(getProblems().slice(0, showAllProblems ? undefined : MAX_INITIAL_PROBLEMS)),
       getProblems().length > MAX_INITIAL_PROBLEMS &&
         !showAllProblems &&

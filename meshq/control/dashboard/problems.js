@@ -36,6 +36,12 @@ const hasServerOutage = () => ["broker", "registry"].some((name) => name in live
 export const healthIcon = (health) =>
   h("span", { class: `health-icon ${health}`, role: "img", "aria-label": HEALTH_LABELS[health] });
 
+// Names the checks that lacked their data, so that an empty problem list is not mistaken for a healthy mesh.
+export function missingDataNote() {
+  const missingData = live.state.mesh.mesh.missingData ?? [];
+  return missingData.length > 0 && h("p.muted", null, `Cannot check ${missingData.join(" or ")}.`);
+}
+
 export const problemList = (problems) => problems.length > 0 && h("ul.problems", null, problems.map(drawProblem));
 
 function drawProblem([name, { severity, summary, detail, remedy, service, topic, since }]) {

@@ -220,6 +220,7 @@ class LiveOverview:
         }
         callers = (caller for service_callers in self._callers_by_service.values() for caller in service_callers)
         overview = state.build_overview(mesh_info, mesh.registry_cache.snapshot, rows, self._rate_tracker, callers)
+        mesh_info["missingData"] = problems.find_missing_data(overview)
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:

@@ -4,10 +4,11 @@ A problem keeps the same name while it lasts, so that its start time can be trac
 after a grace period: a starting instance is normal, but one that is still starting after 30 s is not.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview
+from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.names import InvalidNameError, parse_topic
 from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
 from meshq.core.units import pluralize
@@ -48,14 +49,34 @@ def find_problems(overview: Overview) -> list[MeshProblem]:
         for finder in (_find_server_problems, _find_topic_problems, _find_service_problems, _find_call_problems)
         for problem in finder(overview)
     ]
-    # "Messages are waiting without a consumer" is more informative than "no instance is ready", so it replaces that
-    # problem.
-    unconsumed_topics = {problem.topic for problem in problems if problem.name.startswith("no-consumers:")}
-    return [
-        problem
-        for problem in problems
-        if not (problem.name.startswith("not-ready:") and problem.topic in unconsumed_topics)
-    ]
+    kinds = [(problem.name.partition(":")[0], problem.topic) for problem in problems]
+    superseded_kinds = {(_SUPERSEDES.get(kind), topic) for kind, topic in kinds}
+    return [problem for problem, kind in zip(problems, kinds, strict=True) if kind not in superseded_kinds]
+
+
+_SUPERSEDES = {"no-consumers": "not-ready", "failures": "retrying"}
+"""Maps a kind of problem to a less informative kind, which is then not reported for the same topic."""
+
+
+def find_missing_data(overview: Overview) -> list[str]:
+    """Return the values that `find_problems` needs but that are unknown, such as `the failure rate of orders 1.0.0`.
+
+    The absence of problems means that the mesh is healthy only if this list is empty.
+    """
+    names_by_value = {
+        "the failure rate": [
+            f"{name} {version['version']}"
+            for name, service in overview["services"].items()
+            for version in service["versions"]
+            if version["topic"] and version["states"].get("ready") and version["rate"] is None
+        ],
+        "the queue depth": [
+            _format_topic(name)
+            for name, topic in overview["topics"].items()
+            if any(queue["ready"] is None for queue in topic["queues"])
+        ],
+    }
+    return [f"{value} of {abbreviate_list(names)}" for value, names in names_by_value.items() if names]
 
 
 def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
@@ -83,9 +104,9 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
         yield MeshProblem(
             "queue-stats",
             WARNING,
-            "Queue rates and message ages are unavailable.",
+            "The broker's queue statistics are unavailable.",
             _as_sentence(mesh["queueStats"]),
-            "Messages are not affected.",
+            "Messages are still delivered, but backlogs may go undetected, and autoscaling may lack its input.",
         )
 
 
@@ -99,19 +120,52 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
                 )
         for queues in unconsumed_queues.values():
             yield _no_consumer_problem(name, queues, overview)
-        if topic["consumers"] and topic["waiting"] and (topic["oldestAgeSeconds"] or 0) > MAX_BACKLOG_AGE_SECONDS:
+        if topic["consumers"] and topic["waiting"]:
+            yield from _find_backlog(name, topic)
+        if topic["retrying"] and topic["service"]:
             yield MeshProblem(
-                f"backlog:{name}",
+                f"retrying:{name}",
                 WARNING,
-                f"{_format_topic(name)} is falling behind.",
-                f"{_format_waiting(topic['waiting'], 'message')}, "
-                f"the oldest for {_format_duration(topic['oldestAgeSeconds'])}. "
-                f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out.",
-                f"Start more instances, or find out why messages are slow: `meshq scale explain {topic['service']}`.",
+                f"{_format_waiting(topic['retrying'], 'message')} for a retry at {_format_topic(name)}.",
+                _describe_failures(topic["failures"]),
+                _failure_remedy(topic["service"]),
                 topic=name,
             )
         if topic["dead"]:
             yield _dead_letter_problem(name, topic["dead"])
+
+
+def _find_backlog(name: str, topic: Mapping[str, Any]) -> Iterator[MeshProblem]:
+    """Yield a problem if messages wait too long in the queues of a topic that has consumers."""
+    if topic["oldestAgeSeconds"] is not None:
+        wait_seconds, grace_seconds = topic["oldestAgeSeconds"], 0.0
+        verb, wait_text = "is", "the oldest for about"
+    elif topic["outRate"]:
+        # RabbitMQ reports no age for a quorum queue. The rate lags behind a burst, hence the grace period.
+        wait_seconds, grace_seconds = topic["waiting"] / topic["outRate"], MAX_BACKLOG_AGE_SECONDS
+        verb, wait_text = "may be", "and delivering them at the current rate would take about"
+    else:
+        return
+    if wait_seconds > MAX_BACKLOG_AGE_SECONDS:
+        yield MeshProblem(
+            f"backlog:{name}",
+            WARNING,
+            f"{_format_topic(name)} {verb} falling behind.",
+            f"{_format_waiting(topic['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}. "
+            f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out.",
+            f"Start more instances, or find out why messages are slow: `meshq scale explain {topic['service']}`.",
+            topic=name,
+            after=grace_seconds,
+        )
+
+
+def _describe_failures(failures: Sequence[str]) -> str:
+    latest_failure = f"The latest failure was {', '.join(failures)}. " if failures else ""
+    return f"{latest_failure}Durable calls are dead-lettered if the app rejects them or every attempt fails."
+
+
+def _failure_remedy(service: str) -> str:
+    return f"Run `meshq tap {service} --failed --payload` to see the failing requests, and check the app's log."
 
 
 def _no_consumer_problem(topic_name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
@@ -120,13 +174,13 @@ def _no_consumer_problem(topic_name: str, queues: list[Mapping[str, Any]], overv
     `queues` holds either a single queue or all queues of one subscription.
     """
     message_count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
-    age = max((item["oldestAgeSeconds"] for item in queues if item["oldestAgeSeconds"] is not None), default=None)
+    ages = [item["oldestAgeSeconds"] for item in queues]
     subscription = parse_subscription_name(queues[0]["queue"])
     # A subscription's queue has no topic if its service is not registered.
     service = parse_topic(topic_name)[0] if subscription is None else subscription[0]
     record = overview["services"].get(service)
     versions = [] if record is None else [version for version in record["versions"] if version["topic"] == topic_name]
-    oldest_age_text = "" if age is None else f"The oldest has been waiting for {_format_duration(age)}."
+    oldest_age_text = "" if None in ages else f"The oldest has been waiting for about {_format_duration(max(ages))}."
     detail = f"{oldest_age_text} {_describe_not_ready(versions)}".strip()
     if subscription is not None:
         default_remedy = (
@@ -185,7 +239,7 @@ def _dead_letter_problem(topic_name: str, count: int) -> MeshProblem:
             f"dead:{topic_name}",
             WARNING,
             f"{pluralize(count, 'message')} could not be routed.",
-            "A queue was deleted while messages were in transit to it.",
+            "No queue existed for their destination, for example because it was deleted while they were in transit.",
             "Inspect their intended destination, then replay them to another address, or drop them.",
             topic=topic_name,
         )
@@ -193,7 +247,7 @@ def _dead_letter_problem(topic_name: str, count: int) -> MeshProblem:
         f"dead:{topic_name}",
         WARNING,
         f"{_format_topic(topic_name)} has {pluralize(count, 'dead letter')}.",
-        "Each one ran out of attempts or was rejected by the app.",
+        "Typical causes are a rejection by the app and too many failed attempts.",
         f"Inspect the app's responses (`meshq dead show {topic_name}`), fix the cause, and replay them.",
         topic=topic_name,
     )
@@ -244,13 +298,12 @@ def _find_version_problems(service_name: str, version: Mapping[str, Any]) -> Ite
         )
     failure_ratio = _ratio(version["failedRate"], version["rate"])
     if failure_ratio >= WARNING_FAILURE_RATIO:
-        last_failure = f"The latest failure was {', '.join(version['failures'])}. " if version.get("failures") else ""
         yield MeshProblem(
             f"failures:{label}",
             CRITICAL if failure_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
             f"{label} is failing {_format_percent(failure_ratio)} of its messages.",
-            f"{last_failure}Durable calls are retried, and dead-lettered once every attempt has failed.",
-            f"Run `meshq tap {service_name} --status 5xx --payload` to see the failing requests, and check the app's log.",
+            _describe_failures(version.get("failures", ())),
+            _failure_remedy(service_name),
             topic=version["topic"],
         )
 
@@ -297,7 +350,7 @@ def _find_slow_version(name: str, service: Mapping[str, Any]) -> Iterator[MeshPr
             f"slow:{name}",
             WARNING,
             f"{name} {slowest_version['version']} is much slower than {fastest_version['version']}.",
-            f"A message takes {_format_duration(slowest_version['seconds'])}, "
+            f"A message takes about {_format_duration(slowest_version['seconds'])}, "
             f"compared with {_format_duration(fastest_version['seconds'])} on {fastest_version['version']}.",
             f"Investigate the app, or send fewer calls to it: `meshq route set {name} --weight …`.",
             service=name,
@@ -321,8 +374,8 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _ratio(part: float | None, total: float | None) -> float:
-    """Return `part / total`, or 0 if either rate is unknown, so that no problem is reported."""
-    return part / total if part and total else 0.0
+    """Return `part / total`, at most 1. An unknown `part` gives 0, and `find_missing_data` reports it."""
+    return part / max(part, total or 0.0) if part else 0.0
 
 
 def _format_topic(topic: str) -> str:
@@ -348,7 +401,7 @@ def _format_rate(rate: float | None) -> str:
 
 
 def _format_percent(share: float) -> str:
-    return f"{max(1, round(100 * min(1.0, share)))} %"
+    return f"{max(1, round(100 * share))} %"
 
 
 def _format_duration(seconds: float) -> str:

@@ -106,14 +106,14 @@ def build_topic_records(snapshot: Snapshot, rows: Iterable[dict[str, Any]]) -> R
 
 def _topic_record(name: str, queues: Sequence[dict[str, Any]], snapshot: Snapshot) -> dict[str, Any]:
     backlog_queues = [row for row in queues if row["kind"] in _BACKLOG_QUEUE_KINDS]
-    ages = [row["oldestAgeSeconds"] for row in backlog_queues if row["oldestAgeSeconds"] is not None]
+    ages = [row["oldestAgeSeconds"] for row in backlog_queues if row["ready"] != 0]
     service = name.rpartition(".v")[0]
     return {
         "service": service if service in snapshot.services else None,
         "waiting": _sum_if_all_known(backlog_queues, "ready") if backlog_queues or not queues else 0,
         "inFlight": _sum_if_all_known(backlog_queues, "inFlight"),
         "consumers": max((row["consumers"] for row in backlog_queues if row["consumers"] is not None), default=None),
-        "oldestAgeSeconds": max(ages, default=None),
+        "oldestAgeSeconds": None if None in ages else max(ages, default=None),
         "inRate": _sum_known(backlog_queues, "inRate"),
         "outRate": _sum_known(backlog_queues, "outRate"),
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),

@@ -112,7 +112,7 @@ def test_page_suggests_reload_when_a_script_fails_to_load(page: "Page", tmp_path
         page.goto(dev.control_url)
         page.wait_for_selector("text=reload the page")
         page.reload()
-        page.wait_for_selector("h1:text-is('No problems')")
+        page.wait_for_selector("h1:text-is('No problems detected')")
         assert "reload the page" not in page.inner_text("body")
 
 
@@ -135,7 +135,7 @@ def test_dashboard_shows_broker_and_registry_outages(
         with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
             dev.wait_for("the app is ready")
             page.goto(dev.control_url)
-            page.wait_for_selector("h1:text-is('No problems')")
+            page.wait_for_selector("h1:text-is('No problems detected')")
             to_broker.close()
             page.wait_for_selector("text=The broker is unreachable from the control API.")
             page.wait_for_selector("text=backlog unknown")

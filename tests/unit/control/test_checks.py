@@ -188,12 +188,14 @@ async def test_mesh_check_warns_until_the_failure_rate_of_a_service_is_known(har
         return list(check_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
 
     (warning,) = await get_findings()
-    message = "the failure rate of billing 1.0.0 is not known yet"
+    message = "cannot check the failure rate of billing 1.0.0"
     assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
+    mesh_record = (await harness.control("GET /v1/overview")).json()["overview"]["mesh"]["mesh"]
+    assert mesh_record["missingData"] == ["the failure rate of billing 1.0.0"], "for `meshq top` and the dashboard"
     while await get_findings() == [warning]:
         await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), LoadReport())
         await asyncio.sleep(1)
-    assert await get_findings() == [Finding(CheckStatus.OK, "no problems found in 1 service in 1 instance")]
+    assert await get_findings() == [Finding(CheckStatus.OK, "no problems detected in 1 service in 1 instance")]
 
 
 async def test_mesh_check_reports_queued_messages_that_have_no_consumer(harness: Harness) -> None:

@@ -103,6 +103,12 @@ def test_topic_backlog_is_unknown_if_any_queue_depth_is_unknown() -> None:
     assert (nothing["waiting"], nothing["queues"]) == (None, []), "the broker says nothing"
 
 
+def test_oldest_message_age_of_a_topic_is_unknown_if_a_queue_with_messages_reports_no_age() -> None:
+    for work_depth, age in ((0, 2.0), (5, None)):
+        rows = [_queue("call", "call", 1, oldestAgeSeconds=2.0), _queue("work", "work", work_depth)]
+        assert build_topic_records(EMPTY_SNAPSHOT, rows)["shop.v1"]["oldestAgeSeconds"] == age
+
+
 def test_overview_diff_has_only_added_changed_and_removed_records() -> None:
     before = {"topics": {"a": {"waiting": 1}, "b": {"waiting": 2}, "c": {"waiting": 3}}, "calls": {}}
     after = {"topics": {"a": {"waiting": 1}, "b": {"waiting": 5}, "d": {"waiting": 0}}, "calls": {}}
@@ -167,7 +173,14 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
             "1 instance of shop 1.0.0 is unhealthy.",
             "see the app's log",
         ),
-        ([], {"failedRate": 1.4}, "shop 1.0.0 is failing 14 % of its messages.", "log"),
+        ([_queue("meshq.shop.v1.work", "work", 90, outRate=1.0)], {}, "shop v1 may be falling behind.", "explain"),
+        ([_queue("meshq.delay", "delay", 2)], {}, "2 messages are waiting for a retry at shop v1.", "--failed"),
+        (
+            [_queue("meshq.delay", "delay", 2)],
+            {"failedRate": 1.4},
+            "shop 1.0.0 is failing 14 % of its messages.",
+            "`meshq tap shop --failed --payload`",
+        ),
         ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop stopped sending heartbeats.", "node"),
     ],
 )
@@ -209,13 +222,13 @@ def test_problem_reported_for_a_slow_version_includes_its_topic() -> None:
 
 def test_problem_reported_for_a_failing_version_lists_its_latest_failures() -> None:
     (found,) = problems.find_problems(_overview([], failedRate=1.4, failures=["503", "timeout"]))
-    assert found.detail.startswith("The latest failure was 503, timeout. Durable calls are retried")
+    assert found.detail.startswith("The latest failure was 503, timeout. ")
 
 
 def test_problem_details_include_the_not_ready_reason() -> None:
     waiting = [_queue("meshq.shop.v1.work", "work", 2, consumers=0, oldestAgeSeconds=12.0)]
     for rows, states, detail in (
-        (waiting, {"unhealthy": 2}, "The oldest has been waiting for 12 s. Not ready: GET /healthz answered 503."),
+        (waiting, {"unhealthy": 2}, "The oldest has been waiting for about 12 s. Not ready: GET /healthz answered 503."),
         ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
         ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
     ):
