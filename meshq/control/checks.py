@@ -29,6 +29,8 @@ REDIS_CONNECTIONS_PER_SIDECAR = 5
 MAX_CLOCK_SKEW_SECONDS = 30
 """The maximum difference between the clocks of Redis and this machine."""
 
+_NO_STATISTICS_HINT = "the management API does not report it: enable the broker's metrics collector"
+
 
 class MeshSize(NamedTuple):
     """The number of services and instances, from which the required server resources are estimated."""
@@ -79,7 +81,13 @@ class BrokerInfo(NamedTuple):
 
 def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[Finding]:
     yield ok_finding(f"RabbitMQ {info.overview.get('rabbitmq_version', 'of an unknown version')}")
-    if not has_message_stats(info.overview):
+    if info.overview.get("disable_stats"):
+        hint = (
+            "autoscaling and backlog detection need them: remove management_agent.disable_metrics_collector and "
+            "management.disable_stats from rabbitmq.conf"
+        )
+        yield Finding(CheckStatus.WARNING, "the broker's queue statistics are disabled", hint)
+    elif not has_message_stats(info.overview):
         hint = "rates are missing or estimated: set management.rates_mode = basic and enable the metrics collector"
         yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
     yield from _check_nodes(info.nodes)
@@ -90,6 +98,9 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
     yield ok_finding(f"virtual host {vhost} exists")
     yield from list(_check_policies(info.policies, vhost)) or [ok_finding("no policy limits the mesh's queues")]
     yield from _check_vhost_limits(info.limits, vhost, mesh_size)
+    if info.overview.get("disable_stats") and not any("online" in queue for queue in info.queues):
+        yield _unchecked("whether every queue has a quorum", _NO_STATISTICS_HINT)
+        return
     queues_without_quorum = [
         queue["name"]
         for queue in info.queues
@@ -119,7 +130,8 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
             CheckStatus.WARNING, "there are fewer than three nodes", "the mesh stops when one node fails: add nodes"
         )
     for alarm, resource in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
-        if not any(alarm in node for node in nodes):  # statistics are disabled
+        if not any(alarm in node for node in nodes):
+            yield _unchecked(f"the {resource} alarm", _NO_STATISTICS_HINT)
             continue
         alarmed_nodes = [node["name"] for node in nodes if node.get(alarm)]
         hint = (
@@ -127,7 +139,7 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         )
         yield finding_for_problem(
             alarmed_nodes,
-            f"there is enough {resource}",
+            f"no {resource} alarm is active",
             Finding(CheckStatus.FAILED, f"a {resource} alarm is active", hint),
         )
     partitioned_nodes = [node["name"] for node in nodes if node.get("partitions")]
@@ -213,12 +225,16 @@ def check_redis(
     )
     eviction_policy, max_memory = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
     hint = "set maxmemory-policy noeviction: an evicted key removes an instance from the registry"
-    yield finding_for_problem(
+    yield _check_info_field(
+        info,
+        "maxmemory_policy",
         max_memory and eviction_policy != "noeviction",
         "key eviction is off",
         Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({eviction_policy})", hint),
     )
-    yield finding_for_problem(
+    yield _check_info_field(
+        info,
+        "aof_enabled",
         not info.get("aof_enabled"),
         "AOF persistence is on",
         Finding(CheckStatus.WARNING, "AOF persistence is off: a restart loses recent changes", "set appendonly yes"),
@@ -244,11 +260,22 @@ def check_redis(
     clock_skew_seconds = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
     direction = "ahead of" if clock_skew_seconds > 0 else "behind"
     hint = "synchronise both with NTP: all times that the mesh shows come from Redis's clock"
-    yield finding_for_problem(
+    yield _check_info_field(
+        info,
+        "server_time_usec",
         abs(clock_skew_seconds) > MAX_CLOCK_SKEW_SECONDS,
         "its clock is in sync with this machine's",
         Finding(CheckStatus.WARNING, f"its clock is {abs(clock_skew_seconds):.0f} s {direction} this machine's", hint),
     )
+
+
+def _check_info_field(
+    info: Mapping[str, Any], field: str, problem: object, ok_message: str, failure: Finding
+) -> Finding:
+    """Like `finding_for_problem`, for a check that needs a field of INFO. Managed Redis services omit some fields."""
+    if field not in info:
+        return _unchecked(f"whether {ok_message}", f"INFO has no {field}: check the server's configuration")
+    return finding_for_problem(problem, ok_message, failure)
 
 
 def check_mesh(overview: Overview) -> Iterator[Finding]:

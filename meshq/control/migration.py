@@ -33,7 +33,8 @@ def check_queue(queue: QueueInfo) -> Iterator[Finding]:
         hint = 'subscribe to the exchange that it is bound to, as in from: {exchange: shop, key: "order.#"}'
         yield Finding(CheckStatus.FAILED, "the queue is exclusive to the connection that declared it", hint)
         return
-    yield ok_finding(f"messages: {queue.get('messages', 'unknown')}; consumers: {len(consumers)}")
+    consumer_count = len(consumers) if "consumer_details" in queue else "unknown"
+    yield ok_finding(f"messages: {queue.get('messages', 'unknown')}; consumers: {consumer_count}")
     if (destination := _get_dead_letter_destination(queue)) is not None:
         setting = f"deadLetters: {json.dumps(destination.as_json())}"
         yield ok_finding(
@@ -65,6 +66,8 @@ def check_sidecar_traffic_share(queue: QueueInfo, percent: int) -> Finding:
     )
     if has_single_active_consumer(queue) or queue.get("type") == "stream":
         return Finding(CheckStatus.FAILED, "its consumers cannot share its messages", "migrate them all in one step")
+    if "consumer_details" not in queue:
+        return Finding(CheckStatus.WARNING, "its consumers are unknown", "enable the broker's metrics collector")
     if not old_consumer_count:
         return Finding(
             CheckStatus.WARNING, "it has no old consumer, so the sidecars get all messages", "start one first"
@@ -76,7 +79,7 @@ def check_sidecar_traffic_share(queue: QueueInfo, percent: int) -> Finding:
         else old_consumer_count
     )
     summary = (
-        f"for {sidecar_count / (sidecar_count + required_old_consumers):.0%} of the messages: "
+        f"for about {sidecar_count / (sidecar_count + required_old_consumers):.0%} of the messages: "
         f"{sidecar_count} with a sidecar beside {required_old_consumers} of the old consumers"
     )
     return (
@@ -170,13 +173,14 @@ def compute_shares(
     retried_or_dead_lettered_rate = sum(publish_rates[item] for item in (*retry_queues, *dead_letter_queues))
     versions = [version for service in services.values() for version in service["versions"]]
     reported_failure_rate = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
+    has_rates = "message_stats" in queue  # absent with management.rates_mode = none
     return [
         {
             "by": label,
             "consumers": sum((item.get("consumer_tag") == CONSUMER_TAG) is is_sidecar for item in consumers),
-            "rate": rate,
+            "rate": rate if has_rates else None,
             "share": rate / total_rate if rate is not None and total_rate else None,
-            "failedRate": failed_rate,
+            "failedRate": failed_rate if has_rates else None,
         }
         for label, is_sidecar, rate, failed_rate in (
             ("old consumers", False, old_consumer_rate, _get_rate(queue, "redeliver")),

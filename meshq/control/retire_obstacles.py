@@ -158,8 +158,9 @@ def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
     The warning cannot be limited to one version, because queue statistics do not show where a delayed message is going.
     """
     parsed_queues = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
-    message_count = sum(stats.ready or 0 for stats, name in parsed_queues if name is not None and name.kind == "delay")
-    if not message_count:
+    counts = [stats.ready for stats, name in parsed_queues if name is not None and name.kind == "delay"]
+    message_count = None if None in counts else sum(count or 0 for count in counts)
+    if message_count == 0:
         return ""
     return (
         f"{pluralize(message_count, 'message')} in the mesh {'is' if message_count == 1 else 'are'} delayed or awaiting a retry; "

@@ -19,7 +19,7 @@ _HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated",
 
 Steps with the same timestamp are sorted in this order.
 """
-_STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "done")
+_STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "unknown", "done")
 """The states of a traced message, from the one that most needs attention to the one that least does.
 
 An event with several subscribers is reported with the first state that applies to any of them.
@@ -202,7 +202,7 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
         for topic, step in last_steps.items()
         if topic not in in_flight_steps and topic not in dead_lettered_topics
     ]
-    return outcomes or [_outcome_without_delivery(data)]
+    return outcomes or [_outcome_from_result(data) or _outcome_without_delivery(data)]
 
 
 def _outcome_from_dead_letter(message_id: str, dead_letter: Mapping[str, Any]) -> _Outcome:
@@ -226,49 +226,66 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
     if step["step"] == "left":
         return _Outcome("done", f"left the mesh: forwarded to {step['detail']}")
     if step["step"] == "dead" or decision == "dead":
-        return _Outcome("done", f"no longer in the dead-letter queue of {step['topic']}: it was replayed or dropped")
+        return _Outcome(
+            "unknown",
+            f"dead-lettered at {step['topic']}, but not found among its dead letters: it may have been replayed or dropped",
+        )
     if step["step"] == "repeated" or decision in ("done", "responded"):
         return _Outcome("done", f"{step['by']} has handled it")
     if decision == "retry" and (step["retryAt"] or 0) > data.now_ms:
         return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['retryAt'])}")
     if decision in ("retry", "requeued"):
-        return _Outcome("waiting", _describe_queues(step["topic"], data))
-    return _Outcome("failed", f"{step['topic']} did not handle it, and the caller was notified")
+        return _outcome_from_result(data) or _infer_outcome_from_queues(step["topic"], data)
+    return _Outcome("failed", f"{step['topic']} did not handle it")
+
+
+def _outcome_from_result(data: _TraceData) -> _Outcome | None:
+    """Return the outcome that is stored for a finished durable call, or None if there is none."""
+    result_record = next(
+        (step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None
+    )
+    if result_record is None:
+        return None
+    reason = result_record["reason"] or f"returned {result_record['code']}"
+    return _Outcome(
+        "done" if result_record["status"] == "done" else "failed", f"the request is {result_record['status']}: {reason}"
+    )
 
 
 def _outcome_without_delivery(data: _TraceData) -> _Outcome:
     """Derive the outcome of a message that has no recorded delivery to any instance."""
-    result_record = next(
-        (step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None
-    )
-    if result_record is not None:
-        reason = result_record["reason"] or f"returned {result_record['code']}"
-        return _Outcome(
-            "done" if result_record["status"] == "done" else "failed",
-            f"the request is {result_record['status']}: {reason}",
-        )
     sent_step = data.sent_step
     if sent_step is None:
-        topic = next((step["topic"] for step in data.steps if step["step"] == "waited-for"), "")
-        return _Outcome("waiting", _describe_queues(topic, data) if topic else "accepted; no delivery is recorded")
+        if topic := next((step["topic"] for step in data.steps if step["step"] == "waited-for"), ""):
+            return _Outcome("waiting", f"the caller is waiting for a reply from {topic}")
+        return _Outcome("unknown", "accepted; no delivery is recorded")
     if not sent_step["durable"] or not sent_step["code"].isdigit():
         succeeded = sent_step["code"] < "4" or sent_step["code"] == "no-subscriber"
         return _Outcome("done" if succeeded else "failed", _describe_send(sent_step))
     if sent_step["dueAt"] > data.now_ms:
         return _Outcome("waiting", f"delayed until {format_unix_ms(sent_step['dueAt'])}, as requested by the sender")
-    return _Outcome("waiting", _describe_queues(sent_step["topic"], data))
+    return _infer_outcome_from_queues(sent_step["topic"], data)
 
 
-def _describe_queues(topic: str, data: _TraceData) -> str:
-    """Describe the queues in which the message may be waiting, with the broker's statistics."""
+def _infer_outcome_from_queues(topic: str, data: _TraceData) -> _Outcome:
+    """Infer the outcome of a message that was queued for `topic`, but of which no instance has a later record.
+
+    An instance's journal ends with its process, so a missing record does not prove that the message is still queued.
+    """
     durable = data.sent_step is None or data.sent_step["durable"]
     kinds = ("work", "key", "event") if durable else ("call",)
-    topic_queues = [row for row in data.queues if row["topic"] == topic and row["kind"] in kinds]
     summaries = [
-        f"{row['queue']}: {_format_count(row['ready'])} waiting, {_format_count(row['consumers'])} consumers"
-        for row in topic_queues
+        f"{row['queue']}: {row['ready']} queued, {_format_count(row['consumers'])} consumers"
+        for row in data.queues
+        if row["topic"] == topic and row["kind"] in kinds and row["ready"]
     ]
-    return f"in the queue of {topic}" + (f" ({'; '.join(summaries)})" if summaries else "")
+    if summaries:
+        return _Outcome("waiting", f"probably in the queue of {topic} ({'; '.join(summaries)})")
+    return _Outcome(
+        "unknown",
+        f"no running instance has a record of its outcome: it may be queued for {topic}, "
+        "or have been handled by an instance that has since stopped",
+    )
 
 
 def _format_count(count: int | None) -> str:

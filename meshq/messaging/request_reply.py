@@ -136,7 +136,7 @@ class RequestReplyClient:
             if shedder is None:
                 shedder = self._load_shedders[service] = LoadShedder(pending_call.started_at)
             if retry_after := shedder.get_retry_after(pending_count, timeout, pending_call.started_at):
-                detail = f"{service} cannot respond in time: {pending_count} calls are already waiting for it"
+                detail = f"{service} is unlikely to respond in time: {pending_count} calls are already waiting for it"
                 return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
         try:
             self._pending_calls.add(call_id, deadline, len(pending_call.encoded_message), pending_call)
@@ -353,7 +353,7 @@ class RequestReplyClient:
         reason = self._broker.state.error
         if reason:
             return f"{summary}: {reason}"
-        if pending_call.native_properties is not None:
+        if pending_call.native_properties is not None or self._sender.snapshots.snapshot.stale:
             return summary
         service = self._sender.snapshots.snapshot.services.get(service_name)
         if service is not None and is_in_panic_mode(service):

@@ -100,9 +100,10 @@ def drain(
         reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
         status = _send_command(mesh_client, instance, "drain", service, {})
+        outcome = "will drain"
         if wait:
-            _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
-    write_summary(status, f"{_format_instance_name(status)} {'is drained' if wait else 'will drain'}", output)
+            outcome = _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
+    write_summary(status, f"{_format_instance_name(status)} {outcome}", output)
 
 
 def _send_command(
@@ -134,10 +135,11 @@ def _format_resume_result(status: dict[str, Any]) -> str:
 
 def _wait_for_drain(
     mesh_client: client.MeshClient, initial_status: dict[str, Any], timeout: float, clock: "Clock"
-) -> None:
+) -> str:
     """Wait until a new heartbeat shows that the instance is draining and has no messages in flight.
 
-    Also returns if the instance is down or no longer registered. Exits with code 1 after `timeout` seconds.
+    Also returns if the instance is down or no longer registered. The result describes which of these happened. Exits
+    with code 1 after `timeout` seconds.
     """
     deadline = clock.monotonic() + timeout
     remaining_seconds = timeout
@@ -151,13 +153,13 @@ def _wait_for_drain(
             )
         except client.ApiError as error:
             if error.status == 404:
-                return
+                return "is no longer registered"
             raise
         has_new_heartbeat = status["lastSeen"] != initial_status["lastSeen"]
-        if status["state"] == "down" or (
-            has_new_heartbeat and status["state"] == "draining" and not status["inFlight"]
-        ):
-            return
+        if status["state"] == "down":
+            return "is down; whether it finished its messages is unknown"
+        if has_new_heartbeat and status["state"] == "draining" and not status["inFlight"]:
+            return "is drained"
         mesh_client.sleep(max(0.0, min(REFRESH_INTERVAL_SECONDS / 4, deadline - clock.monotonic())))
         remaining_seconds = deadline - clock.monotonic()
     exit_with_error(

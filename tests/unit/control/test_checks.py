@@ -57,6 +57,22 @@ def test_healthy_broker_and_redis_pass_all_checks() -> None:
     assert failed_checks(check_redis(REDIS, False, SIZE, NOW)) == []
 
 
+def test_check_without_its_data_is_reported_as_unchecked_instead_of_passing() -> None:
+    broker = HEALTHY_BROKER._replace(
+        overview={"disable_stats": True}, nodes=[{"name": "a", "running": True}] * 3, queues=[{"name": "q"}]
+    )
+    findings = [*check_broker(broker, "shop", SIZE), *check_redis({"redis_version": "7.2.4"}, False, SIZE, NOW)]
+    assert [finding.message for finding in failed_checks(findings)] == [
+        "the broker's queue statistics are disabled",
+        "cannot check the memory alarm",
+        "cannot check the disk alarm",
+        "cannot check whether every queue has a quorum",
+        "cannot check whether key eviction is off",
+        "cannot check whether AOF persistence is on",
+        "cannot check whether its clock is in sync with this machine's",
+    ]
+
+
 def test_broker_check_reports_required_queues_connections_and_channels() -> None:
     """docs/deploying.md computes the same example."""
     messages = [finding.message for finding in check_broker(HEALTHY_BROKER, "shop", SIZE)]

@@ -152,7 +152,7 @@ async def test_drain_command_stops_waiting_when_the_instance_deregisters(harness
     while not (await get_instance(harness, "orders", "host-a")).commands.drain:
         await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
     await harness.registry.deregister("orders", "host-a", generation)
-    assert (await with_timeout(waiting)).out == "orders/host-a is drained\n"
+    assert (await with_timeout(waiting)).out == "orders/host-a is no longer registered\n"
 
 
 # --- blocking queries -------------------------------------------------------------------------------------------------

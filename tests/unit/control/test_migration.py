@@ -68,9 +68,9 @@ def test_queue_check_suggests_dead_letters_setting_if_the_queue_has_a_dead_lette
 @pytest.mark.parametrize(
     ("old", "percent", "message", "hint"),
     [
-        (3, 25, "for 25% of the messages: 1 with a sidecar beside 3 of", ""),
-        (3, 10, "for 10% of the messages: 1 with a sidecar beside 9 of", "start 6 more of the old ones"),
-        (2, 80, "for 80% of the messages: 8 with a sidecar beside 2 of", ""),
+        (3, 25, "for about 25% of the messages: 1 with a sidecar beside 3 of", ""),
+        (3, 10, "for about 10% of the messages: 1 with a sidecar beside 9 of", "start 6 more of the old ones"),
+        (2, 80, "for about 80% of the messages: 8 with a sidecar beside 2 of", ""),
         (0, 50, "the sidecars get all messages", "start one first"),
     ],
 )

@@ -106,13 +106,14 @@ OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 20
 @pytest.mark.parametrize(
     ("entries", "dead_letters", "state", "now"),
     [
-        ([sent_step()], [], "waiting", "in the queue of orders.v2 (meshq.orders.v2.work: 7 waiting, 0 consumers)"),
+        ([sent_step()], [], "waiting", "probably in the queue of orders.v2 (meshq.orders.v2.work: 7 queued, 0 consumers)"),
+        ([sent_step(topic="ocr.v1")], [], "unknown", "no running instance has a record of its outcome"),
         ([sent_step(dueAt=3_600_000)], [], "waiting", "delayed until 1970-01-01T01:00:00.000Z, as requested by the sender"),
         ([sent_step(code="overloaded")], [], "failed", "POST /a was rejected: overloaded"),
         ([sent_step(durable=False, code="deadline")], [], "failed", "POST /a returned deadline"),
         ([sent_step(), attempt_step()], [DEAD_LETTER], "dead", "dead-lettered (rejected); `meshq dead show orders.v2 0123456789ab`"),
         ([], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
-        ([sent_step(), attempt_step()], [], "done", "no longer in the dead-letter queue of orders.v2: it was replayed or dropped"),
+        ([sent_step(), attempt_step()], [], "unknown", "dead-lettered at orders.v2, but not found among its dead letters"),
         ([sent_step(), FORWARDED_STEP | {"at": 1002}], [], "done", "left the mesh: forwarded to the queue images"),
         ([attempt_step(), FORWARDED_STEP], [], "done", "left the mesh"),
         ([attempt_step(), FORWARDED_STEP], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
@@ -164,7 +165,7 @@ def test_trace_lists_queue_wait_after_the_previous_attempt_even_if_it_took_under
 
 def test_trace_state_is_waiting_if_a_retry_has_no_scheduled_time() -> None:
     assert (
-        build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), (), 10_000)["state"] == "waiting"
+        build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), QUEUES, 10_000)["state"] == "waiting"
     )
 
 
