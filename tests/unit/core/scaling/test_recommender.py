@@ -601,14 +601,15 @@ def test_recommender_stays_in_bounds_with_strict_quantile_and_tiny_service_time(
     assert 1 <= (decision.desired or 0) <= 10_000
 
 
-@pytest.mark.parametrize("lacks", [{"dequeued": None}, {"queues_changed": True}, {"dequeued": 0.0}])
+@pytest.mark.parametrize(
+    ("counted_twice", "lacks"),
+    [(1, {}), (0, {"dequeued": None}), (0, {"queues_changed": True}), (0, {"dequeued": 0.0})],
+)
 def test_new_message_is_not_given_the_age_of_an_earlier_one_when_its_arrival_is_not_counted(
-    lacks: dict[str, Any],
+    counted_twice: int, lacks: dict[str, Any]
 ) -> None:
     group = SimulatedGroup()
-    group.take_sample()
-    group.take_sample(1)
-    for _ in range(24):
-        group.take_sample()
+    group.take_sample(1, in_flight=counted_twice)
+    group.pass_time(115, in_flight=0)
     group.take_sample(waiting=1, lacks=lacks)
     assert group.take_sample(lacks=lacks).terms["oldestAgeSeconds"] == 10.0
