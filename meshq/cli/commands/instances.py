@@ -144,7 +144,7 @@ def _wait_for_drain(
     deadline = clock.monotonic() + timeout
     remaining_seconds = timeout
     path = f"/v1/instances/{quote_segment(initial_status['id'])}"
-    while remaining_seconds > 0:
+    while True:
         try:
             status = request_json(
                 mesh_client,
@@ -162,8 +162,9 @@ def _wait_for_drain(
             return "is drained"
         mesh_client.sleep(max(0.0, min(REFRESH_INTERVAL_SECONDS / 4, deadline - clock.monotonic())))
         remaining_seconds = deadline - clock.monotonic()
-    exit_with_error(
-        EXIT_FAILURE,
-        f"{_format_instance_name(initial_status)} is not drained after {timeout:g} s: "
-        f"{status['state']}, {status['inFlight']} in flight",
-    )
+        if remaining_seconds <= 0:
+            exit_with_error(
+                EXIT_FAILURE,
+                f"{_format_instance_name(initial_status)} is not drained after {timeout:g} s: "
+                f"{status['state']}, {status['inFlight']} in flight",
+            )

@@ -228,7 +228,11 @@ def test_problem_reported_for_a_failing_version_lists_its_latest_failures() -> N
 def test_problem_details_include_the_not_ready_reason() -> None:
     waiting = [_queue("meshq.shop.v1.work", "work", 2, consumers=0, oldestAgeSeconds=12.0)]
     for rows, states, detail in (
-        (waiting, {"unhealthy": 2}, "The oldest has been waiting for about 12 s. Not ready: GET /healthz answered 503."),
+        (
+            waiting,
+            {"unhealthy": 2},
+            "The oldest has been waiting for about 12 s. Not ready: GET /healthz answered 503.",
+        ),
         ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
         ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
     ):

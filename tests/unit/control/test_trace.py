@@ -165,7 +165,8 @@ def test_trace_lists_queue_wait_after_the_previous_attempt_even_if_it_took_under
 
 def test_trace_state_is_waiting_if_a_retry_has_no_scheduled_time() -> None:
     assert (
-        build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), QUEUES, 10_000)["state"] == "waiting"
+        build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), QUEUES, 10_000)["state"]
+        == "waiting"
     )
 
 
