@@ -165,9 +165,6 @@ SCALE_TIMEOUT_SECONDS = 20.0
 On the first request, the control API must sample the queue statistics twice, five seconds apart.
 """
 
-ServiceVersionArgument = Annotated[
-    str, typer.Argument(metavar="SERVICE[@MAJOR]", help="Service with an optional major version: orders or orders@2.")
-]
 SignalsUrlOption = Annotated[
     str | None,
     typer.Option(
@@ -176,22 +173,6 @@ SignalsUrlOption = Annotated[
         help="URL of the autoscaling service (`meshq signals`) to query. Default: MESHQ_SIGNALS_URL.",
     ),
 ]
-
-
-def fetch_scaling_decisions(mesh_client: client.MeshClient, service: str, major: str) -> list[dict[str, Any]]:
-    """Fetch the scaling decisions of a service: for one major version, or for all if `major` is empty.
-
-    Raises:
-        ApiError: The service has no such major version.
-    """
-    rows: list[dict[str, Any]] = request_json(
-        mesh_client, build_request("GET", f"/v1/scale/{quote_segment(service)}"), SCALE_TIMEOUT_SECONDS
-    )
-    matching_rows = [row for row in rows if major in ("", row["topic"].rpartition(".v")[2])]
-    if not matching_rows:
-        topics = ", ".join(row["topic"] for row in rows)
-        raise client.ApiError(f"{service} has no major version {major[:40]!r}: it has {topics}", 404, {})
-    return matching_rows
 
 
 def open_signals_client(signals: str | None, control: str | None) -> AbstractContextManager[client.MeshClient]:

@@ -14,13 +14,15 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
-from meshq.cli.tables import Cell, Column, Table
+from meshq.cli.tables import COLUMN_GAP, Cell, Column, Table
+from meshq.cli.targets import Target, check_registered
 from meshq.core.http import get_header
 
 if TYPE_CHECKING:
@@ -36,7 +38,6 @@ In-flight counts and ages change without a new registry revision.
 """
 MIN_POLL_INTERVAL_SECONDS = 0.1
 """Minimum time between two registry requests, however fast the registry changes."""
-COLUMN_GAP = "  "
 MIN_WRAPPED_WIDTH = 30
 """Minimum width at which the last column is word-wrapped in place. With less room, it moves below its row."""
 CONTINUATION_PREFIX = "  └ "
@@ -84,6 +85,7 @@ def show_resource(
     output: OutputFormat,
     watch: bool,
     select: Callable[[Any], Any] = lambda body: body,
+    target: Target | None = None,
 ) -> None:
     """Fetch a control API resource and print it, once or continuously.
 
@@ -95,9 +97,42 @@ def show_resource(
         output: The output format.
         watch: Whether to keep printing updates until Ctrl-C.
         select: Extracts the part of the JSON response to print.
+        target: The service or version to filter the selected records by.
     """
     with open_client(control) as mesh_client:
-        show(map(select, _watch_resource(mesh_client, path, query)), table_builder, output, watch)
+        bodies = map(select, _watch_resource(mesh_client, path, query))
+        show_matching(bodies, target, partial(check_registered, mesh_client), table_builder, output, watch)
+
+
+def show_matching(
+    bodies: Iterator[Any],
+    target: Target | None,
+    describe_unknown: Callable[[Target], str],
+    table_builder: TableBuilder,
+    output: OutputFormat,
+    watch: bool,
+) -> None:
+    """Like `show`, but print only the records that match `target`. If none does, print the reason to stderr.
+
+    `describe_unknown` returns the message for a target that does not exist, and "" for one that does.
+    """
+    if target is None:
+        show(bodies, table_builder, output, watch)
+        return
+    message = ""
+
+    def select_rows(body: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        nonlocal message
+        rows = list(filter(target.matches, body))
+        if message != (message := "" if rows else describe_unknown(target)) and message and not output.is_table:
+            print(message, file=sys.stderr)
+        return rows
+
+    def build_filtered_table(rows: list[dict[str, Any]]) -> Table:
+        table = table_builder(rows)
+        return table._replace(empty_message=message or f"{table.empty_message} for {target}")
+
+    show(map(select_rows, bodies), build_filtered_table, output, watch)
 
 
 def _watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
@@ -221,11 +256,29 @@ def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
         yield lambda completed, note: bar.update(task, completed=completed, note=note)
 
 
-def print_row(cells: Sequence[Cell]) -> None:
-    """Print one row of a streaming table."""
+def print_row(cells: Sequence[Cell], output: OutputFormat) -> None:
+    """Print one row of a streaming table. If it does not fit the terminal, omit the last cell and wrap the rest."""
     from rich.text import Text
 
-    _create_console().print(Text(COLUMN_GAP).join(Text(cell.text, cell.style) for cell in cells if cell.text))
+    console, width = _create_console(), get_table_width(output)
+    parts = [Text(cell.text, cell.style) for cell in cells if cell.text]
+    line = Text(COLUMN_GAP).join(parts)
+    if width is not None and len(line) > width:
+        indent = " " * len(CONTINUATION_PREFIX)
+        line = Text(COLUMN_GAP).join(parts[:-1])
+        if len(line) > width:
+            line = Text(f"\n{indent}").join(line.wrap(console, width - len(indent), overflow="ellipsis"))
+    console.print(line)
+
+
+def fit_text(text: str, prefix: str = "") -> str:
+    """Return `prefix` and `text`. On a terminal, the text is word-wrapped, and indented by the length of the prefix."""
+    width = get_table_width(OutputFormat.TABLE)
+    if width is None:
+        return prefix + text
+    first_line, *more_lines = text.split("\n")
+    indented_lines = (line for each in more_lines for line in _wrap(each, width, " " * len(prefix)))
+    return "\n".join([*_wrap(first_line, width, prefix), *indented_lines])
 
 
 def get_table_width(output: OutputFormat) -> int | None:
@@ -233,7 +286,7 @@ def get_table_width(output: OutputFormat) -> int | None:
     return shutil.get_terminal_size().columns if output is OutputFormat.TABLE and sys.stdout.isatty() else None
 
 
-def render_table(table: Table, width: int | None = None, gap: str = COLUMN_GAP) -> "Text":
+def render_table(table: Table, width: int | None = None) -> "Text":
     """Render a table, with every column and one line per row if `width` is None.
 
     Otherwise, optional columns are dropped until the table fits, and a last line lists them. Any other column that does
@@ -242,20 +295,20 @@ def render_table(table: Table, width: int | None = None, gap: str = COLUMN_GAP) 
     from rich.text import Text
 
     if width is None:
-        return Text("\n").join(_render_lines(table.columns, sys.maxsize, gap))
-    columns = table.fit(width, len(gap)).columns
-    lines = list(_render_lines(columns, width, gap))
+        return Text("\n").join(_render_lines(table.columns, sys.maxsize))
+    columns = table.fit(width).columns
+    lines = list(_render_lines(columns, width))
     if dropped_headings := [column.heading for column in table.columns if column not in columns]:
         lines += (Text(line, "dim") for line in _wrap(f"(-o wide adds {', '.join(dropped_headings)})", width))
     return Text("\n").join(lines)
 
 
-def _render_lines(columns: Sequence[Column], width: int, gap: str) -> Iterator["Text"]:
+def _render_lines(columns: Sequence[Column], width: int) -> Iterator["Text"]:
     from rich.text import Text
 
     widths: list[int] = []  # of the columns that are printed side by side
     for column in columns:
-        room = width - sum(widths) - len(gap) * len(widths)
+        room = width - sum(widths) - len(COLUMN_GAP) * len(widths)
         if not widths or column.width <= room:
             widths.append(column.width)
         elif column is columns[-1] and room >= max(MIN_WRAPPED_WIDTH, *map(_longest_word, column.cells)):
@@ -264,7 +317,7 @@ def _render_lines(columns: Sequence[Column], width: int, gap: str) -> Iterator["
             break
 
     def join(cells: Sequence[Cell]) -> Text:
-        line = Text(gap).join(
+        line = Text(COLUMN_GAP).join(
             Text(cell.text.rjust(cell_width) if column.align_right else cell.text.ljust(cell_width), cell.style)
             for cell, column, cell_width in zip(cells, columns, widths, strict=False)
         )

@@ -1,11 +1,13 @@
 """Converts control API responses to tables, and formats their values. Does no I/O."""
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 UNKNOWN_PLACEHOLDER = "-"
+COLUMN_GAP = "  "
 STATE_STYLES = {
     "ready": "green",
     "starting": "yellow",
@@ -49,14 +51,14 @@ class Table(NamedTuple):
     def rows(self) -> list[tuple[Cell, ...]]:
         return list(zip(*(column.cells for column in self.columns), strict=True))
 
-    def fit(self, width: int, gap_width: int) -> "Table":
+    def fit(self, width: int) -> "Table":
         """Return the table without as many of its optional columns as necessary to fit `width` characters.
 
         The NOTE column does not count, because a note that does not fit is printed below its row.
         """
         columns = self.columns
         for heading in self.drop_order:
-            if sum(column.width + gap_width for column in columns if column.heading != "NOTE") - gap_width > width:
+            if len(COLUMN_GAP.join(" " * column.width for column in columns if column.heading != "NOTE")) > width:
                 columns = [column for column in columns if column.heading != heading]
         return self._replace(columns=columns)
 
@@ -92,20 +94,53 @@ def _build_cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
     return value if isinstance(value, Cell) else Cell(format_value(value))
 
 
-def services_table(body: list[dict[str, Any]]) -> Table:
-    versions = [{**version, "service": service} for service in body for version in service["versions"]]
+def services_table(body: list[dict[str, Any]], major: int | None = None) -> Table:
+    """Return one row per version, or only per version with this major version."""
+    versions = [
+        {**version, "service": service}
+        for service in body
+        for version in service["versions"]
+        if major is None or version["version"].startswith(f"{major}.")
+    ]
     columns: Columns = {
         "SERVICE": lambda row: row["service"]["name"],
         "VERSION": "version",
         "TOPIC": "topic",
-        ">INSTANCES": "instances",
-        ">READY": lambda row: Cell(str(row["ready"]), "red" if row["instances"] and not row["ready"] else ""),
+        ">READY": lambda row: ready_cell(row["ready"], row["instances"]),
+        ">WEIGHT": lambda row: _get_traffic_shares(row["service"]).get(row["topic"]),
         "STATES": lambda row: _states_cell(row["states"]),
-        "NOTE": lambda row: (
-            "current" if row["topic"] == f"{row['service']['name']}.v{row['service'].get('current')}" else ""
-        ),
+        "NOTE": _format_version_note,
     }
-    return build_table(versions, "no services: none has registered yet", columns)
+    return build_table(versions, "no services", columns, drop_order=("TOPIC", "STATES"))
+
+
+def ready_cell(ready_count: int | None, instance_count: int | None) -> Cell:
+    """Return the READY cell, such as `2/3`. It is red if there are instances, but none is ready."""
+    if ready_count is None or instance_count is None:
+        return Cell(UNKNOWN_PLACEHOLDER)
+    return Cell(f"{ready_count}/{instance_count}", "red" if instance_count and not ready_count else "")
+
+
+def _get_traffic_shares(service: dict[str, Any]) -> dict[str, str]:
+    """Return each topic's share of the unversioned calls. As in routing, weights of unknown versions are ignored."""
+    majors = {row["topic"]: row["topic"].rpartition(".v")[2] for row in service["versions"] if row["topic"]}
+    weights = service.get("weights") or dict.fromkeys(
+        [str(service["current"])] if "current" in service else majors.values(), 1
+    )
+    return _format_shares({topic: weights.get(major, 0) for topic, major in majors.items()})
+
+
+def _format_shares(weights: Mapping[str, int]) -> dict[str, str]:
+    total = sum(weights.values()) or 1
+    return {name: f"{100 * weight / total:.3g}%" for name, weight in weights.items()}
+
+
+def _format_version_note(row: dict[str, Any]) -> str:
+    service = row["service"]
+    is_current = "weights" not in service and row["topic"] == f"{service['name']}.v{service.get('current')}"
+    shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
+    notes = ("current" if is_current else "", f"the weight is for all of {row['topic']}" if shares_topic else "")
+    return "; ".join(filter(None, notes))
 
 
 def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
@@ -120,13 +155,15 @@ def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> 
         "ADDRESS": lambda row: row["address"] or None,
         "NOTE": lambda row: format_instance_note(row, current_time),
     }
-    return build_table(body, "no instances", columns)
+    return build_table(body, "no instances", columns, drop_order=("ADDRESS", "LAST SEEN", "IN FLIGHT", "SERVICE"))
 
 
 def policies_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "SERVICE": "service",
-        "WEIGHTS": lambda row: ", ".join(f"v{v} {weight}" for v, weight in row.get("weights", {}).items()) or None,
+        "WEIGHT": lambda row: (
+            ", ".join(f"v{major} {share}" for major, share in _format_shares(row.get("weights", {})).items()) or None
+        ),
         "OPTIONS": lambda row: ", ".join(
             _format_policy_option(*part) for part in row.items() if part[0] not in _POLICY_COLUMN_KEYS
         ),
@@ -137,8 +174,8 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
 def retire_blockers_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         "USED BY": "kind",
-        "DETAIL": lambda row: sanitize_line(row["detail"]),
-        "OVERRIDE": lambda row: "--force" if row["forcible"] else "",
+        "OVERRIDE": lambda row: "--force" if row["forcible"] else "none",
+        "NOTE": lambda row: sanitize_line(row["detail"]),
     }
     return build_table(body["reasons"], "the version is not in use", columns)
 
@@ -149,13 +186,13 @@ def subscriptions_table(body: list[dict[str, Any]]) -> Table:
         "SERVICE": "service",
         "NAME": "name",
         "MODE": "mode",
-        "VERSIONS": _format_event_shares,
+        "VERSION": _format_event_shares,
         "PATH": lambda row: sanitize_line(row["path"] or UNKNOWN_PLACEHOLDER),
-        ">READY": "ready",
+        ">QUEUED": "ready",
         ">CONSUMERS": lambda row: Cell(format_value(row["consumers"]), "" if row["consumers"] else "red"),
         "NOTE": _subscription_note_cell,
     }
-    return build_table(body, "no subscriptions", columns)
+    return build_table(body, "no subscriptions", columns, drop_order=("PATH", "MODE", "VERSION", "CONSUMERS"))
 
 
 def _format_event_shares(row: dict[str, Any]) -> str:
@@ -174,22 +211,62 @@ def _subscription_note_cell(row: dict[str, Any]) -> Cell:
     return Cell("" if row["state"] == "active" else "waiting for a ready instance", "yellow")
 
 
+def topics_table(body: list[dict[str, Any]]) -> Table:
+    """Return one row per topic, which adds up the topic's queues as the dashboard and `meshq top` do."""
+    from meshq.control.overview.state import build_topic_records
+    from meshq.core.registry.instances import EMPTY_SNAPSHOT
+
+    notes_by_topic: defaultdict[str, dict[str, None]] = defaultdict(dict)
+    consumed_topics = _get_consumed_topics(body)
+    for queue in body:
+        if note := _format_queue_note(queue, consumed_topics):
+            notes_by_topic[queue["topic"] or queue["queue"]][note] = None
+    topics = [{**record, "topic": name} for name, record in build_topic_records(EMPTY_SNAPSHOT, body).items()]
+    columns: Columns = {
+        "TOPIC": "topic",
+        ">QUEUED": "waiting",
+        ">IN FLIGHT": "inFlight",
+        ">RETRYING": lambda row: Cell(format_value(row["retrying"]), "yellow" if row["retrying"] else ""),
+        ">DEAD": lambda row: error_count_cell(row["dead"]),
+        ">CONSUMERS": lambda row: Cell(
+            format_value(row["consumers"]), "red" if row["consumers"] == 0 and row["waiting"] else ""
+        ),
+        **_TRAFFIC_COLUMNS,
+        "NOTE": lambda row: Cell("; ".join(notes_by_topic[row["topic"]]), "red"),
+    }
+    return build_table(topics, "no queues", columns, drop_order=("OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST"))
+
+
 def queues_table(body: list[dict[str, Any]]) -> Table:
-    consumed_topics = {queue["topic"] for queue in body if queue["consumers"] and queue["kind"] in ("call", "work")}
+    consumed_topics = _get_consumed_topics(body)
     columns: Columns = {
         "TOPIC": "topic",
         "QUEUE": "queue",
         "KIND": "kind",
-        ">READY": "ready",
+        ">QUEUED": "ready",
         ">IN FLIGHT": "inFlight",
+        ">DEAD": lambda row: error_count_cell(row["dead"]),
         ">CONSUMERS": lambda row: Cell(format_value(row["consumers"]), "red" if _has_unconsumed_backlog(row) else ""),
-        ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
-        ">IN/S": lambda row: format_rate(row["inRate"]),
-        ">OUT/S": lambda row: format_rate(row["outRate"]),
-        ">DEAD": lambda row: Cell(format_value(row["dead"]), "red" if row["dead"] else ""),
+        **_TRAFFIC_COLUMNS,
         "NOTE": lambda row: Cell(_format_queue_note(row, consumed_topics), "red"),
     }
-    return build_table(body, "no queues: no service has declared one yet", columns)
+    drop_order = ("DEAD", "KIND", "TOPIC", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS")
+    return build_table(body, "no queues", columns, drop_order)
+
+
+_TRAFFIC_COLUMNS: Columns = {
+    ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
+    ">IN/S": lambda row: format_rate(row["inRate"]),
+    ">OUT/S": lambda row: format_rate(row["outRate"]),
+}
+
+
+def error_count_cell(count: int | None) -> Cell:
+    return Cell(format_value(count), "red" if count else "")
+
+
+def _get_consumed_topics(queues: list[dict[str, Any]]) -> set[str]:
+    return {queue["topic"] for queue in queues if queue["consumers"] and queue["kind"] in ("call", "work")}
 
 
 def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) -> str:
@@ -197,7 +274,7 @@ def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) 
     if failures := queue.get("failures"):
         return f"messages await a retry; the last attempt failed with {sanitize_line(', '.join(failures))}"
     is_orphaned = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in consumed_topics
-    return "no consumers: see meshq subscriptions" if is_orphaned else ""
+    return "a subscription has no consumers: see meshq subscriptions" if is_orphaned else ""
 
 
 def accepted_call_table(body: dict[str, Any]) -> Table:
@@ -209,7 +286,7 @@ def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table
         "ID": "id",
         "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
         "TOPIC": "topic",
-        "DETAIL": lambda row: "no subscribers" if row.get("subscribers") == 0 else row.get("detail", ""),
+        "NOTE": lambda row: "no subscribers" if row.get("subscribers") == 0 else row.get("detail", ""),
     }
     return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
@@ -291,6 +368,11 @@ def format_value(value: Any) -> str:
 
 def format_rate(value: float | None) -> str:
     return UNKNOWN_PLACEHOLDER if value is None else f"{value:.1f}"
+
+
+def format_success_rate(ratio: float | None) -> str:
+    """Format a ratio as a percentage, rounded down so that only a run without failures shows 100%."""
+    return UNKNOWN_PLACEHOLDER if ratio is None else f"{int(ratio * 1000 + 1e-9) / 10:.1f}%"
 
 
 def format_time_ago(timestamp: str | None, now: datetime) -> str:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.control.registry_cache import RegistryCache, translate_registry_errors
 from meshq.core import names
+from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.protocol.topology import (
     PARTITION_COUNT,
     is_broadcast_queue,
@@ -119,8 +120,8 @@ class SubscriptionAdmin:
         subscriptions = await self._load_states(service)
         matches = [subscription for subscription in subscriptions if subscription.name == name]
         if not matches:
-            known_names = ", ".join(sorted({subscription.name for subscription in subscriptions})) or "none"
-            raise NotFoundError(f"{service} has no subscription {name!r}; it has: {known_names}")
+            suggestion = suggest_name(name, (subscription.name for subscription in subscriptions))
+            raise NotFoundError(f"{service} has no subscription {name!r}{suggestion}")
         unused_subscriptions = [subscription for subscription in matches if not subscription.is_used]
         if not unused_subscriptions:
             raise ConflictError(

@@ -18,7 +18,9 @@ from meshq.cli.options import (
     reject_ineffective_options,
 )
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, progress_bar, write_output
-from meshq.cli.tables import Columns, Table, build_table
+from meshq.cli.tables import Columns, Table, build_table, format_latency, format_success_rate
+from meshq.cli.targets import Target, check_registered
+from meshq.core.selectors import parse_address
 from meshq.core.units import parse_duration_ms
 
 
@@ -63,6 +65,9 @@ def bench(
     duration_seconds = parse_duration_ms(duration) / 1000
     with open_client(sidecar or control or os.environ.get("MESHQ_URL"), _create_http_client) as client:
         assert isinstance(client, ControlApiClient)
+        service, selector = parse_address(address)
+        if message := check_registered(client, Target(service, selector and selector.major)):
+            typer.echo(f"meshq: {message}", err=True)
         import asyncio
 
         from meshq.cli.load_generator import NO_RESPONSE_LABEL, LoadGenerator
@@ -93,11 +98,12 @@ def _create_http_client(url: str | None) -> MeshClient:
 
 
 def _results_table(body: dict[str, Any]) -> Table:
+    latencies = {name: None if ms is None else format_latency(ms / 1000) for name, ms in body["latencyMs"].items()}
     columns: Columns = {
-        ">CALLS": lambda row: f"{row['calls']:,}",
-        ">FAILED": lambda row: f"{row['failed']:,}",
-        ">RATE/S": lambda row: f"{row['rate']:,.1f}",
-        **{f">{name.upper()} MS": name for name in body["latencyMs"]},
+        ">REQUESTS": lambda row: f"{row['calls']:,}",
+        ">SUCCESS": lambda row: format_success_rate(1 - row["failed"] / row["calls"] if row["calls"] else None),
+        ">RPS": lambda row: f"{row['rate']:,.1f}",
+        **{f">{name.upper()}": name for name in latencies},
         "STATUS CODES": lambda row: ", ".join(f"{code} {count:,}" for code, count in row["codes"].items()),
     }
-    return build_table([{**body, **body["latencyMs"]}], "", columns)
+    return build_table([{**body, **latencies}], "", columns)

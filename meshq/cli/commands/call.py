@@ -11,6 +11,8 @@ from meshq.cli.connect import open_client
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import DataOption, HeaderOptions, duration_option, make_validator, parse_headers_and_body
 from meshq.cli.output import ControlOption, OutputFormat, format_option, write_output
+from meshq.cli.targets import Target, address_callback, check_registered
+from meshq.core.errors import Code
 from meshq.core.http import HttpRequest, HttpResponse, are_valid_header_names, get_error_code, get_header
 from meshq.core.names import parse_event
 from meshq.core.selectors import parse_address
@@ -23,8 +25,8 @@ AddressArgument = Annotated[
     str,
     typer.Argument(
         metavar="ADDRESS",
-        help="Service name with an optional version: orders, orders@2, orders@^2.1 or orders@latest.",
-        callback=make_validator(parse_address),
+        help="Service name with an optional version: orders, orders@2, orders.v2, orders@^2.1 or orders@latest.",
+        callback=address_callback(parse_address),
     ),
 ]
 PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Request path, including any query string.")]
@@ -77,6 +79,11 @@ def call(
         request.headers.append((b"Meshq-Timeout", timeout.strip().encode()))
     with open_client(control) as client:
         response = client.call(request, address, timeout_seconds)
+        code = get_error_code(response)
+        if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION) and (
+            message := check_registered(client, Target(parse_address(address).service))
+        ):
+            exit_with_error(EXIT_FAILURE, f"{message} ({code})")
     _print_response(response, include, output)
 
 

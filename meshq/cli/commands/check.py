@@ -12,7 +12,7 @@ from meshq.cli import client
 from meshq.cli.connect import build_request, create_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.options import reject_ineffective_options
-from meshq.cli.output import ControlOption, FormatOption, OutputFormat, write_document
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, fit_text, write_document
 from meshq.cli.tables import sanitize_text
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 
@@ -127,7 +127,7 @@ def print_findings(group: str, findings: Iterable[Finding]) -> None:
     """Print findings under the heading `group`. Each warning or failure is followed by its suggested fix."""
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
-        typer.echo(f"{finding.status.value} {sanitize_text(finding.message)}")
+        typer.echo(fit_text(sanitize_text(finding.message), f"{finding.status.value} "))
         if finding.hint and finding.status is not CheckStatus.OK:
-            typer.echo(f"    {sanitize_text(finding.hint)}")
+            typer.echo(fit_text(sanitize_text(finding.hint), "    "))
     typer.echo()

@@ -6,40 +6,31 @@ from typing import Annotated, Any
 import typer
 
 from meshq.cli import client, tables
-from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import duration_option, make_validator
+from meshq.cli.options import duration_option
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
     FormatOption,
     OutputFormat,
+    fit_text,
+    get_table_width,
     progress_bar,
     render_table,
     write_output,
 )
 from meshq.cli.tables import Cell, Columns, Table, build_table, sanitize_line
-from meshq.core.selectors import parse_address
+from meshq.cli.targets import Target, open_client_for, resolve_version, target_argument
 from meshq.core.units import pluralize
 
 RETIRE_TIMEOUT_SECONDS = 60.0
 """Timeout for the retire request. The control API spends a few seconds verifying that the queues were deleted."""
 
 
-def _require_major_version(text: str) -> None:
-    address = parse_address(text)
-    if address.selector is None or address.selector.major is None:
-        raise ValueError(f"specify a major version to retire, such as {address.service}@1")
-
-
 def retire(
-    address: Annotated[
-        str,
-        typer.Argument(
-            metavar="ADDRESS",
-            help="Service and major version, such as orders@1.",
-            callback=make_validator(_require_major_version),
-        ),
+    service: Annotated[
+        Target, target_argument("Major version to retire: orders@1 or orders.v1, or orders if it has only one.")
     ],
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only report whether the version can be retired, and what blocks it.")
@@ -62,8 +53,8 @@ def retire(
     callers, messages, dead letters, subscriptions or the route policy, the command lists these blockers, changes
     nothing, and exits with 1.
     """
-    path = f"/v1/retire/{quote_segment(address)}"
-    with open_client(control) as mesh_client:
+    with open_client_for(control, service) as mesh_client:
+        path = f"/v1/retire/{service.service}@{resolve_version(mesh_client, service).major}"
         if dry_run:
             result = request_json(mesh_client, build_request("GET", path, idleFor=idle_for))
         else:
@@ -93,7 +84,7 @@ def _print_retire_result(result: dict[str, Any], output: OutputFormat) -> None:
     if output.is_table and (result["retired"] or not result["reasons"]):
         verb = "was" if result["retired"] else "can be"
         queues_note = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
-        typer.echo(f"{result['topic']} {verb} retired; {queues_note}")
+        typer.echo(fit_text(f"{result['topic']} {verb} retired; {queues_note}"))
     if result["warning"]:
         typer.echo(f"meshq: {result['warning']}", err=True)
 
@@ -128,7 +119,7 @@ def gc(
         if deletable_queues and not dry_run:
             if sys.stdin.isatty():
                 # Print the preview to stderr, so that stdout contains only the final result.
-                typer.echo(f"{render_table(_gc_table(rows, dry_run=True))}\n", err=True)
+                typer.echo(f"{render_table(_gc_table(rows, dry_run=True), get_table_width(output))}\n", err=True)
                 typer.confirm(f"delete {pluralize(len(deletable_queues), 'queue')}?", abort=True, err=True)
             outcomes: dict[str, Any] = {}
             with progress_bar("deleting queues", len(deletable_queues)) as on_progress:
@@ -147,7 +138,7 @@ def gc(
 def _gc_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
     columns: Columns = {
         "QUEUE": lambda row: sanitize_line(row["queue"]),
-        ">READY": "ready",
+        ">QUEUED": "ready",
         "OUTCOME": lambda row: _outcome_cell(row, dry_run),
         "NOTE": "detail",
     }

@@ -5,7 +5,6 @@ interpret them.
 """
 
 import json
-import re
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -22,6 +21,7 @@ from meshq.cli.output import (
     DryRunOption,
     FormatOption,
     OutputFormat,
+    fit_text,
     progress_bar,
     write_document,
     write_output,
@@ -36,8 +36,10 @@ from meshq.cli.tables import (
     sanitize_line,
     sanitize_text,
 )
+from meshq.cli.targets import address_callback, normalize_address, parse_target, resolve_version, resolve_versions
+from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.http import HttpRequest, HttpResponse, get_header
-from meshq.core.names import InvalidNameError, parse_topic
+from meshq.core.names import InvalidNameError, parse_event
 from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
@@ -52,17 +54,22 @@ app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_he
 
 
 def _normalize_topic(text: str | None) -> str | None:
-    """Validate a topic argument, converting `orders@2` (the form that other commands use) to `orders.v2`."""
+    """Validate a topic argument, and return a topic such as `orders.v2`, a service name, or `lost`."""
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
     if text is None or text == LOST_TOPIC:
         return text
-    topic = re.sub(r"@(?=\d+$)", ".v", text)
-    try:
-        parse_topic(topic)
-    except InvalidNameError as error:
-        raise typer.BadParameter(f"{error} or orders@2; use `{LOST_TOPIC}` for unroutable messages") from error
-    return topic
+    address = normalize_address(text)
+    with suppress(InvalidNameError):
+        if "." in address:  # events that could not be published are dead-lettered under their own topic
+            return parse_event(address).topic
+    return str(parse_target(text))
+
+
+def _is_service_name(topic: str) -> bool:
+    from meshq.core.protocol.dead_letters import LOST_TOPIC
+
+    return "." not in topic and topic != LOST_TOPIC
 
 
 def _validate_since_option(text: str) -> None:
@@ -75,7 +82,7 @@ TopicArgument = Annotated[
     str,
     typer.Argument(
         metavar="TOPIC",
-        help="Service and major version, as orders.v2 or orders@2. Use `lost` for unroutable delayed messages.",
+        help="Service or major version: orders, orders@2 or orders.v2. Use `lost` for unroutable delayed messages.",
         callback=_normalize_topic,
     ),
 ]
@@ -108,7 +115,9 @@ def list_dead_letters(
     topic: Annotated[
         str | None,
         typer.Argument(
-            metavar="TOPIC", help="Only this topic, such as orders.v2. Default: all topics.", callback=_normalize_topic
+            metavar="TOPIC",
+            help="Only this service or major version: orders, orders@2 or orders.v2.",
+            callback=_normalize_topic,
         ),
     ] = None,
     reason: ReasonOption = None,
@@ -119,11 +128,14 @@ def list_dead_letters(
 ) -> None:
     """List dead letters, oldest first.
 
-    Possible reasons: rejected, attempts, deadline, no-such-version, key-reused, denied, unsendable, undecodable,
-    delivery-limit, queue-gone.
+    Possible reasons: rejected, attempts, deadline, no-such-version, key-reused, too-large, bad-request, denied,
+    unsendable, undecodable, delivery-limit, queue-gone.
     """
     rows, remaining_count = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
-    write_output(rows, dead_letters_table, output)
+    if rows or not output.is_table:
+        write_output(rows, dead_letters_table, output)
+    if not rows and (output.is_table or reason):
+        _print_no_match(topic, reason, since)
     _print_remaining_count(remaining_count)
 
 
@@ -148,6 +160,8 @@ def show(
     )
     if ids and not rows:
         exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining_count))
+    if not rows and (output.is_table or reason):
+        _print_no_match(topic, reason, since)
     if output.is_table:
         for number, dead_letter in enumerate(rows):
             typer.echo("\n" * bool(number) + format_dead_letter(dead_letter))
@@ -169,7 +183,7 @@ def replay(
         typer.Option(
             metavar="ADDRESS",
             help="Send the messages to a different version, such as orders@3. An event becomes a POST to /.",
-            callback=make_validator(parse_address),
+            callback=address_callback(parse_address),
         ),
     ] = None,
     dry_run: DryRunOption = False,
@@ -239,11 +253,31 @@ def drop(
     _run_action("drop", topic, options, dry_run, select_all, output, control)
 
 
-def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[str, Any]], int]:
-    """Return the matching dead letters, and the number of remaining dead letters that the response omits."""
+def _fetch_dead_letters(
+    control: str | None, topic: str | None, limit: int | None, **query: Any
+) -> tuple[list[dict[str, Any]], int]:
+    """Return the matching dead letters, oldest first, and the number of remaining ones."""
+    rows, remaining_count = [], 0
     with connect.open_client(control) as client:
-        response = client.request(connect.build_request("GET", "/v1/dead", **query), LIST_TIMEOUT_SECONDS)
-    return json.loads(response.body), int(get_header(response.headers, b"meshq-remaining") or 0)
+        is_service = topic is not None and _is_service_name(topic)
+        for each in resolve_versions(client, parse_target(str(topic))) if is_service else [topic]:
+            request = connect.build_request("GET", "/v1/dead", topic=each and str(each), limit=limit, **query)
+            response = client.request(request, LIST_TIMEOUT_SECONDS)
+            rows += json.loads(response.body)
+            remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
+    if is_service:
+        rows.sort(key=lambda row: row["at"] or "")
+    return rows[:limit], remaining_count + len(rows) - len(rows[:limit])
+
+
+def _print_no_match(topic: str | None, reason: str | None, since: str | None) -> None:
+    from meshq.core.protocol.dead_letters import REASONS
+
+    filters = "".join(
+        f" {label} {value}" for label, value in (("in", topic), ("since", since), ("with reason", reason)) if value
+    )
+    suggestion = suggest_name(reason, REASONS) if reason and reason not in REASONS else ""
+    typer.echo(f"no dead letters{filters}{suggestion}", err=True)
 
 
 def _print_remaining_count(remaining_count: int) -> None:
@@ -278,19 +312,23 @@ def _run_action(
         "all": not has_filter,
         "dryRun": dry_run,
     }
-    request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
     with connect.open_client(control) as client:
+        if _is_service_name(topic):
+            topic = str(resolve_version(client, parse_target(topic)))
+        request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
         if not (has_filter or select_all or dry_run) and sys.stdin.isatty():
             limit_prefix = f"the {options['limit']} oldest of " if options["limit"] else ""
             count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
             typer.confirm(f"{action} {limit_prefix}{count_text} of {topic}?", abort=True, err=True)
         result = json.loads(_send_with_progress(client, request, topic, action).body)
     if output.is_table:
-        _print_action_result(result, action)
+        _print_action_result(result, action, output)
     else:
         write_document(result, output)
     if errors := _collect_errors(result, topic):
         exit_with_error(EXIT_FAILURE, *errors)
+    if has_filter and not (result["done"] or result["skipped"] or result["remaining"]):
+        _print_no_match(topic, options["reason"], options["since"])
 
 
 def _count_dead_letters(client: MeshClient, topic: str) -> int | None:
@@ -317,14 +355,14 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
         return future.result()
 
 
-def _print_action_result(result: dict[str, Any], action: str) -> None:
+def _print_action_result(result: dict[str, Any], action: str, output: OutputFormat) -> None:
     """Print a table of the dead letters that were skipped or have a `detail` note, and then a summary line.
 
     In a dry run, the table lists every selected dead letter.
     """
     rows = [row for row in result["deadLetters"] if result["dryRun"] or row["outcome"] == "skipped" or row["detail"]]
     if rows:
-        write_output(rows, outcomes_table, OutputFormat.TABLE)
+        write_output(rows, outcomes_table, output)
     verb = {"drop": "dropped", "replay": "replayed", "return": "returned"}[action]
     if queues := sorted({sanitize_line(row["queue"]) for row in result["deadLetters"] if row["outcome"] == "returned"}):
         verb += f" to {', '.join(queues)}"
@@ -357,12 +395,12 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
         "TOPIC": "topic",
         "REASON": lambda row: sanitize_line(row["reason"]),
         ">STATUS": "status",
-        ">TRIES": "attempts",
+        ">ATTEMPTS": "attempts",
         ">AGE": lambda row: format_time_ago(row["at"], current_time).removesuffix(" ago"),
         ">SIZE": lambda row: _format_size(row["size"]),
         "PATH": lambda row: _format_path(row["path"]),
     }
-    return build_table(body, "no dead letters", columns)
+    return build_table(body, "no dead letters", columns, drop_order=("SIZE", "ATTEMPTS", "PATH", "STATUS"))
 
 
 def outcomes_table(body: list[dict[str, Any]]) -> Table:
@@ -373,9 +411,9 @@ def outcomes_table(body: list[dict[str, Any]]) -> Table:
         "REASON": lambda row: sanitize_line(row["reason"]),
         "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "skipped" else ""),
         "QUEUE": "queue",
-        "DETAIL": lambda row: sanitize_line(row["detail"]),
+        "NOTE": lambda row: sanitize_line(row["detail"]),
     }
-    return build_table(body, "no dead letters", columns)
+    return build_table(body, "no dead letters", columns, drop_order=("QUEUE",))
 
 
 def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str:
@@ -383,7 +421,7 @@ def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str
     now = now or datetime.now(UTC)
     properties = [(name, value) for name, value in _list_properties(body, now) if value]
     width = max(len(name) for name, _ in properties)
-    lines = [f"{name.ljust(width)}  {sanitize_line(value)}" for name, value in properties]
+    lines = [fit_text(sanitize_line(value), name.ljust(width + 2)) for name, value in properties]
     if body.get("headers"):
         lines += ["", *(f"{sanitize_line(name)}: {sanitize_line(value)}" for name, value in body["headers"])]
     if body["body"]:

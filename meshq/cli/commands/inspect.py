@@ -1,14 +1,25 @@
 """`meshq tap` streams live messages, and `meshq trace` shows the path of one message through the mesh."""
 
+import re
 import secrets
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from typing import Annotated, Any
 
 import typer
 
+from meshq.cli.client import MeshClient
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
-from meshq.cli.options import duration_option, make_validator
-from meshq.cli.output import ControlOption, FormatOption, OutputFormat, print_row, write_output, write_stream_document
+from meshq.cli.options import duration_option
+from meshq.cli.output import (
+    ControlOption,
+    FormatOption,
+    OutputFormat,
+    fit_text,
+    print_row,
+    write_output,
+    write_stream_document,
+)
 from meshq.cli.tables import (
     UNKNOWN_PLACEHOLDER,
     Cell,
@@ -20,7 +31,10 @@ from meshq.cli.tables import (
     sanitize_line,
     sanitize_text,
 )
-from meshq.core.diagnostics.findings import abbreviate_list
+from meshq.cli.targets import Target, address_callback, describe_unknown, fetch_majors
+from meshq.core.diagnostics.findings import abbreviate_list, suggest_name
+from meshq.core.errors import Code
+from meshq.core.http import FailureKind
 
 TAP_POLL_INTERVAL_SECONDS = 1.0
 TAP_TIMEOUT_SECONDS = 20.0
@@ -38,8 +52,8 @@ def tap(
         str | None,
         typer.Argument(
             metavar="ADDRESS|EVENT",
-            help="Only messages for this service or event, such as orders, orders@2 or payments.settled.",
-            callback=make_validator(_check_tap_target),
+            help="Only messages for this service or event, such as orders, orders@2, orders.v2 or payments.settled.",
+            callback=address_callback(_check_tap_target),
             show_default=False,
         ),
     ] = None,
@@ -65,6 +79,8 @@ def tap(
     A message is printed with its start time when it completes, so slow messages appear out of order. Messages are
     reported by the instance that handles them. The sender reports messages that the mesh rejected or that timed out.
 
+    In a narrow terminal, the instance and the message ID are shown only with -o wide.
+
     To limit overhead, each instance reports at most 50 messages per second, and the number of omitted messages is
     printed. If the mesh has an operator token (MESHQ_API_TOKEN), this command requires it.
     """
@@ -73,6 +89,8 @@ def tap(
         "GET", "/v1/tap", tap=tap_id, of=target, status=status, slow=slow, failed=failed, payload=payload
     )
     with open_client(control) as client:
+        for warning in filter(None, (target and _describe_unknown_target(client, target), _describe_status(status))):
+            typer.echo(f"meshq: {warning}", err=True)  # not an error: the tap may be waiting for a new service
         notes = ""
         try:
             while limit is None or limit > 0:
@@ -89,6 +107,27 @@ def tap(
             return
 
 
+def _describe_unknown_target(client: MeshClient, target: str) -> str:
+    """Return a warning if `target` is neither a registered service nor a subscribed event, and otherwise ""."""
+    name, _, selector = target.partition("@")
+    majors_by_service = fetch_majors(client)
+    if name in majors_by_service:
+        return describe_unknown(Target(name, int(selector) if selector.isdecimal() else None), majors_by_service)
+    subscriptions = request_json(client, build_request("GET", "/v1/subscriptions"))
+    events = [row["event"].partition("@")[0] for row in subscriptions if row["event"]]
+    if any(fnmatchcase(name, event.replace("#", "*")) for event in events):
+        return ""
+    return f"no service or subscribed event is named {name}{suggest_name(name, [*majors_by_service, *events])}"
+
+
+def _describe_status(status: str | None) -> str:
+    """Return a warning if no message can have this `--status`, and otherwise ""."""
+    codes = [*Code, *(kind.label for kind in FailureKind), "client-closed"]
+    if not status or status in codes or re.fullmatch("[1-5]([0-9]{2}|xx)", status):
+        return ""
+    return f"--status {status} is not a known status or error code{suggest_name(status, codes)}"
+
+
 def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
     yield f"Tapping {result['instances']:,} instances."
     if result["notQueried"]:
@@ -100,7 +139,7 @@ def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
 def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> None:
     for message in messages:
         if output.is_table:
-            print_row(format_message_row(message))
+            print_row(format_message_row(message), output)
             for part in format_payload(message["payload"]):
                 print(part, flush=True)
         else:
@@ -178,7 +217,8 @@ def trace(
     typer.echo(f"{result['id']}  {sanitize_line(label)}\n")
     write_output(result, steps_table, output)
     typer.echo()
-    typer.secho(f"{result['state']}: {sanitize_line(result['summary'])}", fg=_STATE_STYLES.get(result["state"]))
+    summary = fit_text(f"{result['state']}: {sanitize_line(result['summary'])}")
+    typer.secho(summary, fg=_STATE_STYLES.get(result["state"]))
     if result["unresponsive"]:
         typer.echo(
             f"meshq: no response from {', '.join(result['unresponsive'])}: the trace may be incomplete", err=True
@@ -190,6 +230,6 @@ def steps_table(body: dict[str, Any]) -> Table:
         "TIME": lambda step: format_local_time(step["at"]),
         ">DURATION": lambda step: "" if step["seconds"] is None else format_latency(step["seconds"]),
         "SOURCE": lambda step: step["by"] or step.get("topic"),
-        "EVENT": lambda step: sanitize_line(step["text"]),
+        "STEP": lambda step: sanitize_line(step["text"]),
     }
     return build_table(body["steps"], "no sidecar has a record of this message", columns)

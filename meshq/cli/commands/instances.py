@@ -1,5 +1,6 @@
-"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands that control one instance."""
+"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands that control instances."""
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -10,6 +11,8 @@ from meshq.cli.connect import build_request, open_client, quote_segment, request
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ineffective_options
 from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, write_summary
+from meshq.cli.targets import Target, describe_unknown, fetch_majors, normalize_address, parse_target
+from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
@@ -32,13 +35,24 @@ InstanceIdArgument = Annotated[
         callback=make_validator(_validate_instance_id),
     ),
 ]
+InstancesArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="INSTANCE|SERVICE",
+        help="Instance ID, as shown by `meshq instances`, or a service or major version: orders, orders@2 or orders.v2.",
+        callback=make_validator(_validate_instance_id),
+    ),
+]
 ServiceOption = Annotated[
-    str | None, typer.Option(metavar="SERVICE", help="The instance's service, if the ID is not unique.")
+    Target | None,
+    typer.Option(
+        "--service", metavar="SERVICE", help="The instance's service, if the ID is not unique.", parser=parse_target
+    ),
 ]
 
 
 def pause(
-    instance: InstanceIdArgument,
+    name: InstancesArgument,
     duration: Annotated[
         str | None,
         duration_option(
@@ -50,30 +64,28 @@ def pause(
     output: FormatOption = OutputFormat.TABLE,
     control: ControlOption = None,
 ) -> None:
-    """Pause message delivery to an instance.
+    """Pause an instance, a version or a service.
 
-    The instance stays registered and finishes its in-flight messages. The pause ends after the --for duration or with
-    `meshq resume`; the app itself cannot end it.
+    A paused instance stays registered and finishes its in-flight messages, but receives no new ones. The pause ends
+    after the --for duration or with `meshq resume`; the app itself cannot end it.
+
+    For a version or a service, each of its current instances is paused. Instances that start later are not.
     """
-    body = {name: value for name, value in (("reason", reason), ("for", duration)) if value is not None}
-    with open_client(control) as mesh_client:
-        status = _send_command(mesh_client, instance, "pause", service, body)
-    write_summary(status, _format_pause_result(status), output)
+    body = {key: value for key, value in (("reason", reason), ("for", duration)) if value is not None}
+    _run_on_instances(control, name, service, "pause", body, _format_pause_result, output)
 
 
 def resume(
-    instance: InstanceIdArgument,
+    name: InstancesArgument,
     service: ServiceOption = None,
     output: FormatOption = OutputFormat.TABLE,
     control: ControlOption = None,
 ) -> None:
-    """Resume message delivery to a paused instance.
+    """Resume a paused instance, version or service.
 
     Ends a pause that was set with `meshq pause`. A pause that the app requested itself remains in effect.
     """
-    with open_client(control) as mesh_client:
-        status = _send_command(mesh_client, instance, "resume", service, {})
-    write_summary(status, _format_resume_result(status), output)
+    _run_on_instances(control, name, service, "resume", {}, _format_resume_result, output)
 
 
 def drain(
@@ -99,11 +111,51 @@ def drain(
     if not wait:
         reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
-        status = _send_command(mesh_client, instance, "drain", service, {})
+        status = _send_command(mesh_client, instance, "drain", service and service.service, {})
         outcome = "will drain"
         if wait:
             outcome = _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
     write_summary(status, f"{_format_instance_name(status)} {outcome}", output)
+
+
+def _run_on_instances(
+    control: str | None,
+    name: str,
+    service: Target | None,
+    command: str,
+    body: dict[str, str],
+    format_result: Callable[[dict[str, Any]], str],
+    output: OutputFormat,
+) -> None:
+    """Send a command to the instance with the ID `name`, or else to each instance of that service or version."""
+    with open_client(control) as mesh_client:
+        instances = [] if service else request_json(mesh_client, build_request("GET", "/v1/instances"))
+        if service or any(row["id"] == name for row in instances):
+            status = _send_command(mesh_client, name, command, service and service.service, body)
+            write_summary(status, format_result(status), output)
+            return
+        statuses = [
+            _send_command(mesh_client, row["id"], command, row["service"], body)
+            for row in _select_instances(mesh_client, name, instances)
+        ]
+    write_summary(statuses, "\n".join(map(format_result, statuses)), output)
+
+
+def _select_instances(
+    mesh_client: client.MeshClient, name: str, instances: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Return the instances of a service or version, except those that are down. Exit with code 1 if there are none."""
+    majors_by_service = fetch_majors(mesh_client)
+    if normalize_address(name).partition("@")[0] not in majors_by_service:
+        suggestion = suggest_name(name, [*majors_by_service, *(row["id"] for row in instances)])
+        exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{suggestion}")
+    target = parse_target(name)
+    rows = [row for row in instances if target.matches(row) and row["state"] != "down"]
+    if not rows:
+        exit_with_error(
+            EXIT_FAILURE, describe_unknown(target, majors_by_service) or f"{target} has no running instances"
+        )
+    return rows
 
 
 def _send_command(

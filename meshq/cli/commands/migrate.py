@@ -12,7 +12,7 @@ from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, as_yaml, poll, show
 from meshq.cli.tables import Columns, Table, build_table, format_rate
-from meshq.core.diagnostics.findings import CheckStatus
+from meshq.core.diagnostics.findings import CheckStatus, suggest_name
 
 app = typer.Typer(no_args_is_help=True, help="Migrate an existing RabbitMQ consumer to a sidecar.")
 RATES_QUERY = "msg_rates_age=10&msg_rates_incr=5"
@@ -90,8 +90,9 @@ def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any
     try:
         queues = broker.get_json(f"{queues_path}?columns=name,message_stats.publish_details.rate&{RATES_QUERY}")
         if all(row["name"] != queue for row in queues):
+            suggestion = suggest_name(queue, (row["name"] for row in queues))
             exit_with_error(
-                EXIT_FAILURE, f"there is no queue {queue!r} in the virtual host {vhost} of MESHQ_BROKER_URL"
+                EXIT_FAILURE, f"there is no queue {queue!r} in the virtual host {vhost} of MESHQ_BROKER_URL{suggestion}"
             )
         channels = broker.get_json(f"vhosts/{quote(vhost, safe='')}/channels?columns=name,message_stats&{RATES_QUERY}")
         return broker.get_json(f"{queues_path}/{quote(queue, safe='')}?{RATES_QUERY}"), queues, channels
@@ -101,9 +102,9 @@ def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any
 
 def _consumer_shares_table(rows: list[dict[str, Any]]) -> Table:
     columns: Columns = {
-        "CONSUMER": "by",
-        ">COUNT": "consumers",
-        ">RATE/S": lambda row: format_rate(row["rate"]),
+        "GROUP": "by",
+        ">CONSUMERS": "consumers",
+        ">OUT/S": lambda row: format_rate(row["rate"]),
         ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
         ">FAILED/S": lambda row: format_rate(row["failedRate"]),
     }

@@ -14,7 +14,7 @@ import typer
 from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, parse_json_body, quote_segment, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import make_validator, read_document
+from meshq.cli.options import read_document
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -24,8 +24,8 @@ from meshq.cli.output import (
     show_resource,
     write_output,
 )
+from meshq.cli.targets import Target, check_registered, open_client_for, parse_target
 from meshq.core.http import get_header
-from meshq.core.names import validate_service_name
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS
 
@@ -37,20 +37,23 @@ app = typer.Typer(
 )
 
 
-ServiceArgument = Annotated[
-    str, typer.Argument(metavar="SERVICE", help="Service name.", callback=make_validator(validate_service_name))
-]
+def _get_service_name(text: str | None) -> str | None:
+    if text is None:
+        return None
+    target = parse_target(text)
+    if target.major is not None:
+        typer.echo(f"meshq: a route policy applies to all versions of {target.service}, not only {target}", err=True)
+    return target.service
+
+
+ServiceArgument = Annotated[str, typer.Argument(metavar="SERVICE", help="Service name.", callback=_get_service_name)]
 
 
 @app.command()
 def show(
     service: Annotated[
         str | None,
-        typer.Argument(
-            metavar="SERVICE",
-            help="Service name. Default: all services.",
-            callback=make_validator(validate_service_name),
-        ),
+        typer.Argument(metavar="SERVICE", help="Service name. Default: all services.", callback=_get_service_name),
     ] = None,
     output: Annotated[
         OutputFormat | None, format_option("Output format. Default: YAML for one policy, a table for all.")
@@ -76,7 +79,7 @@ def show(
             partial(_find_policy, service),
         )
     else:
-        with open_client(control) as mesh_client:
+        with open_client_for(control, Target(service)) as mesh_client:
             write_output(
                 request_json(mesh_client, build_request("GET", f"/v1/routes/{quote_segment(service)}")),
                 _single_policy_table,
@@ -191,6 +194,8 @@ def set_policy(
     file_policy = None if file is None else _read_policy(str(file))
     path = f"/v1/routes/{quote_segment(service)}"
     with open_client(control) as mesh_client:
+        if message := check_registered(mesh_client, Target(service)):
+            typer.echo(f"meshq: {message}", err=True)  # not an error: a policy may be set before the first deployment
         old_policy = _fetch_policy(mesh_client, path, service)
         new_policy = merge_policy(old_policy if file_policy is None else file_policy, overrides, unset or [])
         response = mesh_client.request(
@@ -214,7 +219,7 @@ def clear(service: ServiceArgument, dry_run: DryRunOption = False, control: Cont
     Unversioned calls then go to the current major version again, and all services are allowed to call.
     """
     path = f"/v1/routes/{quote_segment(service)}"
-    with open_client(control) as mesh_client:
+    with open_client_for(control, Target(service)) as mesh_client:
         policy = request_json(mesh_client, build_request("GET" if dry_run else "DELETE", path))
     if dry_run:
         typer.echo("\n".join(format_changes(policy, {"service": service})))

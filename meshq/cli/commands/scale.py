@@ -3,22 +3,31 @@
 from collections.abc import Iterable
 from dataclasses import replace
 from enum import StrEnum
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from meshq.cli.client import ApiError, MeshClient
 from meshq.cli.connect import (
     SCALE_TIMEOUT_SECONDS,
-    ServiceVersionArgument,
     SignalsUrlOption,
     build_request,
-    fetch_scaling_decisions,
     open_signals_client,
     request_json,
 )
-from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, poll, show, write_output
+from meshq.cli.output import (
+    ControlOption,
+    FormatOption,
+    OutputFormat,
+    WatchOption,
+    poll,
+    show,
+    show_matching,
+    write_output,
+)
 from meshq.cli.tables import (
     Cell,
     Columns,
@@ -29,7 +38,9 @@ from meshq.cli.tables import (
     format_value,
     sanitize_line,
 )
-from meshq.core.names import InvalidNameError, parse_major, validate_service_name
+from meshq.cli.targets import Target, TargetArgument, TargetFilter, describe_unknown, get_majors
+from meshq.core.diagnostics.findings import suggest_name
+from meshq.core.names import InvalidNameError, parse_major
 from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 
 if TYPE_CHECKING:
@@ -44,6 +55,7 @@ app = typer.Typer(
 
 
 def status(
+    service: TargetFilter = None,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     signals: SignalsUrlOption = None,
@@ -51,16 +63,38 @@ def status(
 ) -> None:
     """Show the desired replica count of every version."""
     with open_signals_client(signals, control) as client:
-        rows = poll(
-            client,
-            lambda: request_json(client, build_request("GET", "/v1/scale"), SCALE_TIMEOUT_SECONDS),
-            POLL_INTERVAL_SECONDS,
-        )
-        show(rows, status_table, output, watch)
+        bodies = poll(client, lambda: _fetch_decisions(client), POLL_INTERVAL_SECONDS)
+        show_matching(bodies, service, partial(_describe_unknown, client), status_table, output, watch)
+
+
+def _fetch_decisions(client: MeshClient, path: str = "/v1/scale") -> Any:
+    return request_json(client, build_request("GET", path), SCALE_TIMEOUT_SECONDS)
+
+
+def _describe_unknown(client: MeshClient, target: Target) -> str:
+    """Like `check_registered`, but from the scaling decisions, because `meshq signals` does not list services."""
+    majors_by_service: dict[str, set[int]] = {}
+    for row in _fetch_decisions(client):
+        majors_by_service.setdefault(row["service"], set()).update(get_majors(row))
+    if target.service in majors_by_service:
+        return describe_unknown(target, majors_by_service)
+    return f"no scaling signal for {target.service}{suggest_name(target.service, majors_by_service)}"
+
+
+def _fetch_explanations(client: MeshClient, target: Target) -> list[dict[str, Any]]:
+    try:
+        rows = list(filter(target.matches, _fetch_decisions(client, f"/v1/scale/{target.service}")))
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        rows = []
+    if not rows:
+        raise ApiError(_describe_unknown(client, target) or f"no scaling signal for {target}")
+    return rows
 
 
 def explain(
-    service: ServiceVersionArgument,
+    service: TargetArgument,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     signals: SignalsUrlOption = None,
@@ -70,10 +104,9 @@ def explain(
 
     Shows each input and intermediate term of the decision, and the rule that limited the result, if any.
     """
-    name, _, major = service.partition("@")
     with open_signals_client(signals, control) as client:
         show(
-            poll(client, lambda: fetch_scaling_decisions(client, name, major), POLL_INTERVAL_SECONDS),
+            poll(client, lambda: _fetch_explanations(client, service), POLL_INTERVAL_SECONDS),
             explanation_table,
             output,
             watch,
@@ -122,7 +155,7 @@ def status_table(body: list[dict[str, Any]]) -> Table:
         ">DESIRED": lambda row: Cell(
             format_value(row["desired"]), "yellow" if row["desired"] != row["replicas"] else ""
         ),
-        ">WAITING": "ready",
+        ">QUEUED": "ready",
         ">IN FLIGHT": "inFlight",
         ">IN/S": lambda row: format_rate(row["arrivalRate"]),
         ">SERVICE TIME": lambda row: _format_service_time(row["serviceSeconds"]),
@@ -131,7 +164,7 @@ def status_table(body: list[dict[str, Any]]) -> Table:
             f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
         ),
     }
-    return build_table(body, "no services: none has registered yet", columns)
+    return build_table(body, "no scaling signals", columns, ("VERSION", "SERVICE TIME", "IN FLIGHT", "IN/S", "OLDEST"))
 
 
 def explanation_table(body: list[dict[str, Any]]) -> Table:
@@ -204,7 +237,7 @@ def _simulation_results_table(body: list[dict[str, Any]]) -> Table:
         ">POD-HOURS": lambda row: f"{row['podSeconds'] / 3600:.2f}",
         ">REVERSALS/H": lambda row: f"{row['reversals']:.1f}",
     }
-    return build_table(body, "no traces", columns)
+    return build_table(body, "no traces", columns, drop_order=("REVERSALS/H", "P50 WAIT", "TARGET"))
 
 
 def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
@@ -279,7 +312,7 @@ WithApiserviceOption = Annotated[
 
 
 def manifest(
-    service: ServiceVersionArgument,
+    service: TargetArgument,
     autoscaler: AutoscalerOption,
     version: VersionOption = None,
     namespace: NamespaceOption = "default",
@@ -298,16 +331,14 @@ def manifest(
     """
     from meshq.scaling.manifests import ManifestOptionError, ManifestOptions, parse_kubernetes_version, render
 
-    name, separator, suffix = service.partition("@")
-    if separator and version is not None and version != suffix:
+    if service.major is not None and version not in (None, str(service.major)):
         raise typer.BadParameter(f"{service} already specifies a different major version", param_hint="--version")
-    major = suffix if separator else version
     try:
         options = ManifestOptions(
-            service=validate_service_name(name),
-            major=None if major is None else parse_major(major),
+            service=service.service,
+            major=service.major if version is None else parse_major(version),
             namespace=namespace,
-            deployment=deployment or name,
+            deployment=deployment or service.service,
             min=min_replicas,
             max=max_replicas,
             address=address,

@@ -1,36 +1,56 @@
 """`meshq services`, `meshq instances` and `meshq queues`: the commands that list the state of the mesh."""
 
+from functools import partial
 from typing import Annotated
 
 import typer
 
 from meshq.cli import tables
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, show_resource
+from meshq.cli.targets import TargetFilter
 
 
 def services(
-    output: FormatOption = OutputFormat.TABLE, watch: WatchOption = False, control: ControlOption = None
+    service: TargetFilter = None,
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    control: ControlOption = None,
 ) -> None:
-    """List services and their versions."""
-    show_resource(control, "/v1/services", {}, tables.services_table, output, watch)
+    """List services and their versions.
+
+    READY counts the ready instances out of all instances. WEIGHT is the major version's share of the calls that name no
+    version.
+    """
+    table_builder = partial(tables.services_table, major=service and service.major)
+    show_resource(control, "/v1/services", {}, table_builder, output, watch, target=service)
 
 
 def instances(
-    service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
+    service: TargetFilter = None,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     control: ControlOption = None,
 ) -> None:
     """List instances and their states."""
-    show_resource(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
+    query = {"service": service and service.service}
+    show_resource(control, "/v1/instances", query, tables.instances_table, output, watch, target=service)
 
 
 def queues(
-    service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
-    include_all: Annotated[bool, typer.Option("--all", help="Also show delay and reply queues.")] = False,
+    service: TargetFilter = None,
+    include_all: Annotated[
+        bool, typer.Option("--all", help="List each queue instead of each topic, including delay and reply queues.")
+    ] = False,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     control: ControlOption = None,
 ) -> None:
-    """List queues with their backlog and message rates."""
-    show_resource(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)
+    """Show the backlog and message rates of each topic.
+
+    A topic is one major version of a service, and its row adds up all of its queues. QUEUED messages are waiting for
+    delivery, IN FLIGHT messages are being processed, and RETRYING messages are waiting for their next attempt. JSON and
+    YAML output always has one record per queue.
+    """
+    table_builder = tables.queues_table if include_all else tables.topics_table
+    query = {"service": service and service.service, "all": include_all}
+    show_resource(control, "/v1/queues", query, table_builder, output, watch, target=service)

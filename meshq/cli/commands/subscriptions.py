@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from meshq.cli import tables
-from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+from meshq.cli.connect import build_request, quote_segment, request_json
 from meshq.cli.options import reject_ineffective_options
 from meshq.cli.output import (
     ControlOption,
@@ -17,6 +17,7 @@ from meshq.cli.output import (
     show_resource,
     write_summary,
 )
+from meshq.cli.targets import Target, open_client_for, parse_target
 from meshq.core.units import pluralize
 
 REMOVE_TIMEOUT_SECONDS = 60.0
@@ -27,7 +28,8 @@ def subscriptions(
         list[str] | None,
         typer.Argument(
             metavar="SERVICE | remove SERVICE NAME",
-            help="A service to list the subscriptions of, or `remove` followed by a service and a subscription name.",
+            help="Only this service or major version (orders, orders@2 or orders.v2), or `remove` followed by a service "
+            "and a subscription name.",
             show_default=False,
         ),
     ] = None,
@@ -38,23 +40,24 @@ def subscriptions(
 ) -> None:
     """List or remove event subscriptions.
 
-    `remove SERVICE NAME` deletes a subscription that no instance uses any more, including its queued events.
+    `remove SERVICE NAME` deletes a subscription that no instance of any version uses, including its queued events.
     """
     match arguments or []:
         case [] | [_]:
             reject_ineffective_options("without `remove`", {"--dry-run": dry_run})
-            query = {"service": arguments[0] if arguments else None}
-            show_resource(control, "/v1/subscriptions", query, tables.subscriptions_table, output, watch)
+            target = parse_target(arguments[0]) if arguments else None
+            query = {"service": target and target.service}
+            show_resource(control, "/v1/subscriptions", query, tables.subscriptions_table, output, watch, target=target)
         case ["remove", service, name]:
             reject_ineffective_options("with `remove`", {"--watch": watch})
-            _remove_subscription(control, service, name, output, dry_run=dry_run)
+            _remove_subscription(control, parse_target(service).service, name, output, dry_run=dry_run)
         case _:
             raise typer.BadParameter("expected no arguments, SERVICE, or `remove SERVICE NAME`")
 
 
 def _remove_subscription(control: str | None, service: str, name: str, output: OutputFormat, *, dry_run: bool) -> None:
     path = f"/v1/subscriptions/{quote_segment(service)}/{quote_segment(name)}"
-    with open_client(control) as client:
+    with open_client_for(control, Target(service)) as client:
         if dry_run or sys.stdin.isatty():
             result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
             event_count_text = pluralize(result["dropped"], "event")

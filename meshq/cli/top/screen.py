@@ -96,11 +96,10 @@ class RowsWidget(Widget):
         visible_rows = self.rows[self._first_visible_index : self._first_visible_index + max(1, self.size.height - 1)]
         if not visible_rows:
             return Text(self.empty_message)
-        heading, *lines = render_table(views.as_table(self.view, visible_rows, self.sort_column), gap=" ").split(
-            "\n", allow_blank=True
-        )
+        table = views.as_table(self.view, visible_rows, self.sort_column).fit(self.size.width)
+        heading, *lines = render_table(table).split("\n", allow_blank=True)
         for number, line in enumerate(lines, self._first_visible_index):
-            line.truncate(self.size.width, pad=True)
+            line.truncate(self.size.width, overflow="ellipsis", pad=True)
             if number == self.selected_index:
                 line.stylize("reverse")
         return Text("\n", no_wrap=True, overflow="crop").join([heading, *lines])
@@ -137,7 +136,7 @@ class TopApp(App[None]):
     Screen, Rows, Static, Input, Footer { background: ansi_default; color: ansi_default; }
     #head { height: 2; }
     Rows { height: 1fr; }
-    #detail { height: auto; max-height: 5; }
+    #detail { height: auto; max-height: 7; }
     Input { height: 1; border: none; padding: 0; display: none; }
     Input.shown { display: block; }
     Confirmation { align: center middle; background: ansi_default; }
@@ -229,7 +228,9 @@ class TopApp(App[None]):
         if row is not None and self._view is INSTANCES_VIEW:
             return Text(format_instance_note(row, datetime.now(UTC)))
         if row is not None and self._view is PROBLEMS_VIEW:
-            return Text(sanitize_line(" ".join(filter(None, (row["detail"], row["remedy"])))))
+            # The summary is repeated, because its row may be truncated.
+            parts = (f"{row['summary'].rstrip('.')}.", row["detail"], row["remedy"])
+            return Text(sanitize_line(" ".join(filter(None, parts))))
         return Text()
 
     # --- Navigation ---

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from meshq.cli import tables
 from meshq.cli.tables import Cell, Table, format_duration, format_rate, format_value
 from meshq.cli.top.feed import Overview, Record, to_records
-from meshq.core.diagnostics.findings import CheckStatus
+from meshq.core.diagnostics.findings import CheckStatus, suggest_name
 
 SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH = 10
@@ -31,6 +31,8 @@ class View(NamedTuple):
     """Builds the view's rows from the overview. Each row has a `key` that identifies it across updates."""
     columns: Mapping[str, Column]
     empty_message: str
+    drop_order: Sequence[str] = ()
+    """The columns that a narrow terminal may omit, least important first. The sort column is always shown."""
 
 
 class ViewOptions(NamedTuple):
@@ -60,9 +62,11 @@ def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Re
 def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
     if not overview.records_by_kind or (view is INSTANCES_VIEW and "instances" not in overview.records_by_kind):
         return "loading"
-    if view is PROBLEMS_VIEW and not options.filter:
-        return describe_no_problems(overview)
-    return f"no rows match {options.filter!r}" if options.filter else view.empty_message
+    if not options.filter:
+        return describe_no_problems(overview) if view is PROBLEMS_VIEW else view.empty_message
+    rows = select_rows(view, overview, options._replace(filter=""))
+    names = [] if view is PROBLEMS_VIEW else [str(next(iter(view.columns.values())).value(row)) for row in rows]
+    return f"no rows match {options.filter!r}{tables.sanitize_line(suggest_name(options.filter, names))}"
 
 
 def describe_no_problems(overview: Overview) -> str:
@@ -84,7 +88,7 @@ def as_table(view: View, rows: Sequence[Record], sort_column: int) -> Table:
         f"{'>' if column.align_right else ''}{heading}": partial(_format_cell, column)
         for heading, column in zip(headings, view.columns.values(), strict=True)
     }
-    return tables.build_table(rows, view.empty_message, columns)
+    return tables.build_table(rows, view.empty_message, columns, view.drop_order)
 
 
 def _format_cell(column: Column, row: Record) -> object:
@@ -100,10 +104,6 @@ def text_column(name: str) -> Column:
 
 def number_column(name: str, formatter: Callable[[Any], object] = format_value) -> Column:
     return Column(lambda row: row[name], formatter)
-
-
-def _error_count_cell(value: int | None) -> Cell:
-    return Cell(format_value(value), "red" if value else "")
 
 
 def _severity_cell(text: str, status: CheckStatus) -> Cell:
@@ -129,9 +129,9 @@ def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
             rate, failed_rate = version["rate"], version["failedRate"]
-            failure_ratio = failed_rate / rate if rate and failed_rate is not None else None
+            success_rate = 1 - failed_rate / rate if rate and failed_rate is not None else None
             backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
-            yield Record(version, key=f"{name} {version['version']}", of=name, failed=failure_ratio, waiting=backlog)
+            yield Record(version, key=f"{name} {version['version']}", of=name, success=success_rate, waiting=backlog)
 
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
@@ -156,10 +156,10 @@ def _age_seconds(timestamp: str | None) -> float | None:
 
 
 _TRAFFIC_COLUMNS = {
+    "CONSUMERS": number_column("consumers"),
+    "OLDEST": number_column("oldestAgeSeconds", format_duration),
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
-    "OLDEST": number_column("oldestAgeSeconds", format_duration),
-    "IN FLIGHT": number_column("inFlight"),
 }
 SERVICES_VIEW = View(
     "services",
@@ -167,32 +167,36 @@ SERVICES_VIEW = View(
     {
         "SERVICE": text_column("of"),
         "VERSION": text_column("version"),
-        "READY": number_column("ready"),
-        "INSTANCES": number_column("instances"),
-        "WAITING": number_column("waiting"),
-        "CALLS/S": number_column("rate", format_rate),
-        "FAILED": number_column(
-            "failed",
-            lambda ratio: Cell(tables.UNKNOWN_PLACEHOLDER if ratio is None else f"{ratio:.0%}", "red" if ratio else ""),
+        "READY": Column(
+            lambda row: None if row["ready"] is None else (row["ready"], row["instances"]),
+            lambda counts: counts and tables.ready_cell(*counts),
         ),
+        "QUEUED": number_column("waiting"),
+        "SUCCESS": number_column(
+            "success", lambda ratio: Cell(tables.format_success_rate(ratio), "" if ratio in (None, 1) else "red")
+        ),
+        "RPS": number_column("rate", format_rate),
         "LATENCY": number_column(
             "seconds", lambda seconds: tables.UNKNOWN_PLACEHOLDER if seconds is None else tables.format_latency(seconds)
         ),
     },
-    "no services: none has registered yet",
+    "no services",
+    ("LATENCY", "RPS", "QUEUED"),
 )
 TOPICS_VIEW = View(
     "queues",
     _topic_rows,
     {
         "TOPIC": text_column("key"),
-        "WAITING": number_column("waiting"),
+        "QUEUED": number_column("waiting"),
         "TREND": Column(lambda row: row["spark"], align_right=False),
+        "IN FLIGHT": number_column("inFlight"),
+        "RETRYING": number_column("retrying"),
+        "DEAD": number_column("dead", tables.error_count_cell),
         **_TRAFFIC_COLUMNS,
-        "CONSUMERS": number_column("consumers"),
-        "DEAD": number_column("dead", _error_count_cell),
     },
-    "no queues: no service has declared one yet",
+    "no queues",
+    ("CONSUMERS", "TREND", "OUT/S", "IN/S", "IN FLIGHT", "OLDEST"),
 )
 QUEUES_VIEW = View(
     "topic queues",
@@ -200,11 +204,12 @@ QUEUES_VIEW = View(
     {
         "QUEUE": text_column("queue"),
         "KIND": text_column("kind"),
-        "WAITING": number_column("ready"),
+        "QUEUED": number_column("ready"),
+        "IN FLIGHT": number_column("inFlight"),
         **_TRAFFIC_COLUMNS,
-        "CONSUMERS": number_column("consumers"),
     },
     "this topic has no queues",
+    ("KIND", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS"),
 )
 INSTANCES_VIEW = View(
     "instances",
@@ -223,6 +228,7 @@ INSTANCES_VIEW = View(
         "SERVICE": text_column("service"),
     },
     "no instances",
+    ("CAPACITY", "LAST SEEN", "IN FLIGHT", "SERVICE"),
 )
 PROBLEMS_VIEW = View(
     "problems",

@@ -15,7 +15,7 @@ from meshq.control.api.parameters import YEAR_MS, Paging, ServiceFilter, seconds
 from meshq.control.api.routers import change_router, error_responses, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
-from meshq.core.diagnostics.findings import abbreviate_list
+from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_REASON_LENGTH
@@ -150,6 +150,6 @@ async def _find_instance(mesh: ControlledMesh, instance_id: str, service: str | 
         )
     if not matches:
         service_suffix = f" of {service}" if service is not None else ""
-        known_ids = abbreviate_list(sorted(i.id for i in candidates), 10) or "none"
-        raise NotFoundError(f"there is no instance {instance_id[:80]!r}{service_suffix}; instances known: {known_ids}")
+        suggestion = suggest_name(instance_id, (i.id for i in candidates))
+        raise NotFoundError(f"there is no instance {instance_id[:80]!r}{service_suffix}{suggestion}")
     return matches[0]

@@ -82,6 +82,8 @@ class Service(_Model):
     versions: list[ServiceVersion]
     current: int | None = optional_field()
     """The major version that gets unversioned calls, if there are several."""
+    weights: dict[str, int] | None = optional_field()
+    """The route policy's weights by major version, if it has any. They take precedence over `current`."""
     panic: bool | None = optional_field()
     """Present if all instances are unhealthy (panic mode)."""
 

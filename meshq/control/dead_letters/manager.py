@@ -16,7 +16,7 @@ from meshq.control.dead_letters.replayer import DeadLetterReplayer, outcome_row
 from meshq.control.dead_letters.views import DeadLetterFilter, decode_delivery, detail_row, matches_topic, summary_row
 from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names
-from meshq.core.diagnostics.findings import abbreviate_list
+from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.names import InvalidNameError
 from meshq.core.protocol import topology
@@ -279,8 +279,7 @@ class DeadLetterManager:
             for queue in await self._list_dead_letter_queues()
             if (name := parse_queue_name(queue)) and name.topic
         ]
-        known_topics = abbreviate_list(topics, 20) or "none yet"
-        return problem_error(Code.UNKNOWN_SERVICE, f"{topic} has no dead-letter queue; known topics: {known_topics}")
+        return problem_error(Code.UNKNOWN_SERVICE, f"{topic} has no dead-letter queue{suggest_name(topic, topics)}")
 
     async def _list_dead_letter_queues(self) -> list[str]:
         listed_queues = {

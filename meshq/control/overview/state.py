@@ -88,8 +88,6 @@ def _service_record(
         {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     ):
         service_json["errors"] = reported_errors
-    if policy is not None and policy.weights:
-        service_json["weights"] = {str(major): weight for major, weight in policy.weights.items()}
     return service_json
 
 

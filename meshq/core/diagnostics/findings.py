@@ -81,6 +81,16 @@ def parse_major_minor(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
+def suggest_name(name: str, known_names: Iterable[str]) -> str:
+    """Return the end of a "not found" message: the closest known name, or else a list of them, or "" if there is none."""
+    from difflib import get_close_matches  # imported only after a typo
+
+    candidates = sorted(set(known_names))
+    if matches := get_close_matches(name[:130], candidates, n=1) or [each for each in candidates if name in each]:
+        return f"; did you mean {matches[0]}?"
+    return f"; choose from {abbreviate_list(candidates, 10)}" if candidates else ""
+
+
 def abbreviate_list(names: Iterable[str], max_items: int = 3) -> str:
     """Join the first `max_items` names, as in "a, b, c and 4 more"."""
     items = list(names)

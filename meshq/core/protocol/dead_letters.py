@@ -49,6 +49,11 @@ QUEUE_GONE = "queue-gone"
 """Dead-letter reason: the queue was deleted before the next attempt, or a delayed event had no subscription."""
 REPLAY_LOOP = "loop"
 """Dead-letter reason: the message was already replayed from the dead-letter queue `MAX_REPLAYS` times."""
+REASONS = (
+    REJECTED, ATTEMPTS_EXHAUSTED, DEADLINE_EXCEEDED, UNDECODABLE, NO_SUCH_VERSION, KEY_REUSED, TOO_LARGE, BAD_REQUEST,
+    DENIED, UNSENDABLE, DELIVERY_LIMIT, QUEUE_GONE,
+)  # fmt: skip
+"""The reasons with which meshq dead-letters a message."""
 
 MAX_REPLAYS = 10
 """How often one message may be replayed from a dead-letter queue, unless an operator forces another replay."""

@@ -68,11 +68,14 @@ def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
 def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
     """Return a service as JSON.
 
-    The key `current` is present only if the service has several major versions, and `panic` only in panic mode.
+    The key `current` is present only if the service has several major versions, `weights` only if its route policy has
+    weights, and `panic` only in panic mode.
     """
     result: dict[str, Any] = {"name": service.name, "versions": versions_as_json(service)}
     if len(service.majors) > 1:
         result["current"] = current_major(service, None if policy is None else policy.current)
+    if policy is not None and policy.weights:
+        result["weights"] = {str(major): weight for major, weight in policy.weights.items()}
     return {**result, "panic": True} if is_in_panic_mode(service) else result
 
 

@@ -67,25 +67,11 @@ def test_instances_command_prints_one_service_as_yaml(mesh: DevProcess) -> None:
     assert (instance["service"], instance["version"], instance["state"]) == ("orders", "2.1.0", "ready")
 
 
-def test_queues_command_prints_a_table(mesh: DevProcess) -> None:
-    result = run_meshq("queues", cwd=mesh.folder)
-    heading, *rows = result.stdout.splitlines()
-    assert heading.split() == [
-        "TOPIC",
-        "QUEUE",
-        "KIND",
-        "READY",
-        "IN",
-        "FLIGHT",
-        "CONSUMERS",
-        "OLDEST",
-        "IN/S",
-        "OUT/S",
-        "DEAD",
-    ]
-    orders_rows = [row.split() for row in rows if row.startswith("orders.v2 ")]
-    assert [row[1:3] for row in orders_rows] == [[f"meshq.orders.v2.{kind}", kind] for kind in ("call", "dead", "work")]
-    assert [row[5] for row in orders_rows] == ["1", "0", "1"], "consumers"
+def test_queues_command_prints_one_row_per_topic_or_per_queue(mesh: DevProcess) -> None:
+    _, *topics = run_meshq("queues", "orders", cwd=mesh.folder).stdout.splitlines()
+    assert [(row.split()[0], row.split()[5]) for row in topics] == [("orders.v2", "1")], "topic and consumers"
+    _, *queues = run_meshq("queues", "orders", "--all", cwd=mesh.folder).stdout.splitlines()
+    assert [row.split()[1] for row in queues] == [f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")]
 
 
 @pytest.mark.parametrize("via", ["sidecar", "control"])

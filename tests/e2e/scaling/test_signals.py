@@ -277,10 +277,10 @@ def test_scale_command_fails_for_an_unknown_service_or_version_or_an_unreachable
     results = [replicas.cli.run("scale", *arguments) for arguments in commands]
     assert [result.stdout for result in results] == [""] * 3
     unknown, other_major, unreachable = results
-    assert (unknown.returncode, unknown.stderr.startswith("meshq: nobody is unknown")) == (1, True)
+    assert (unknown.returncode, unknown.stderr.startswith("meshq: no scaling signal for nobody")) == (1, True)
     assert (other_major.returncode, other_major.stderr) == (
         1,
-        "meshq: parked has no major version '9': it has parked.v1\n",
+        "meshq: parked has no v9; it has v1\n",
     )
     assert (unreachable.returncode, f"meshq signals at {nowhere} cannot be reached" in unreachable.stderr) == (69, True)
 

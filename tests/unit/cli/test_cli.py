@@ -87,7 +87,7 @@ def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
         ["tap", "--slow", "5"],
         ["bench"],
         ["bench", "orders", "--for", "0s"],
-        ["retire", "orders"],
+        ["queues", "orders.2"],
         ["retire", "orders@^1"],
         ["retire", "Orders@1"],
         ["retire", "orders@1", "--idle-for", "soon"],
@@ -343,9 +343,9 @@ def test_narrow_table_drops_optional_columns_and_wraps_the_rest(width: int | Non
 
 def test_services_table_has_expected_layout() -> None:
     assert render_lines(tables.services_table(SERVICES)) == [
-        "SERVICE  VERSION  TOPIC      INSTANCES  READY  STATES",
-        "orders   1.4.2    orders.v1          2      1  1 ready, 1 down",
-        "orders   2.0.0    -                  0      0  -",
+        "SERVICE  VERSION  TOPIC      READY  WEIGHT  STATES",
+        "orders   1.4.2    orders.v1    1/2    100%  1 ready, 1 down",
+        "orders   2.0.0    -            0/0       -  -",
     ]
 
 
@@ -371,9 +371,19 @@ def test_instances_table_shows_why_instance_is_not_ready() -> None:
 
 def test_queues_table_shows_unknown_values_as_dash() -> None:
     assert render_lines(tables.queues_table(QUEUES)) == [
-        "TOPIC      QUEUE                 KIND  READY  IN FLIGHT  CONSUMERS  OLDEST  IN/S  OUT/S  DEAD",
-        "orders.v1  meshq.orders.v1.call  call     12          0          0   1h02m   0.2    0.0     0",
-        "-          meshq.lost            lost      1          -          -       -     -      -     -",
+        "TOPIC      QUEUE                 KIND  QUEUED  IN FLIGHT  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders.v1  meshq.orders.v1.call  call      12          0     0          0   1h02m   0.2    0.0",
+        "-          meshq.lost            lost       1          -     -          -       -     -      -",
+    ]
+
+
+def test_topics_table_adds_up_the_queues_of_a_topic_and_keeps_their_notes() -> None:
+    call = QUEUES[0]
+    more_queues = [{"kind": "work"}, {"kind": "dead", "ready": 3}, {"kind": "delay", "ready": 2, "failures": ["503"]}]
+    assert render_lines(tables.topics_table([call, *(call | queue for queue in more_queues)]), 80) == [
+        "TOPIC      QUEUED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders.v1      24          0         2     3          0   1h02m   0.5    0.0",
+        "  └ messages await a retry; the last attempt failed with 503",
     ]
 
 
@@ -386,7 +396,7 @@ def test_pluralize_formats_known_and_unknown_counts(count: int | None, expected:
 
 def test_queues_table_highlights_only_backlog_without_consumers() -> None:
     abandoned, lost = tables.queues_table(QUEUES).rows
-    assert [cell.style for cell in abandoned] == [""] * 5 + ["red"] + [""] * 4
+    assert [cell.style for cell in abandoned] == [""] * 6 + ["red"] + [""] * 3
     assert {cell.style for cell in lost} == {""}
     written = io.StringIO()
     Console(file=written, force_terminal=True, color_system="standard").print(

@@ -32,6 +32,37 @@ async def serving_majors(caller: Pod, address: str = "orders", calls: int = 5) -
     return {(await caller.call(address)).headers["Meshq-Served-By"].split("/")[1][0] for _ in range(calls)}
 
 
+# --- names and filters ------------------------------------------------------------------------------------------------
+
+
+async def test_commands_accept_a_service_an_address_and_a_topic(harness: Harness) -> None:
+    await start_orders(harness, "1.4.0", 404, MESHQ_SUBSCRIBE="settled:payments.settled=/on/settled")
+    await start_orders(harness, "2.0.0", 404)
+    for name in ("orders@1", "orders.v2"):
+        await run(harness, f"call {name} / --async")
+
+    for command in ("instances", "dead list", "pause", "resume"):
+        counts = [len(await run_json(harness, command, name)) for name in ("orders", "orders@1", "orders.v2")]
+        assert counts == [2, 1, 1], command
+    assert {row["topic"] for row in await run_json(harness, "queues orders@1")} == {"orders.v1"}
+    assert [len(await run_json(harness, "subscriptions", name)) for name in ("orders.v1", "orders@2")] == [1, 0]
+    for command in ("retire", "dead drop"):
+        ambiguous = await harness.cli(*command.split(), "orders")
+        assert (ambiguous.code, "specify orders.v1 or orders.v2" in ambiguous.err) == (2, True)
+
+
+async def test_name_that_matches_nothing_is_reported_with_the_closest_name(harness: Harness) -> None:
+    await start_orders(harness)
+    filters = ("services ordres", "instances ordres -o json", "queues ordres.v2", "subscriptions ordres")
+    failures = ("call ordres", "dead list ordres", "pause ordres", "retire ordres@2", "route show ordres")
+    for command in (*filters, *failures):
+        result = await harness.cli(*command.split())
+        assert (result.code, "; did you mean orders?" in result.err) == (int(command in failures), True), command
+    assert (await harness.cli("queues", "orders@3")).err == "orders has no v3; it has v2\n"
+    assert (await harness.cli("subscriptions", "orders")).err == "no subscriptions for orders\n"
+    assert (await harness.cli("dead", "list", "--reason", "rejectd")).err.endswith("; did you mean rejected?\n")
+
+
 # --- route ------------------------------------------------------------------------------------------------------------
 
 
@@ -56,6 +87,7 @@ async def test_route_set_and_clear_change_the_version_that_serves_calls(harness:
     assert await serving_majors(shop, "orders@2") == {"2"}
     await run(harness, "route set orders --weight 1=50 --weight 2=50")
     assert await serving_majors(shop, calls=20) == {"1", "2"}
+    assert (await run(harness, "services orders.v2")).splitlines()[1].split()[3:5] == ["1/1", "50%"]
 
 
 async def test_route_show_prints_a_file_that_route_set_accepts(harness: Harness) -> None:
@@ -173,7 +205,7 @@ async def test_dead_list_prints_a_short_id_that_dead_drop_accepts(harness: Harne
     await run(harness, "call orders /missing --async")
 
     heading, row = (line.split() for line in (await run(harness, "dead list")).splitlines())
-    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "TRIES", "AGE", "SIZE", "PATH"]
+    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "ATTEMPTS", "AGE", "SIZE", "PATH"]
     assert row[1:5] == ["orders.v2", "rejected", "404", "1"]
     assert await run(harness, "dead drop orders.v2", row[0]) == "1 dropped\n"
 
@@ -193,7 +225,7 @@ async def test_trace_shows_the_steps_of_a_call(harness: Harness) -> None:
 
     title, _, heading, *_, last = (await run(harness, "trace", message_id)).splitlines()
     assert title.endswith("  POST /a to orders.v2")
-    assert heading.split() == ["TIME", "DURATION", "SOURCE", "EVENT"]
+    assert heading.split() == ["TIME", "DURATION", "SOURCE", "STEP"]
     assert last.startswith("done: orders/2.1.0/")
 
 
@@ -323,7 +355,7 @@ async def test_publish_delivers_the_event_and_warns_if_it_has_no_subscribers(har
 
     unrouted = await harness.cli("publish", "payments.refunded@2", "-o", "table")
     assert (unrouted.code, unrouted.err) == (0, "meshq: the event has no subscribers\n")
-    assert unrouted.out.splitlines()[0].split() == ["ID", "STATUS", "TOPIC", "DETAIL"]
+    assert unrouted.out.splitlines()[0].split() == ["ID", "STATUS", "TOPIC"]
 
 
 async def test_publish_exits_with_1_if_event_is_rejected(harness: Harness) -> None:

@@ -120,7 +120,7 @@ def test_top_queues_view_supports_sorting_filtering_and_opening_a_row() -> None:
         await pilot.press("slash", *"ORD", "enter")
         await until(pilot, lambda: "billing" not in screen_text(pilot))
         await pilot.press("slash", *"no", "enter")
-        await until(pilot, lambda: screen_text(pilot) == "no rows match 'no'")
+        await until(pilot, lambda: screen_text(pilot).startswith("no rows match 'no'; choose from "))
         await pilot.press("slash", *"ord", "enter")
         await until(pilot, lambda: "orders.v2" in screen_text(pilot))
         await pilot.press("enter")
@@ -181,7 +181,7 @@ def test_fields_missing_from_the_control_api_response_are_shown_as_dashes() -> N
         rows = views.select_rows(view, overview, views.ViewOptions())
         return str(render_table(views.as_table(view, rows, 0))).splitlines()[1:]
 
-    assert [line.split() for line in lines(views.SERVICES_VIEW)] == [["orders", "2.1.0", *["-"] * 6]]
+    assert [line.split() for line in lines(views.SERVICES_VIEW)] == [["orders", "2.1.0", *["-"] * 5]]
     assert [
         len(lines(view)) for view in (views.TOPICS_VIEW, views.QUEUES_VIEW, views.INSTANCES_VIEW, views.PROBLEMS_VIEW)
     ] == [2, 1, 1, 1]

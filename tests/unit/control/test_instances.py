@@ -57,9 +57,9 @@ async def test_drain_request_stores_a_drain_command_for_the_instance_in_the_regi
             "/v1/instances/nobody/pause",
             {},
             404,
-            "there is no instance 'nobody'; instances known: host-a, host-b",
+            "there is no instance 'nobody'; choose from host-a, host-b",
         ),
-        ("POST", PAUSE + "?service=other", {}, 404, "there is no instance 'host-a' of other; instances known: none"),
+        ("POST", PAUSE + "?service=other", {}, 404, "there is no instance 'host-a' of other"),
         (
             "POST",
             PAUSE,
@@ -128,7 +128,10 @@ async def test_pause_resume_and_drain_commands_print_the_resulting_state(harness
     result = await harness.cli("drain", "host-a", "-o", "json")
     assert (result.code, result.json()["id"]) == (0, "host-a")
     result = await harness.cli("drain", "nobody")
-    assert (result.code, result.err) == (1, "meshq: there is no instance 'nobody'; instances known: host-a\n")
+    assert (result.code, result.err) == (
+        1,
+        "meshq: there is no instance 'nobody'; choose from host-a\n",
+    )
 
 
 async def test_drain_waits_until_nothing_is_in_flight(harness: Harness) -> None:

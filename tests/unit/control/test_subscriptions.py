@@ -55,7 +55,7 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
     assert "no consumers; remove it with: meshq subscriptions remove orders settled" in shown.out
     assert (await harness.cli("subscriptions", "remove", "orders", "paid")).code == 1
     unknown = await harness.cli("subscriptions", "remove", "orders", "x")
-    assert (unknown.code, "it has: paid, settled" in unknown.err) == (1, True)
+    assert (unknown.code, "choose from paid, settled" in unknown.err) == (1, True)
     preview = await harness.cli("subscriptions", "remove", "orders", "settled", "--dry-run")
     assert (preview.code, preview.out) == (0, "settled of orders would be removed; 2 events dropped\n")
     removed = await harness.cli("subscriptions", "remove", "orders", "settled")
