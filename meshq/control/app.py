@@ -147,7 +147,6 @@ class ControlServer:
         self._mesh.set_tracer(factory.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open()
         self._mesh.registry_cache.start_polling()
-        self._api.overview.start_polling()
         return port
 
     async def close(self) -> None:

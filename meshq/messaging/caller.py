@@ -196,6 +196,7 @@ class Caller:
             key_forwarded=call.key_forwarded,
             key_generated=call.key_generated,
             unversioned=call.address.selector is None,
+            delay_seconds=0 if call.durable is None else call.durable.delay_seconds,
         )
 
     def _send_request_reply(

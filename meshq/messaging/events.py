@@ -225,6 +225,7 @@ class EventPublisher:
             key=ordering_key,
             event=context.topic,
             key_forwarded=context.idempotency_key_propagated,
+            delay_seconds=context.delay_seconds,
         )
         partition = topology.get_partition(ordering_key)
         exchange, routing_key = topology.EVENTS_EXCHANGE, topology.event_routing_key(context.topic, partition)

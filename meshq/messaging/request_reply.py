@@ -22,6 +22,7 @@ from meshq.core.protocol.message import ErrorReply, Message, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
+from meshq.core.registry.request_stats import add_sample
 from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.core.traffic.routing import add_deprecation_headers, explain_unroutable
 from meshq.core.traffic.sinks import explain_unroutable_worker_call
@@ -125,6 +126,12 @@ class RequestReplyClient:
             None on success, or the problem if the call cannot be sent. In that case `pending.on_response` is not
             called.
         """
+        problem = self._try_send(pending_call, has_full_timeout=has_full_timeout)
+        if problem is not None:
+            self._record_failure(pending_call, problem.code)
+        return problem
+
+    def _try_send(self, pending_call: PendingCall, *, has_full_timeout: bool) -> Problem | None:
         call_id, timeout = pending_call.id, pending_call.timeout_ms / 1000
         deadline = pending_call.started_at + timeout
         service = pending_call.call.address.service
@@ -329,11 +336,23 @@ class RequestReplyClient:
     def _reject(self, call_id: str, problem: Problem) -> None:
         pending_call = self._pop_call(call_id)
         if pending_call is not None:
+            self._record_failure(pending_call, problem.code)
             self._respond(pending_call, problem.as_response())
 
-    def _respond(self, pending_call: PendingCall, response: HttpResponse, *, expired: bool = False) -> None:
-        if expired:
-            self._call_counts.record_timeout(pending_call)
+    def _record_failure(self, pending_call: PendingCall, code: Code) -> None:
+        """Count a call that got no reply in the golden metrics, because no receiver counts it."""
+        if pending_call.native_properties is not None:
+            return
+        now = self._clock.monotonic()
+        stats = self._sender.stats_recorder.get_series((pending_call.route.topic, "", "", True), now)
+        stats.requests += 1
+        stats.failures += 1
+        stats.last_failure = code.value
+        if code is Code.DEADLINE:
+            stats.timeouts += 1
+            add_sample(stats.latency, now - pending_call.started_at)
+
+    def _respond(self, pending_call: PendingCall, response: HttpResponse) -> None:
         add_deprecation_headers(response.headers, pending_call.route.deprecation_headers)
         response.headers.append((b"Meshq-Message-Id", pending_call.id.encode()))
         code = get_error_code(response) or str(response.status)
@@ -345,7 +364,9 @@ class RequestReplyClient:
     def _on_call_timeout(self, pending_call: PendingCall) -> None:
         self._untrack_call(pending_call)
         problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)
-        self._respond(pending_call, problem.as_response(), expired=True)
+        self._call_counts.record_timeout(pending_call)
+        self._record_failure(pending_call, problem.code)
+        self._respond(pending_call, problem.as_response())
 
     def _describe_timeout(self, pending_call: PendingCall) -> str:
         service_name = pending_call.call.address.service

@@ -14,6 +14,7 @@ from meshq.core.errors import Problem
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.topology import Destination
 from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
 from meshq.messaging.denial_cache import DenialCache
@@ -55,10 +56,12 @@ class Sender:
     tracer: Tracer | None = None
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)
+    stats_recorder: StatsRecorder = field(init=False)
 
     def __post_init__(self) -> None:
         self.denials = DenialCache(self.clock)
         self.random_bytes = BufferedRandom()
+        self.stats_recorder = StatsRecorder(self.clock.monotonic())
 
     def check_destination(self, service: str, destination: Destination) -> Problem | None:
         """Return an error if publishing to `destination` is not permitted or its queue is at the backlog limit."""

@@ -255,6 +255,7 @@ class Sidecar:
             self._idempotency_guard,
             self._settler,
             self._sender.journal,
+            self._sender.stats_recorder,
             self._tracer,
         )
         self.request_reply_pipeline = RequestReplyPipeline(
@@ -352,7 +353,9 @@ class Sidecar:
             get_dns_status=self._get_dns_status,
             get_dns_query_counts=lambda: self._dns_server.counts,
         )
-        self._load_reporter = LoadReporter(self._status, self._app_client.inbound_counters, self._clock)
+        self._load_reporter = LoadReporter(
+            self._status, self._app_client.inbound_counters, self._sender.stats_recorder, self._clock
+        )
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings

@@ -1,8 +1,9 @@
-"""Builds the load report that is sent with each heartbeat, for the autoscaler."""
+"""Builds the load report that is sent with each heartbeat, for the autoscaler and the golden metrics."""
 
 from dataclasses import dataclass
 
 from meshq.core.registry.load_reports import LoadReport, NotReadyStatus, truncate_report
+from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.core.traffic.routing import get_awaited_topics
 from meshq.interfaces import Clock
 from meshq_sidecar.api.status import SidecarStatus
@@ -15,6 +16,7 @@ class LoadReporter:
 
     status: SidecarStatus
     inbound_counters: InboundCounters
+    stats_recorder: StatsRecorder
     clock: Clock
 
     def build_report(self) -> LoadReport:
@@ -32,6 +34,7 @@ class LoadReporter:
             ),
             external_queues=tuple(status.subscription_manager.external_queues),
             not_ready_status=self._get_unready_reason(),
+            request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),
         )
         return truncate_report(report)
 

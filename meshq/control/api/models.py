@@ -132,6 +132,48 @@ class Queue(_Model):
     """The most recent delivery failures. Present only in a row that counts the messages waiting for a retry."""
 
 
+class Percentiles(_Model):
+    """Percentiles in seconds, estimated from a histogram to within 9 %. Null if there are no samples."""
+
+    p50: Number | None
+    p95: Number | None
+    p99: Number | None
+
+
+class _GoldenMetrics(_Model):
+    requests: int
+    """The number of requests in the last minute. Each attempt at a message counts as one request."""
+    success_rate: Number | None
+    """The fraction of requests that succeeded, from 0 to 1. Null if there were none."""
+    requests_per_second: Number | None
+    """Null if no instance has reported recently."""
+    latency_seconds: Percentiles
+    """The time from sending a request to the app's response: queue wait plus processing time."""
+    queue_wait_seconds: Percentiles
+    """The time until the app received the request. Requested delays, retries and replays are not included."""
+    processing_seconds: Percentiles
+    """The time that the app took to respond."""
+
+
+class CallerStats(_GoldenMetrics):
+    """The golden metrics of the requests from one caller."""
+
+    caller: str | None
+    """The calling service, or the event's publisher. Null if it is unknown."""
+    event: str | None
+    """The event topic. Null for calls."""
+
+
+class VersionStats(_GoldenMetrics):
+    """The golden metrics of one service version."""
+
+    service: str
+    topic: str
+    version: str | None
+    """Null for calls that got no reply while the topic had no instance, or instances of several versions."""
+    callers: list[CallerStats]
+
+
 class OrphanedQueue(_Model):
     """A queue of a version that is no longer registered, and the result of garbage collection for it."""
 

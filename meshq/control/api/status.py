@@ -9,19 +9,30 @@ from fastapi.responses import StreamingResponse
 from meshq.control import dashboard
 from meshq.control.api import models
 from meshq.control.api.context import Mesh, get_context, get_raw_request
-from meshq.control.api.parameters import Paging
+from meshq.control.api.parameters import Paging, ServiceFilter
 from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
+from meshq.control.overview.stats import MeshStats
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
 
 EVENT_STREAM_CONTENT_TYPE = "text/event-stream"
+STATS_CACHE_SECONDS = 1.0
 
 
 @read_router.get("/v1/status", response_model=models.Status)
 async def get_status(request: Request, mesh: Mesh) -> Any:
     """Return the state of the connections to the broker and the registry."""
     return {**get_context(request).get_extra_status(), **mesh.get_status()}
+
+
+@read_router.get("/v1/stats", response_model=list[models.VersionStats])
+async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) -> Any:
+    """List the success rate, request rate and latency percentiles of each service version over the last minute."""
+    await mesh.registry_cache.fetch()
+    reports = await mesh.get_reports(STATS_CACHE_SECONDS)
+    rows = MeshStats(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms()).build_rows()
+    return paging.paginate([row for row in rows if service in (None, row["service"])], "topic", "version")
 
 
 @read_router.get("/v1/scale", response_model=list[ScaleStatus])

@@ -1,7 +1,6 @@
 """Maintains the overview of a running mesh, which is refreshed every few seconds and shared by all clients.
 
-Refreshing starts with the first request and stops `RETENTION_SECONDS` after the last one. Only the instances' load
-reports are polled continuously.
+Refreshing starts with the first request and stops `RETENTION_SECONDS` after the last one.
 
 The `overview` and `change` events contain records by kind and name (see state.py). In a `change` event, null means that
 the record was removed.
@@ -11,7 +10,7 @@ import asyncio
 import json
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
@@ -20,11 +19,12 @@ from fastapi.sse import format_sse_event
 from meshq.control.errors import UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
-from meshq.control.overview.rates import RateTracker
 from meshq.control.overview.state import Overview, Records
+from meshq.control.overview.stats import MeshStats
 from meshq.control.registry_cache import translate_registry_errors
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
+from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.views import format_unix_ms
 from meshq.tasks import BackgroundTasks, wait_for_event
 
@@ -34,8 +34,6 @@ RETENTION_SECONDS = 600.0
 MAX_VIEWERS = 200
 RESERVED_OPERATOR_VIEWERS = 20
 """How many of the `MAX_VIEWERS` event-stream connections are reserved for clients with the operator token."""
-IDLE_REPORT_INTERVAL_SECONDS = 10.0
-"""The interval at which load reports are polled while the overview is not being refreshed."""
 MAX_CALLER_QUERIES_PER_REFRESH = 20
 """The maximum number of services whose callers are read from the registry in one refresh of the overview.
 
@@ -72,7 +70,6 @@ class LiveOverview:
         self._update_signal = asyncio.Event()
         self._change_event = b""
         """The encoded server-sent `change` event, which updates the previous overview to the current one."""
-        self._rate_tracker = RateTracker()
         self._callers_by_service: dict[str, set[str]] = {}
         """Maps each service to its callers, as strings of the form `<calling service>><called topic>`."""
         self._problem_started_ms: dict[str, int] = {}
@@ -87,17 +84,6 @@ class LiveOverview:
 
     async def close(self) -> None:
         await self._tasks.close()
-
-    def start_polling(self) -> None:
-        """Start polling the instances' load reports, so that the first overview requested already has rates."""
-        self._tasks.start(self._poll_reports(), "poll the load reports")
-
-    async def _poll_reports(self) -> None:
-        while True:
-            if not self._is_refreshing:
-                with suppress(UnavailableError):
-                    self._rate_tracker.on_reports(await self._mesh.get_reports())
-            await asyncio.sleep(IDLE_REPORT_INTERVAL_SECONDS)
 
     async def get(self) -> dict[str, Any]:
         await self._ensure_available()
@@ -197,8 +183,9 @@ class LiveOverview:
 
     async def _build_overview(self) -> Overview:
         mesh, rows, registry_error = self._mesh, [], ""
+        reports: Sequence[InstanceReport] = ()
         try:
-            self._rate_tracker.on_reports(await self._mesh.get_reports())
+            reports = await mesh.get_reports()
         except UnavailableError as error:
             registry_error = str(error)
         try:
@@ -219,7 +206,9 @@ class LiveOverview:
             "queueStats": status["queueStats"],
         }
         callers = (caller for service_callers in self._callers_by_service.values() for caller in service_callers)
-        overview = state.build_overview(mesh_info, mesh.registry_cache.snapshot, rows, self._rate_tracker, callers)
+        snapshot = mesh.registry_cache.snapshot
+        stats = MeshStats(snapshot, reports, mesh.clock.mesh_ms())
+        overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
         mesh_info["missingData"] = problems.find_missing_data(overview)
         return {**overview, "problems": self._track_problems(overview)}
 

@@ -5,13 +5,14 @@ It consists of named records, so that a client can be sent only the records that
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from meshq.control.overview.rates import MAX_ERRORS_PER_VERSION, CallRates, RateTracker, Throughput
+from meshq.control.overview.stats import MeshStats, Traffic, VersionKey
 from meshq.core import names
 from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
+from meshq.core.registry.request_stats import estimate_percentile
 from meshq.core.registry.route_policy import Policy
 from meshq.core.units import round_finite
 
@@ -19,6 +20,8 @@ Records = dict[str, dict[str, Any]]
 Overview = dict[str, Records]
 """The overview's JSON records, keyed by kind (such as `services` or `topics`) and then by name."""
 
+MAX_ERRORS_PER_VERSION = 3
+"""The number of not-ready reasons, and of failures, shown for a version. Its instances usually report the same ones."""
 WORK_QUEUE_KINDS = ("call", "work", "key", "event")
 """The kinds of queues that hold the calls and events which a service must handle."""
 _BACKLOG_QUEUE_KINDS = (*WORK_QUEUE_KINDS, "results", "log")
@@ -28,7 +31,7 @@ def build_overview(
     mesh_info: dict[str, Any],
     snapshot: Snapshot,
     queue_rows: Iterable[dict[str, Any]],
-    rate_tracker: RateTracker,
+    stats: MeshStats,
     callers: Iterable[str],
 ) -> Overview:
     """Build the overview, except for its `problems`.
@@ -37,20 +40,18 @@ def build_overview(
         mesh_info: The mesh's name and the status of its broker and registry.
         snapshot: The registry snapshot.
         queue_rows: The JSON rows of `meshq queues`.
-        rate_tracker: The aggregated load reports.
+        stats: The aggregated load reports.
         callers: Every known caller, as `caller>topic`.
     """
-    throughputs = rate_tracker.get_throughputs(snapshot)
     return {
         "mesh": {"mesh": mesh_info},
         "services": {
-            name: _service_record(
-                record, snapshot.policies.get(name), throughputs, rate_tracker.get_not_ready_reasons(record)
-            )
+            name: _service_record(record, snapshot.policies.get(name), stats)
             for name, record in snapshot.services.items()
         },
         "topics": build_topic_records(snapshot, queue_rows),
-        "calls": build_call_records(rate_tracker.get_call_rates(), callers),
+        "calls": build_call_records(stats, callers),
+        "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
     }
 
 
@@ -68,22 +69,17 @@ def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, 
     return changes
 
 
-def _service_record(
-    service: ServiceRecord,
-    policy: Policy | None,
-    throughputs: Mapping[tuple[str, str], Throughput],
-    not_ready_reasons: Mapping[str, list[str]],
-) -> dict[str, Any]:
+def _service_record(service: ServiceRecord, policy: Policy | None, stats: MeshStats) -> dict[str, Any]:
     service_json = views.service_as_json(service, policy)
     for version in service_json["versions"]:
-        throughput = throughputs.get((version["topic"] or "", version["version"]), Throughput())
-        version["rate"] = round_finite(throughput.rate, 2)
-        version["failedRate"] = round_finite(throughput.failed_rate, 2)
-        version["seconds"] = round_finite(throughput.mean_seconds, 4)
-        if throughput.failures:
-            version["failures"] = sorted(throughput.failures)[:MAX_ERRORS_PER_VERSION]
-        if version["version"] in not_ready_reasons:
-            version["notReadyReasons"] = not_ready_reasons[version["version"]]
+        attempts = stats.attempts_by_version.get(VersionKey(version["topic"] or "", version["version"]), Traffic())
+        version["rate"] = round_finite(attempts.rate, 2)
+        version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, 2)
+        version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, 50), 4)
+        if attempts.last_failures:
+            version["failures"] = sorted(attempts.last_failures)[:MAX_ERRORS_PER_VERSION]
+        if reasons := stats.not_ready_reasons.get((service.name, version["version"])):
+            version["notReadyReasons"] = sorted(reasons)[:MAX_ERRORS_PER_VERSION]
     if reported_errors := sorted(
         {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     ):
@@ -143,23 +139,22 @@ def _sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
     return round(sum(values), 3) if values else None
 
 
-def build_call_records(call_rates: Mapping[tuple[str, str], CallRates], callers: Iterable[str]) -> Records:
+def build_call_records(stats: MeshStats, callers: Iterable[str]) -> Records:
     """Return a JSON record for each pair of calling service and called topic, keyed by `caller>topic`.
 
-    The rate is None for a caller that sends only durable calls.
+    The rates are None if no call between the two has finished in the last minute.
     """
-    rates_by_name = {f"{caller}>{topic}": rates for (caller, topic), rates in call_rates.items()}
-    return {
-        name: _call_record(name, rates_by_name.get(name, CallRates())) for name in sorted({*rates_by_name, *callers})
-    }
+    pairs = {f"{caller}>{topic}" for caller, topic in (*stats.calls, *stats.pending_calls)}
+    return {name: _call_record(name, stats) for name in sorted({*pairs, *callers})}
 
 
-def _call_record(name: str, rates: CallRates) -> dict[str, Any]:
+def _call_record(name: str, stats: MeshStats) -> dict[str, Any]:
     caller, _, topic = name.partition(">")
+    traffic = stats.calls.get((caller, topic), Traffic())
     return {
         "from": caller,
         "to": topic,
-        "rate": round_finite(rates.rate, 2),
-        "timeoutRate": round_finite(rates.timeout_rate, 2),
-        "inFlight": rates.in_flight,
+        "rate": round_finite(traffic.rate, 2),
+        "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, 2),
+        "inFlight": stats.pending_calls.get((caller, topic), 0),
     }

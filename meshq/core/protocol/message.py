@@ -94,6 +94,8 @@ class Request(NamedTuple):
     key_generated: bool = False
     """Whether the caller's SDK generated the idempotency key, in which case the key is hidden from the app."""
     native: NativeMessage | None = None
+    delay_seconds: int = 0
+    """The delay that the sender of a durable message requested, which does not count as queue wait."""
 
     @property
     def durable(self) -> bool:

@@ -47,6 +47,7 @@ the same meaning in every version.
       t   uint  how often an instance crashed or was lost, possibly because of this message; default 0
       q   bool  the caller named no version, so the topic is the current major version or its fallback; default false
       y   word  durable message: the `Meshq-Retry-State` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
+      dl  uint  durable message: the delay that its sender requested, in seconds; default 0
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
@@ -149,8 +150,9 @@ _REQUEST_FIELDS = _optional_fields(
     gk="key_generated",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
-    Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state"
-)
+    Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
+    dl="delay_seconds",
+)  # fmt: skip
 _RESPONSE_FIELDS = _optional_fields(
     Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
 )
@@ -339,6 +341,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_token(fields["y"], "y", MAX_RETRY_STATE_LENGTH) if accepted_ms is not None and "y" in fields else "",
         "gk" in fields and _decode_flag(fields["gk"], "gk"),
         native_message,
+        _decode_uint(fields["dl"], "dl") or 0 if accepted_ms is not None and "dl" in fields else 0,
     )
 
 

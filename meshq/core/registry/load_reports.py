@@ -11,6 +11,7 @@ The encoding is a msgpack map:
     l   map   event log that a replay subscription copies -> its length when fully copied; -1 while the copy lags
     e   array external queues from which the app receives messages
     u   array why the app is not ready, and for how many seconds its instance has been in that state
+    g   bin   request counts and latency histograms of the last minute (see request_stats.py)
 
 A reader ignores unknown keys and extra array elements. A missing key means an empty value. Counters start at 0 when the
 process starts.
@@ -50,11 +51,6 @@ class InboundStats(NamedTuple):
     """
     last_failure: str = ""
     """The most recent failure: the app's HTTP status, or the reason for a missing response, such as `timeout`."""
-    errors: int = 0
-    """The number of request-reply calls to which the app responded with a status of 500 or above.
-
-    They are counted separately from `failed` because they are not retried, and so must not limit autoscaling.
-    """
 
 
 class OutboundStats(NamedTuple):
@@ -107,6 +103,8 @@ class LoadReport:
     """
     not_ready_status: NotReadyStatus | None = None
     """Why the app is not ready, and for how long. None if it is ready, or if the sidecar has no app."""
+    request_stats: bytes = b""
+    """The result of `request_stats.encode_window`. It stays encoded here, because the autoscaler does not need it."""
 
 
 class InstanceReport(NamedTuple):
@@ -163,6 +161,8 @@ def encode_report(report: LoadReport) -> bytes:
         content["l"] = report.replay_progress
     if report.not_ready_status is not None:
         content["u"] = report.not_ready_status
+    if report.request_stats:
+        content["g"] = report.request_stats
     packed_report: bytes = msgpack.packb(content, default=dict)
     return packed_report
 
@@ -181,15 +181,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
             "w",
             lambda row: InboundStats(
                 *_decode_row(
-                    row,
-                    4,
-                    _decode_seconds,
-                    _decode_seconds,
-                    _decode_count,
-                    _decode_count,
-                    _decode_count,
-                    _decode_text,
-                    _decode_count,
+                    row, 4, _decode_seconds, _decode_seconds, _decode_count, _decode_count, _decode_count, _decode_text
                 )
             ),
         ),
@@ -207,6 +199,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_names(content, "e"),
         _decode_topic_map(content, "l", lambda number: -1 if number == -1 else _decode_count(number)),
         NotReadyStatus(*_decode_row(content["u"], 2, _decode_text, _decode_seconds)) if "u" in content else None,
+        content["g"] if isinstance(content.get("g"), bytes) else b"",
     )
 
 

@@ -2,7 +2,6 @@
 
 from collections import Counter, defaultdict
 from dataclasses import astuple, dataclass
-from http import HTTPStatus
 
 from meshq.core.http import (
     HttpResponse,
@@ -21,7 +20,6 @@ class _TopicCounters:
     failed_count: int = 0
     requeued_count: int = 0
     last_failure: str = ""
-    error_response_count: int = 0
 
 
 class InboundCounters:
@@ -42,15 +40,6 @@ class InboundCounters:
         if (counters := self._counters_by_topic.get(topic)) is not None:
             counters.failed_count += 1
             counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
-
-    def record_response(self, topic: str, response: HttpResponse) -> None:
-        """Count a 5xx response that is returned to a waiting caller instead of being retried."""
-        if (
-            response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            and (counters := self._counters_by_topic.get(topic)) is not None
-        ):
-            counters.error_response_count += 1
-            counters.last_failure = str(response.status)
 
     def record_requeue(self, topic: str) -> None:
         """Count a request-reply call that was returned to its queue."""

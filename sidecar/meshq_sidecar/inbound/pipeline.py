@@ -17,10 +17,12 @@ from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.selectors import Selector
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.idempotency import ClaimAcquired, ClaimResult, IdempotencyGuard, StoredResponse
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
@@ -46,6 +48,7 @@ class InboundContext(NamedTuple):
     idempotency_guard: IdempotencyGuard
     settler: Settler
     journal: Journal
+    stats_recorder: StatsRecorder
     tracer: Tracer | None
 
     @property
@@ -72,6 +75,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         self._idempotency_guard = context.idempotency_guard
         self._settler = context.settler
         self._journal = context.journal
+        self._stats_recorder = context.stats_recorder
         self._tracer = context.tracer
         self._served_by = str(context.identity)
         self._verifies_callers = context.verifies_callers
@@ -208,6 +212,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         now = self._clock.monotonic()
         started_at = now if outcome is None else job.started_at
         self._journal.record_attempt(job.request, job.source.topic, job.received_at, started_at, now, outcome, decision)
+        record_request(self._stats_recorder, self._clock, job, outcome, decision)
         if self._tracer is not None and outcome is not None:
             self._tracer.end_attempt(job, job.request, job.source.topic, outcome, decision)
 

@@ -34,6 +34,7 @@ from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encod
 from meshq.core.selectors import Selector
 from meshq.interfaces import ConsumerHandle, Delivery
 from meshq_sidecar.inbound.batch_delivery import share_delivery
+from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
@@ -342,7 +343,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if self._poison_detector.has_recent_crash(now) and (
             reason := self._poison_detector.get_block_reason(job.request, now)
         ):
-            self._reject(job, Problem(Code.BAD_GATEWAY, reason, retryable=False))
+            problem = Problem(Code.BAD_GATEWAY, reason, retryable=False)
+            record_request(self._stats_recorder, self._clock, job, None, problem)
+            self._reject(job, problem)
         else:
             super()._send_to_app(job)
 
@@ -351,9 +354,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     ) -> HttpResponse | Problem | Republish:
         self._update_poison_detector(job.request, outcome)
         decision = decide_after_call(job.request, outcome, self._policy.retry_policy.attempts)
-        if isinstance(decision, HttpResponse):
-            self._app_client.inbound_counters.record_response(job.source.topic, decision)
-        elif isinstance(decision, Problem) or decision.reason is RepublishReason.RETRY:
+        if isinstance(decision, Problem) or (
+            isinstance(decision, Republish) and decision.reason is RepublishReason.RETRY
+        ):
             self._app_client.inbound_counters.record_failure(job.source.topic, outcome)
         return decision
 

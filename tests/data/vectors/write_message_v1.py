@@ -93,6 +93,7 @@ VALID: list[tuple[str, list[Message]]] = [
     ("request: everything that one accepted durably can have", [FULL_DURABLE_REQUEST]),
     ("request: accepted at the beginning of time", [DURABLE_REQUEST._replace(accepted_ms=0)]),
     ("request: an event", [EVENT]),
+    ("request: with a requested delay", [DURABLE_REQUEST._replace(delay_seconds=90)]),
     ("response: as the result of a dead request", [RESULT]),
     ("response: as a result that is posted", [RESULT._replace(failure_reason="")]),
     ("fault: as the result of a dead request", [ERROR_RESULT]),

@@ -9,12 +9,12 @@ import pytest
 from meshq.control.app import build_mesh
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.overview import live, problems
-from meshq.control.overview.rates import CallRates, RateTracker, Throughput
 from meshq.control.overview.state import build_overview, build_topic_records, diff_overviews
+from meshq.control.overview.stats import MeshStats
 from meshq.core.names import Version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
-from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, NotReadyStatus, OutboundStats
+from meshq.core.registry.load_reports import LoadReport, NotReadyStatus
 from meshq.core.registry.views import format_unix_ms
 from tests.support.control import (
     register,
@@ -22,69 +22,9 @@ from tests.support.control import (
 from tests.support.harness import Harness
 from tests.support.http_tools import RawPeer, connected, with_timeout
 
-# --- rates ----------------------------------------------------------------------------------------------------------------
-
-
-def _report(at: int, sent: int, late: int, handled: int, busy: float) -> InstanceReport:
-    calls, work = (
-        {"orders.v1": OutboundStats(sent, late, 1)},
-        {"shop.v1": InboundStats(busy, 0, handled, handled // 10)},
-    )
-    return InstanceReport("shop", "shop-1", at * 1000, LoadReport(work, calls))
-
 
 def _shop_snapshot(*instances: Instance) -> Snapshot:
     return Snapshot(1, {"shop": ServiceRecord("shop", {1: Version(1, 0, 0)}, instances)})
-
-
-def test_rate_needs_two_load_reports_and_drops_to_zero_when_idle() -> None:
-    rates = RateTracker()
-    snapshot = _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY))
-    rates.on_reports([_report(0, 100, 0, 50, 5.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(None, None, 1)}
-    assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput()}
-    rates.on_reports([_report(5, 150, 5, 150, 10.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(10.0, 1.0, 1)}
-    assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(20.0, 2.0, 1.0)}
-    for at in range(10, 65, 5):  # the instance is idle from here on
-        rates.on_reports([_report(at, 150, 5, 150, 10.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(0.0, 0.0, 1)}
-
-
-def test_rate_is_unknown_after_a_counter_reset() -> None:
-    rates = RateTracker()
-    for at, sent in ((0, 100), (5, 110), (10, 3)):
-        rates.on_reports([_report(at, sent, 0, 0, 0.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(None, None, 1)}
-
-
-def test_version_without_messages_has_rate_zero_not_unknown() -> None:
-    rates, snapshot = (
-        RateTracker(),
-        _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY)),
-    )
-    for at_ms, rate in ((0, None), (5000, 0.0)):
-        rates.on_reports([InstanceReport("shop", "shop-1", at_ms, LoadReport())])
-        assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(rate, rate, rate)}
-
-
-def test_last_failure_is_reported_only_while_messages_fail() -> None:
-    rates, snapshot = (
-        RateTracker(),
-        _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY)),
-    )
-
-    def failures(at: int, failed: int) -> frozenset[str]:
-        work = {"shop.v1": InboundStats(handled=10 + at, failed=failed, last_failure="503" if failed else "")}
-        rates.on_reports([InstanceReport("shop", "shop-1", at * 1000, LoadReport(work))])
-        return rates.get_throughputs(snapshot)["shop.v1", "1.2.0"].failures
-
-    assert [failures(at, failed) for at, failed in ((0, 0), (5, 0), (10, 2))] == [
-        frozenset(),
-        frozenset(),
-        frozenset({"503"}),
-    ]
-    assert [failures(at, 2) for at in range(15, 65, 5)][-1] == frozenset()
 
 
 # --- records --------------------------------------------------------------------------------------------------------------
@@ -207,7 +147,7 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     gateway = Instance("gateway", "g-1", Version(1, 0, 0), (), InstanceState.READY, metadata=metadata)
     snapshot = Snapshot(1, {"gateway": ServiceRecord("gateway", {}, (gateway,))})
     found = problems.find_problems(
-        {**_overview([]), "services": build_overview({}, snapshot, [], RateTracker(), [])["services"]}
+        {**_overview([]), "services": build_overview({}, snapshot, [], MeshStats(snapshot, [], 0), [])["services"]}
     )
     assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
 
@@ -296,17 +236,6 @@ async def test_event_stream_sends_the_full_overview_and_then_changes(harness: Ha
         assert [version["version"] for version in seen["services"]["shop"]["versions"]] == ["1.0.0"]
     once = await harness.control("GET /v1/overview")
     assert once.json()["overview"]["services"].keys() == {"shop"}
-
-
-async def test_first_overview_response_already_includes_message_rates(harness: Harness) -> None:
-    generation = await register(harness, "shop", "shop-1")
-
-    await harness.control_port()
-    for _ in range(2):
-        await harness.registry.heartbeat("shop", "shop-1", generation, InstanceLoad(), LoadReport())
-        await asyncio.sleep(5)
-    (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["shop"]["versions"]
-    assert version["rate"] == 0.0
 
 
 async def test_failed_refresh_ends_event_streams_and_the_next_refresh_recovers(

@@ -453,7 +453,6 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
             if isinstance(response, HttpResponse):
                 settlement.build_too_large_reply = partial(self._build_too_large_reply, job, len(response.body))
                 if response.status >= HTTPStatus.BAD_REQUEST:
-                    settlement.on_settled = partial(self._on_error_reply_delivered, job, response)
                     settlement.on_reply_undelivered = partial(
                         self._on_error_reply_undelivered, job, settlement, response
                     )
@@ -465,10 +464,6 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         encoded_result = results.encode_result(job.request, response, served_by or self._served_by)
         self._settler.publish_result(self._begin_settlement(job), job.reply_to, encoded_result)
         self._reply_to_waiting_caller(job, encoded_result)
-
-    def _on_error_reply_delivered(self, job: DurableJob, error_response: HttpResponse) -> None:
-        self._app_client.inbound_counters.record_response(job.source.topic, error_response)
-        self._on_job_done(job)
 
     def _on_error_reply_undelivered(
         self, job: DurableJob, settlement: PendingSettlement, error_response: HttpResponse

@@ -1,6 +1,7 @@
 """The load reports that sidecars send with their heartbeats: their encoding and their contents."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import msgpack
@@ -35,7 +36,7 @@ reports = st.builds(
     LoadReport,
     st.dictionaries(
         topics,
-        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts),
+        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5)),
         max_size=20,
     ),
     st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds), max_size=20),
@@ -81,7 +82,7 @@ def test_unknown_report_fields_are_ignored() -> None:
         {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
     )
     assert decode_report(packed) == LoadReport(
-        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
+        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503")}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
     )
     assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).inbound_stats["orders.v1"].requeued == 0
     assert decode_report(msgpack.packb({})) == LoadReport()
@@ -179,7 +180,7 @@ async def next_report(harness: Harness, pod: Pod) -> LoadReport:
     async with asyncio.timeout(1.2 * HEARTBEAT_INTERVAL_SECONDS):
         await harness.until(lambda: pod.registry.calls.count("heartbeat") > heartbeats)
     (report,) = [each.report for each in await harness.registry.get_reports() if each.instance == pod.instance]
-    return report
+    return replace(report, request_stats=b"")  # tests/unit/control/test_stats.py covers these
 
 
 async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_at_caller(harness: Harness) -> None:
@@ -214,7 +215,7 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
     await web.publish("payments.settled")
     await asyncio.sleep(3)
 
-    work = InboundStats(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", errors=1)
+    work = InboundStats(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422")
     assert (await next_report(harness, orders)).inbound_stats == {"orders.v2": work}
     assert await next_report(harness, web) == LoadReport(outbound_stats={"orders.v2": OutboundStats(sent=4)})
 

@@ -1,0 +1,166 @@
+"""Computes the golden metrics (success rate, request rate and latency percentiles) from the sidecars' load reports.
+
+The metrics cover about the last minute (see core/registry/request_stats.py). An unknown value is None, never 0.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from meshq.core import names
+from meshq.core.registry.instances import Instance, Snapshot
+from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.request_stats import Histogram, RequestStats, decode_window, estimate_percentile
+from meshq.core.registry.views import NOT_READY_STATES
+from meshq.core.units import round_finite
+
+MAX_REPORT_AGE_MS = 20_000
+"""The age, four heartbeat intervals, from which a load report no longer describes the present and is ignored."""
+MIN_WINDOW_SECONDS = 1.0
+"""Rates are averaged over at least this time, so that the first request of a new instance does not cause a spike."""
+PERCENTILES = (50, 95, 99)
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Request statistics summed over instances. Each instance's counts are divided by the length of its own window."""
+
+    stats: RequestStats = field(default_factory=RequestStats)
+    rate: float | None = None
+    """Requests per second. None if no instance has reported."""
+    failed_rate: float = 0.0
+    timeout_rate: float = 0.0
+    last_failures: set[str] = field(default_factory=set)
+    """The latest failure of each series that had one."""
+
+    def add(self, stats: RequestStats, window_seconds: float) -> None:
+        self.stats.merge(stats)
+        self.rate = (self.rate or 0.0) + stats.requests / window_seconds
+        self.failed_rate += stats.failures / window_seconds
+        self.timeout_rate += stats.timeouts / window_seconds
+        if stats.last_failure:
+            self.last_failures.add(stats.last_failure)
+
+    def as_json(self) -> dict[str, Any]:
+        stats = self.stats
+        success_rate = None
+        if stats.requests:
+            # Rounded down, so that 1.0 means that no request failed.
+            success_rate = (stats.requests - stats.failures) * 10_000 // stats.requests / 10_000
+        return {
+            "requests": stats.requests,
+            "successRate": success_rate,
+            "requestsPerSecond": round_finite(self.rate, 2),
+            "latencySeconds": _percentiles_as_json(stats.latency),
+            "queueWaitSeconds": _percentiles_as_json(stats.queue_wait),
+            "processingSeconds": _percentiles_as_json(stats.processing),
+        }
+
+
+def _percentiles_as_json(histogram: Histogram) -> dict[str, float | None]:
+    return {f"p{percent}": round_finite(estimate_percentile(histogram, percent), 5) for percent in PERCENTILES}
+
+
+class VersionKey(NamedTuple):
+    """Identifies the instances of one exact version that serve a topic."""
+
+    topic: str
+    version: str
+    """Empty for calls that got no reply while the topic had no instance, or instances of several versions."""
+
+
+class MeshStats:
+    """The statistics of a whole mesh at one moment.
+
+    Args:
+        snapshot: The registry snapshot.
+        reports: The latest load report of each instance.
+        now_ms: The current mesh time, in Unix milliseconds.
+
+    Attributes:
+        by_version: All requests to each version, including the calls that got no reply.
+        attempts_by_version: The requests that reached an instance of each version.
+        calls: The calls from each service to each topic, keyed by (caller, topic). Events are not included.
+        pending_calls: The number of request-reply calls that are waiting for a reply, keyed like `calls`.
+        not_ready_reasons: Why instances are not ready, keyed by (service, version).
+    """
+
+    def __init__(self, snapshot: Snapshot, reports: Iterable[InstanceReport], now_ms: int) -> None:
+        self.by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
+        self.attempts_by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
+        self.calls: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
+        self.pending_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
+        self.not_ready_reasons: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+        self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
+            lambda: defaultdict(Traffic)
+        )
+        self._versions_by_topic: dict[str, set[str]] = {
+            names.topic_name(service.name, major): set()
+            for service in snapshot.services.values()
+            for major in service.majors
+        }
+        instances = {
+            (instance.service, instance.id): instance
+            for service in snapshot.services.values()
+            for instance in service.instances
+        }
+        for instance in instances.values():
+            for key in _get_version_keys(instance):
+                self._versions_by_topic.setdefault(key.topic, set()).add(key.version)
+                self.by_version.setdefault(key, Traffic())
+        for report in reports:
+            reporter = instances.get((report.service, report.instance))
+            if reporter is not None and now_ms - report.at_ms <= MAX_REPORT_AGE_MS:
+                self._add_report(reporter, report)
+
+    def _add_report(self, instance: Instance, instance_report: InstanceReport) -> None:
+        report = instance_report.report
+        if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
+            self.not_ready_reasons[instance.service, str(instance.version)].add(report.not_ready_status.reason_line)
+        for topic, outbound_stats in report.outbound_stats.items():
+            self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
+        try:
+            window = decode_window(report.request_stats)
+        except ValueError:  # also for an instance that reports no statistics; its rates remain unknown
+            return
+        seconds = max(window.seconds, MIN_WINDOW_SECONDS)
+        for key in _get_version_keys(instance):
+            self.by_version[key].add(RequestStats(), seconds)
+            self.attempts_by_version[key].add(RequestStats(), seconds)
+        for series, stats in window.series.items():
+            versions = self._versions_by_topic.get(series.topic)
+            if versions is None:
+                continue
+            if series.is_outbound:
+                key = VersionKey(series.topic, next(iter(versions)) if len(versions) == 1 else "")
+                caller = instance.service
+            elif series.topic.rpartition(".v")[0] == instance.service:
+                key, caller = VersionKey(series.topic, str(instance.version)), series.caller
+                self.attempts_by_version[key].add(stats, seconds)
+            else:  # an instance cannot report the work of another service
+                continue
+            self.by_version[key].add(stats, seconds)
+            self._by_caller[key][caller, series.event].add(stats, seconds)
+            if caller and not series.event:
+                self.calls[caller, series.topic].add(stats, seconds)
+
+    def build_rows(self) -> list[dict[str, Any]]:
+        """Return the JSON rows of `GET /v1/stats`: one per service version, each with a row per caller."""
+        return [
+            {
+                "service": key.topic.rpartition(".v")[0],
+                "topic": key.topic,
+                "version": key.version or None,
+                **traffic.as_json(),
+                "callers": [
+                    {"caller": caller or None, "event": event or None, **caller_traffic.as_json()}
+                    for (caller, event), caller_traffic in sorted(self._by_caller.get(key, {}).items())
+                ],
+            }
+            for key, traffic in sorted(self.by_version.items())
+        ]
+
+
+def _get_version_keys(instance: Instance) -> Iterator[VersionKey]:
+    return (VersionKey(names.topic_name(instance.service, major), str(instance.version)) for major in instance.majors)

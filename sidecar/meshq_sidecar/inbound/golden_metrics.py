@@ -1,0 +1,77 @@
+"""Records the outcome and latency of each attempt for the golden metrics (`meshq stat`)."""
+
+from http import HTTPStatus
+
+from meshq.core.delivery.decisions import (
+    Completion,
+    DropRequest,
+    Republish,
+    RepublishReason,
+    Requeue,
+    SendToDeadLetters,
+)
+from meshq.core.diagnostics.journal import get_sent_ms
+from meshq.core.errors import Problem
+from meshq.core.http import HttpResponse, RequestFailure
+from meshq.core.registry.request_stats import StatsRecorder, add_sample
+from meshq.interfaces import Clock
+from meshq_sidecar.inbound.job import Job
+
+_SERVER_ERROR = int(HTTPStatus.INTERNAL_SERVER_ERROR)
+
+
+def record_request(
+    recorder: StatsRecorder, clock: Clock, job: Job, outcome: HttpResponse | RequestFailure | None, decision: object
+) -> None:
+    """Count one attempt.
+
+    A request-reply call fails if it gets no response or a 5xx status. A durable message fails if it is retried or
+    dead-lettered.
+
+    Args:
+        recorder: The instance's request statistics.
+        clock: The time source.
+        job: The message.
+        outcome: The app's response, or why there is none. None if the message was not sent to the app.
+        decision: How the message is settled (see `meshq.core.delivery.decisions`).
+    """
+    result = decision.response if isinstance(decision, Completion) else decision
+    if isinstance(result, HttpResponse):
+        failure = str(result.status) if result.status >= _SERVER_ERROR else ""
+    elif isinstance(result, Requeue | DropRequest) or (
+        isinstance(result, Republish) and result.reason is not RepublishReason.RETRY
+    ):
+        return  # the app did not get the message: another instance will, or the caller counts a timeout
+    else:
+        failure = _describe_failure(outcome, result)
+    if job.source.holds_results:
+        return
+
+    request, now, now_ms = job.request, clock.monotonic(), clock.mesh_ms()
+    stats = recorder.get_series((job.source.topic, job.sender.name, request.event, False), now)
+    if outcome is not None:
+        processing_seconds = now - job.started_at
+        add_sample(stats.processing, processing_seconds)
+    if request.accepted_ms is None and not request.mirrored and now_ms >= (request.deadline_ms or now_ms + 1):
+        return  # the caller has already counted this call as a timeout
+    stats.requests += 1
+    if failure:
+        stats.failures += 1
+        stats.last_failure = failure
+
+    # The sending time of a retried or replayed message is that of its first attempt, so its queue wait is unknown.
+    is_first_attempt = request.attempt == 1 and not request.replays and not request.replay_ms
+    sent_ms = get_sent_ms(request)
+    if outcome is not None and is_first_attempt and sent_ms is not None and clock.is_synchronized:
+        # The two clocks differ slightly, but the message has taken at least as long as it has been in this sidecar.
+        latency_seconds = max((now_ms - sent_ms) / 1000 - request.delay_seconds, now - job.received_at)
+        add_sample(stats.latency, latency_seconds)
+        add_sample(stats.queue_wait, latency_seconds - processing_seconds)
+
+
+def _describe_failure(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:
+    if outcome is not None:
+        return str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
+    if isinstance(decision, Problem):
+        return decision.code.value
+    return decision.reason if isinstance(decision, SendToDeadLetters) else "not started"

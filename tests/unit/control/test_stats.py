@@ -1,0 +1,128 @@
+"""Golden metrics: what `GET /v1/stats`, the overview and `meshq stat` report about real traffic."""
+
+import asyncio
+from typing import Any
+
+import msgpack
+import pytest
+
+from meshq.core.registry.instances import InstanceLoad
+from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.request_stats import MAX_SERIES, StatsRecorder, decode_window, encode_window
+from tests.support.control import register
+from tests.support.harness import Harness
+
+HEARTBEAT_SECONDS = 6
+
+
+def about(seconds: float) -> Any:
+    return pytest.approx(seconds, rel=0.1, abs=0.002)
+
+
+async def get_stats(harness: Harness, service: str) -> list[dict[str, Any]]:
+    await asyncio.sleep(HEARTBEAT_SECONDS)
+    rows: list[dict[str, Any]] = (await harness.control(f"GET /v1/stats?service={service}")).json()
+    return rows
+
+
+async def test_latency_is_split_into_queue_wait_and_processing_for_each_caller(harness: Harness) -> None:
+    orders = await harness.start("orders", "2.1.0", MESHQ_APP_CONCURRENCY="1")
+    web, batch = await harness.start_client("web"), await harness.start_client("batch")
+    orders.app.respond_with(200, after=1)
+    await asyncio.gather(*(web.call("orders") for _ in range(3)))
+    orders.app.respond_with(500, after=0.1)
+    await batch.call("orders")
+
+    (row,) = await get_stats(harness, "orders")
+
+    assert (row["topic"], row["version"], row["requests"], row["successRate"]) == ("orders.v2", "2.1.0", 4, 0.75)
+    from_batch, from_web = row["callers"]
+    assert (from_batch["caller"], from_batch["successRate"]) == ("batch", 0)
+    assert from_web["processingSeconds"] == {"p50": about(1), "p95": about(1), "p99": about(1)}
+    assert from_web["queueWaitSeconds"] == {"p50": about(1), "p95": about(2), "p99": about(2)}
+    assert from_web["latencySeconds"] == {"p50": about(2), "p95": about(3), "p99": about(3)}
+
+
+async def test_timed_out_call_counts_as_one_failure_whether_it_was_running_or_queued(harness: Harness) -> None:
+    orders, web = await harness.start("orders", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("web")
+    orders.app.respond_with(200, after=3)
+    await asyncio.gather(*(web.call("orders", headers={"Meshq-Timeout": "2s"}) for _ in range(2)))
+    await asyncio.sleep(2)
+
+    (row,) = await get_stats(harness, "orders")
+
+    assert (row["version"], row["requests"], row["successRate"]) == ("1.0.0", 2, 0)
+    assert (row["latencySeconds"]["p50"], row["processingSeconds"]["p50"]) == (about(2), about(3))
+    call = (await harness.control("GET /v1/overview")).json()["overview"]["calls"]["web>orders.v1"]
+    assert call["timeoutRate"] == call["rate"] > 0
+
+
+async def test_requested_delays_and_retry_backoff_are_not_queue_wait(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="2:5s", MESHQ_SUBSCRIBE="paid:payments.settled@1=/paid")
+    web = await harness.start_client("web")
+    orders.app.respond_with(503)
+    await web.send("orders", headers={"Meshq-Delay": "8s"})
+    await web.publish("payments.settled", headers={"Meshq-Delay": "8s"})
+    await asyncio.sleep(20)
+
+    (row,) = await get_stats(harness, "orders")
+
+    assert [(each["caller"], each["event"], each["requests"], each["successRate"]) for each in row["callers"]] == [
+        ("web", None, 2, 0),
+        ("web", "payments.settled.v1", 2, 0),
+    ]
+    assert row["queueWaitSeconds"]["p99"] < 0.1
+    (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["orders"]["versions"]
+    assert (version["failedRate"], version["failures"]) == (version["rate"], ["503"])
+
+
+async def test_rate_covers_the_last_minute(harness: Harness) -> None:
+    orders, web = await harness.start("orders"), await harness.start_client("web")
+    orders.app.respond_with(200)
+    for _ in range(45):
+        await web.call("orders")
+        await asyncio.sleep(2)
+    (row,) = (await harness.control("GET /v1/stats?service=orders")).json()
+    assert row["requestsPerSecond"] == about(0.5)
+
+    await asyncio.sleep(60)
+
+    (row,) = await get_stats(harness, "orders")
+    assert (row["requestsPerSecond"], row["successRate"], row["latencySeconds"]["p50"]) == (0, None, None)
+
+
+def _window(*row: Any) -> bytes:
+    return bytes(msgpack.packb((60, [row])))
+
+
+@pytest.mark.parametrize(
+    "request_stats",
+    [
+        b"",
+        b"\xc1",
+        msgpack.packb((float("nan"), [])),
+        msgpack.packb((60, {"a": 1})),
+        _window("shop.v1", "web", "", False, 1, 2, 0, "", {}, {}, {}),
+        _window("shop.v1", "web", "", False, 1, 0, 0, "", {10**6: 1}, {}, {}),
+        _window("shop.v1", "web", "", False, 1, 0, 0, "", {"a": 1}, {}, {}),
+    ],
+)
+async def test_rate_is_unknown_without_readable_statistics(harness: Harness, request_stats: bytes) -> None:
+    generation = await register(harness, "shop", "shop-1")
+    report = LoadReport(request_stats=request_stats)
+    await harness.registry.heartbeat("shop", "shop-1", generation, InstanceLoad(), report)
+
+    (row,) = await get_stats(harness, "shop")
+
+    assert (row["requestsPerSecond"], row["callers"]) == (None, [])
+
+
+def test_number_of_series_is_bounded_and_no_request_is_lost() -> None:
+    recorder = StatsRecorder(0)
+    for number in range(1000):
+        recorder.get_series(("shop.v1", f"caller-{number}", "", False), number / 20).requests += 1
+
+    series = decode_window(encode_window(recorder.get_window(50))).series
+
+    assert len(series) == MAX_SERIES + 1
+    assert sum(stats.requests for stats in series.values()) == 1000
