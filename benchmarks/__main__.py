@@ -35,7 +35,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks import durable, mesh, peers, report, routes, spool
+from benchmarks import durable, mesh, page, peers, report, routes, spool
 from benchmarks.measure import Host, Sample, expect_line, run_client
 from benchmarks.rounds import BenchEnvironment, Case, run_rounds, select_cases
 from benchmarks.vhosts import new_vhost, set_client_local_leaders
@@ -72,6 +72,8 @@ def main() -> int:
     ]
     file.write_text(json.dumps(rows, indent=1))
     print(report.format_tables(samples))
+    if arguments.publish:
+        page.publish(samples, arguments.seconds, arguments.count)
     if any(sample.group == "gateway" for sample in samples):
         print(f"\n{routes.format_result()}")
     if spool_samples:
@@ -97,6 +99,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--spool-folder", type=Path, help="a directory on the disk to measure (default: the temporary directory)"
     )
+    parser.add_argument("--publish", action="store_true", help="regenerate the benchmarks page and the README table")
     parser.add_argument("--seed", type=int, default=7)
     arguments = parser.parse_args()
     if arguments.count < 1 or arguments.count % durable.BATCH_SIZE:

@@ -48,8 +48,6 @@ BATCH_SIZE = 100
 PUBLISHER_COUNTS = (1, 4)
 """Numbers of concurrent batch publishers. Each sends its next batch when the previous one is fully confirmed."""
 ACK_EVERY = 50
-SDK_CONCURRENCY = "400"
-"""Number of concurrent handlers that an app would configure for one event loop."""
 BATCHED_ACKS_CASE = f"baseline, {ACK_EVERY} messages per ack"
 FULL_WINDOW_CASE = "baseline, full confirm window"
 BASELINE_MODULE = "benchmarks.baseline_durable"
@@ -165,7 +163,7 @@ def _measure_sdk_drain(bench: BenchEnvironment) -> Iterator[Sample]:
     common = _build_settings(bench)
     with _purge_afterwards(bench):
         _fill_queue(common, (EVENT_PATH, "--batch", str(BATCH_SIZE)), bench)
-        receiver = {**common, "MESHQ_SERVICE": mesh.SERVICE, "MESHQ_APP_CONCURRENCY": SDK_CONCURRENCY}
+        receiver = {**common, "MESHQ_SERVICE": mesh.SERVICE}
         with mesh.start_sidecar(receiver) as sidecar:
             sidecar.wait_ready()
             count = str(bench.count)

@@ -50,7 +50,7 @@ def start_sdk_pair(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
     """Start two sidecars and an SDK app that is connected over the link."""
     common = mesh_settings(broker_url, registry_url)
     with ExitStack() as stack:
-        callee = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": SERVICE, "MESHQ_APP_CONCURRENCY": "64"}))
+        callee = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": SERVICE}))
         app = stack.enter_context(Host.start_process("benchmarks.sdk", "serve", callee.url, ready_line="ready"))
         callee_startup = callee.wait_ready()
         caller = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": CALLER}))
@@ -81,7 +81,7 @@ def mesh_settings(broker_url: str, registry_url: str) -> dict[str, str]:
 
 
 def app_settings(app_port: int) -> dict[str, str]:
-    return {"MESHQ_SERVICE": SERVICE, "MESHQ_APP_PORT": str(app_port), "MESHQ_APP_CONCURRENCY": "64"}
+    return {"MESHQ_SERVICE": SERVICE, "MESHQ_APP_PORT": str(app_port)}
 
 
 @dataclass(frozen=True)

@@ -87,18 +87,18 @@ def _format_row(case: str, concurrency: int, group: list[Sample], baselines: lis
     rss = ", ".join(f"{name} {max(s.rss_mb[name] for s in group):.0f}" for name in group[0].rss_mb)
     return (
         f"| {case} | {concurrency} | {median(s.rate for s in group):,.0f} "
-        f"| {_format_spread(rates)} | {goal} "
-        f"| {_format_median_ms(s.p50_ms for s in group)} | {_format_median_ms(s.p99_ms for s in group)} "
+        f"| {format_spread(rates)} | {goal} "
+        f"| {format_median_ms(s.p50_ms for s in group)} | {format_median_ms(s.p99_ms for s in group)} "
         f"| {f'{median(p99_ratios):.2f}' if p99_ratios else ''} | {cpu} | {rss} |"
     )
 
 
-def _format_median_ms(values: Iterable[float | None]) -> str:
+def format_median_ms(values: Iterable[float | None]) -> str:
     known = [value for value in values if value is not None]
     return f"{median(known):.1f}" if known else ""
 
 
-def _format_spread(ratios: list[float]) -> str:
+def format_spread(ratios: list[float]) -> str:
     return f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
 
 
@@ -113,7 +113,7 @@ def _format_tracing_cpu(samples: list[Sample]) -> str:
         for case in TRACE_SAMPLE_RATIOS
     }
     notes = ", ".join(
-        f"{_format_spread(entry)} with {case} of the calls traced" for case, entry in ratios.items() if entry
+        f"{format_spread(entry)} with {case} of the calls traced" for case, entry in ratios.items() if entry
     )
     return f"CPU time of both sidecars × baseline: {notes}" if notes else ""
 
@@ -125,7 +125,7 @@ def _format_batch_vs_single(samples: list[Sample]) -> str:
     notes = []
     for concurrency in sorted({s.concurrency for s in mesh_samples}):
         ratios = [s.rate / baselines[s.round] for s in mesh_samples if s.concurrency == concurrency]
-        notes.append(f"{_format_spread(ratios)} with {concurrency} messages in flight")
+        notes.append(f"{format_spread(ratios)} with {concurrency} messages in flight")
     return f"batch rate × single-message baseline (confirm window 32): {', '.join(notes)}" if notes else ""
 
 
@@ -133,4 +133,4 @@ def _format_external_vs_mesh_queue(samples: list[Sample]) -> str:
     """Format the drain rate of an external queue relative to that of a mesh queue in the same round."""
     mesh_rates = {s.round: s.rate for s in _select_group(samples, "drain") if s.case == MESH_CASE}
     ratios = [s.rate / mesh_rates[s.round] for s in samples if s.case == EXTERNAL_QUEUE_CASE and s.round in mesh_rates]
-    return f"drain rate of an external queue × mesh queue: {_format_spread(ratios)} (goal 1)" if ratios else ""
+    return f"drain rate of an external queue × mesh queue: {format_spread(ratios)} (goal 1)" if ratios else ""
