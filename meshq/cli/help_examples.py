@@ -8,7 +8,7 @@ from typer.core import TyperGroup
 EXAMPLES = {
     "": ("init my-project", "dev", "check", "call orders /orders/7"),
     "init": ("init my-project",),
-    "dev": ("dev", "dev shop/mesh.yaml --for 20s"),
+    "dev": ("dev", "dev --reload", "dev --restart orders@2", "dev shop/mesh.yaml --for 20s"),
     "call": ("call orders /orders/7", 'call orders@^2 /orders -d \'{"item": "tea"}\' --async'),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),
     "check": ("check", "check --pre"),

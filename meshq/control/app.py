@@ -5,7 +5,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshq import __version__, logs
 from meshq.adapters import factory
@@ -25,6 +25,9 @@ from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.servers import ServerSettings, tls_files
 from meshq.tasks import create_shutdown_event
+
+if TYPE_CHECKING:
+    from meshq.control.api.context import RestartApp
 
 logger = logging.getLogger(__name__)
 
@@ -112,6 +115,7 @@ class ControlServer:
         tokens: Validates registration tokens. If None, containers without a sidecar cannot register.
         access: The authorisation rules. Default: loopback only, without tokens.
         overview_interval: Time between updates of the overview, in seconds.
+        restart_app: Restarts an app. Only `meshq dev` provides it.
     """
 
     def __init__(
@@ -122,6 +126,7 @@ class ControlServer:
         tokens: RegistrationTokens | None = None,
         access: ApiAccessRules | None = None,
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
+        restart_app: "RestartApp | None" = None,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
         from meshq.adapters.http.asgi import AsgiServer
@@ -134,6 +139,7 @@ class ControlServer:
             tokens,
             lambda: {"meshq": __version__, **get_extra_status()},
             overview_interval,
+            restart_app,
         )
         self._server = AsgiServer()
 

@@ -29,8 +29,14 @@ def format_banner(plan: Plan, file: Path, control_url: str, format_bold: Callabl
         yield f"call one:  {_format_call_example(server_replica.app.service, sidecar_port, control_option)}"
     if variables := sorted({variable for spec in plan.replicas for variable in spec.service_urls}):
         yield f"from apps: ${', $'.join(variables)}"
+    yield from format_gateway(plan)
     yield f"inspect:   {control_url}    or  meshq services{control_option}    or  meshq queues{control_option}"
     yield ""
+
+
+def format_gateway(plan: Plan) -> Iterable[str]:
+    if (gateway := plan.gateway) is not None:
+        yield f"gateway:   {', '.join(gateway.urls_by_port.values())}, from {gateway.loaded_config.file.name}"
 
 
 def format_summary(plan: Plan) -> str:

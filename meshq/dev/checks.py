@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.dev.meshfile import format_location
-from meshq.dev.plan import Plan, PlannedReplica
+from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
 from meshq.settings import SettingError
 
 SHELL = "/bin/sh"
@@ -52,10 +52,12 @@ def check_directories_and_commands(plan: Plan) -> list[SettingError]:
     return errors
 
 
-def check_ports(specs: Iterable[PlannedReplica], control_port: int = 0) -> list[str]:
-    """Return one error message per process that occupies a port needed by these replicas or the control API."""
+def check_ports(
+    specs: Iterable[PlannedReplica], control_port: int = 0, gateway: PlannedGateway | None = None
+) -> list[str]:
+    """Return one error message per process that occupies a port needed by these components."""
     ports_by_process: dict[str, list[_RequiredPort]] = {}
-    for port in _iter_required_ports(specs, control_port):
+    for port in _iter_required_ports(specs, control_port, gateway):
         if not _can_listen(port.host, port.number):
             ports_by_process.setdefault(_describe_port_owner(port.number), []).append(port)
     return [_format_port_conflict(process, ports) for process, ports in ports_by_process.items()]
@@ -102,7 +104,15 @@ def _is_on_path(executable: str, spec: PlannedReplica) -> bool:
     return result.returncode == 0
 
 
-def _iter_required_ports(specs: Iterable[PlannedReplica], control_port: int) -> Iterator[_RequiredPort]:
+def _iter_required_ports(
+    specs: Iterable[PlannedReplica], control_port: int, gateway: PlannedGateway | None
+) -> Iterator[_RequiredPort]:
+    if gateway is not None:
+        for port in gateway.urls_by_port:
+            yield _RequiredPort(GATEWAY_HOST, port, "the gateway", f"listeners in {gateway.loaded_config.file.name}")
+        yield _RequiredPort(
+            "0.0.0.0", gateway.settings.admin_port, "the gateway's admin port", "the highest sidecarPort"
+        )
     if control_port:
         yield _RequiredPort("127.0.0.1", control_port, "the control API", "--control-port")
     for spec in specs:

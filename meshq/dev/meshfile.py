@@ -185,6 +185,12 @@ class App(StrictModel):
     """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
     restart: RestartPolicy = RestartPolicy.ON_FAILURE
     """When to restart the command after it exits. Replicas of an app with `scale` are always restarted."""
+    watch: tuple[Annotated[Text, Field(min_length=1)], ...] | None = None
+    """The files whose changes restart the app under `meshq dev --reload`: `[src, "*.html", ../lib]`.
+
+    Each entry is a file, a directory or a pattern, relative to `directory`; `*` also matches `/`. `[]` disables
+    reloading. Default: the app's source files in `directory`.
+    """
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The autoscaling policy, used instead of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
     host_ports: PodOnlySetting = None
@@ -218,6 +224,8 @@ class MeshFile(StrictModel):
     """The URL of a RabbitMQ broker, or `embedded` to store the queues in `.meshq/` next to this file."""
     registry: RegistryUrl = "embedded:"
     """The URL of a Redis server, or `embedded` to run the service registry inside `meshq dev`."""
+    gateway: Annotated[Text, Field(min_length=1)] | None = None
+    """The path of a gateway configuration, relative to this file: `gateway.yaml`. The gateway listens on 127.0.0.1."""
     # `parse_mesh_file` validates each app separately, so that one error does not hide another.
     apps: Annotated[tuple[SkipValidation[App], ...], Field(min_length=1)]
     """The apps to run. Sidecar ports are assigned in the order of this list."""
@@ -230,7 +238,7 @@ class MeshFile(StrictModel):
         """
         broker, registry = self.broker if broker is None else broker, self.registry if registry is None else registry
         try:
-            return MeshFile(mesh=self.mesh, broker=broker, registry=registry, apps=self.apps)
+            return MeshFile(mesh=self.mesh, broker=broker, registry=registry, gateway=self.gateway, apps=self.apps)
         except ValidationError as error:
             messages = {f"--{detail['loc'][0]}": detail["msg"] for detail in error.errors()}
             raise InvalidSettingsError(

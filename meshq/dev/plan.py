@@ -7,10 +7,12 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from difflib import get_close_matches
 from itertools import groupby
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from meshq import __version__
 from meshq.core import names
 from meshq.core.names import EventAddress
 from meshq.core.registry.instances import CurrentVersionRecord
@@ -21,8 +23,13 @@ from meshq.dev import sidecars
 from meshq.dev.meshfile import App, MeshFile, format_location
 from meshq.dev.process import RestartPolicy
 from meshq.dev.service_urls import FreePortFinder, assign_service_urls
+from meshq.formats.model import did_you_mean
+from meshq.gateway import DEFAULT_SERVICE_NAME as GATEWAY_SERVICE
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.loader import camel_case
+
+if TYPE_CHECKING:
+    from meshq.gateway.config.model import LoadedConfig
 
 FIRST_SIDECAR_PORT = 3600
 REPLICA_PORT_STEP = 10
@@ -33,6 +40,7 @@ The port is then stable across runs and below the ephemeral range, so no outgoin
 restart.
 """
 MAX_PORT = 65535
+GATEWAY_HOST = "127.0.0.1"
 
 NO_PROXY = "localhost,127.0.0.1"
 INHERITED_VARIABLES = ("MESHQ_HEALTH_TIMEOUT", "MESHQ_TOKEN")
@@ -98,6 +106,20 @@ class AutoscaledApp(NamedTuple):
     replicas: tuple[PlannedReplica, ...]
 
 
+class PlannedGateway(NamedTuple):
+    """The gateway that mesh.yaml names."""
+
+    loaded_config: "LoadedConfig"
+    settings: Settings
+
+    @property
+    def urls_by_port(self) -> dict[int, str]:
+        return {
+            listener.port: f"{'http' if listener.tls is None else 'https'}://{GATEWAY_HOST}:{listener.port}"
+            for listener in self.loaded_config.config.listeners
+        }
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The validated configuration of one `meshq dev` run."""
@@ -111,6 +133,26 @@ class Plan:
     warnings: tuple[str, ...]
     max_drain_seconds: float
     """The longest sidecar drain timeout that the user configured, in seconds; 0 if none is configured."""
+    gateway: PlannedGateway | None = None
+
+    def find_app_indexes(self, name: str) -> set[int]:
+        """Return the positions in mesh.yaml of the apps that match `orders`, `orders@2`, `orders.v2` or `orders@2.1.0`.
+
+        Raises:
+            LookupError: No app matches. The message suggests the closest name.
+        """
+        indexes_by_name: dict[str, set[int]] = defaultdict(set)
+        for spec in self.replicas:
+            service, version = spec.app.service, spec.app.version
+            topic = names.topic_name(service, version.major)
+            for alias in (service, f"{service}@{version.major}", topic, f"{service}@{version}"):
+                indexes_by_name[alias].add(spec.app_index)
+        if name in indexes_by_name:
+            return indexes_by_name[name]
+        app_names = list(dict.fromkeys(spec.name for spec in self.replicas))
+        closest = get_close_matches(name, indexes_by_name, n=1)
+        hint = f"did you mean {closest[0]}?" if closest else f"choose from {', '.join(app_names)}"
+        raise LookupError(f"the dev mesh has no app {name[:80]!r}; {hint}")
 
     @property
     def replicas_by_app(self) -> list[tuple[PlannedReplica, ...]]:
@@ -144,6 +186,7 @@ def make_plan(
     environment: Mapping[str, str],
     control_port: int,
     find_free_port: FreePortFinder,
+    gateway_config: "LoadedConfig | None" = None,
 ) -> Plan:
     """Build the plan for a mesh file.
 
@@ -153,14 +196,23 @@ def make_plan(
         environment: The environment of `meshq dev`, from which apps and sidecars inherit.
         control_port: The control API's port; 0 selects a free port.
         find_free_port: Chooses the ports that the file does not specify.
+        gateway_config: The contents of the file named by `gateway:`, if any.
 
     Raises:
         InvalidSettingsError: The file or the environment has conflicting settings. The error lists all of them.
     """
     sidecar_ports = _assign_sidecar_ports(mesh_file.apps)
     port_claims = _collect_port_claims(mesh_file.apps, sidecar_ports, control_port)
-    errors = _check_ports(mesh_file.apps, port_claims)
+    errors: list[SettingError] = []
     inherited_settings = sidecars.read_inherited_settings(environment, errors)
+    gateway = None
+    if gateway_config is not None:
+        admin_port = max(map(max, sidecar_ports)) + REPLICA_PORT_STEP + 1  # as if it were the next sidecar
+        gateway = PlannedGateway(gateway_config, _build_gateway_settings(mesh_file, inherited_settings, admin_port))
+        port_claims.append(("the gateway's admin port", admin_port))
+        port_claims += [(f"gateway: a listener in {mesh_file.gateway}", port) for port in gateway.urls_by_port]
+        errors += _check_gateway(mesh_file, gateway_config)
+    errors += _check_ports(mesh_file.apps, port_claims)
     errors += _check_instance_ids(mesh_file.apps)
     errors += _check_subscriptions(mesh_file)
     errors += _check_scaling(mesh_file.apps)
@@ -170,6 +222,8 @@ def make_plan(
     labels = iter(_assign_labels(mesh_file.apps))
     specs: list[PlannedReplica] = []
     warnings = [*map(str, sidecars.collect_environment_warnings(environment)), *_collect_warnings(mesh_file)]
+    if gateway_config is not None:
+        warnings += _collect_gateway_warnings(mesh_file, gateway_config)
     for index, app in enumerate(mesh_file.apps):
         for ordinal, sidecar_port in enumerate(sidecar_ports[index]):
             fixed_port = app.port if ordinal == 0 else None
@@ -221,6 +275,7 @@ def make_plan(
         tuple(specs),
         tuple(dict.fromkeys(warnings)),
         max_drain_seconds,
+        gateway,
     )
 
 
@@ -385,6 +440,26 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
             )
 
 
+def _check_gateway(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Iterable[SettingError]:
+    if gateway_config.config.kubernetes is not None:
+        yield SettingError(
+            "gateway", f"{mesh_file.gateway} reads its routes from Kubernetes: name a file with `routes:` instead"
+        )
+    for index, app in enumerate(mesh_file.apps):
+        if app.service == GATEWAY_SERVICE:
+            yield SettingError(
+                format_location(app, index, "service"), "is the name of the gateway: choose another service name"
+            )
+
+
+def _collect_gateway_warnings(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Iterable[str]:
+    services = list(dict.fromkeys(app.service for app in mesh_file.apps))
+    for rule in (rule for route in gateway_config.config.routes for rule in route.rules):
+        for backend in rule.backend_refs or ():
+            if backend.name is not None and (service := backend.name.service) not in services:
+                yield f"{mesh_file.gateway}: no app is named {service}{did_you_mean(service, services)}"
+
+
 def _collect_warnings(mesh_file: MeshFile) -> Iterable[str]:
     services = {app.service for app in mesh_file.apps}
     for app in mesh_file.apps:
@@ -439,6 +514,20 @@ def _build_settings(
         "log_events": tuple(dict.fromkeys(logged_events)),
     }
     return Settings(**configured_settings | planned_settings | listener_ports)
+
+
+def _build_gateway_settings(mesh_file: MeshFile, inherited_settings: dict[str, Any], admin_port: int) -> Settings:
+    from meshq.gateway.app import SIDECAR_ONLY_SETTINGS  # imported lazily: it needs the `gateway` extra
+
+    return Settings(
+        **{name: value for name, value in inherited_settings.items() if name not in SIDECAR_ONLY_SETTINGS},
+        service=GATEWAY_SERVICE,
+        service_version=names.parse_version(__version__),
+        mesh=mesh_file.mesh,
+        broker_url=mesh_file.broker,
+        registry_url=mesh_file.registry,
+        admin_port=admin_port,
+    )
 
 
 def _iter_logged_events(mesh_file: MeshFile) -> Iterable[EventAddress]:

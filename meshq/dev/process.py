@@ -78,7 +78,7 @@ class ProcessReaper:
 
 @dataclass(eq=False, repr=False)  # the environment may contain secrets
 class SupervisedProcess:
-    """Keeps a command running from `start` until `terminate` or `kill`."""
+    """Keeps a command running from `start` until `terminate` or `kill`, after which it can be started again."""
 
     arguments: Sequence[str]
     directory: Path
@@ -97,7 +97,7 @@ class SupervisedProcess:
         self.started_event = asyncio.Event()
         """Set each time the process starts. To wait for the next start, clear the event first."""
         self.exit_code: int | None = None
-        """The last exit code; None before the first exit."""
+        """The last exit code; None if the process has not exited since `start`."""
         self.has_finished = False
         """Whether the process exited on its own and will not be restarted."""
         self._tasks = BackgroundTasks()
@@ -106,14 +106,17 @@ class SupervisedProcess:
         # State of the current run:
         self.pid: int | None = None
         """The process ID, or None while the process is not running."""
-        self._started_at = 0.0
+        self.started_at = self.exited_at = 0.0
+        """Monotonic times of the last start and the last exit."""
 
     @property
     def uptime(self) -> float:
         """Seconds since the last start, or 0 while the process is not running."""
-        return 0.0 if self.pid is None else self.clock.monotonic() - self._started_at
+        return 0.0 if self.pid is None else self.clock.monotonic() - self.started_at
 
     def start(self) -> None:
+        self._stop_requested.clear()
+        self.exit_code, self.has_finished = None, False
         self._supervisor_task = self._tasks.start(self._supervise(), "supervise a process")
 
     async def terminate(self) -> None:
@@ -154,7 +157,7 @@ class SupervisedProcess:
     async def _run_once(self) -> float:
         """Run the command once, and return its uptime in seconds."""
         self.start_count += 1
-        self._started_at = self.clock.monotonic()
+        self.started_at = self.clock.monotonic()
         try:
             process = await asyncio.create_subprocess_exec(
                 *self.arguments,
@@ -184,11 +187,11 @@ class SupervisedProcess:
             if self._stop_requested.is_set():
                 await asyncio.wait([reader_task], timeout=CHILD_EXIT_TIMEOUT_SECONDS)
             reaper.signal_process_group(process.pid, signal.SIGKILL)  # kill any remaining children
-            self.pid = None
+            self.pid, self.exited_at = None, self.clock.monotonic()
             self.reaper.remove_group(process.pid)
             await asyncio.wait([reader_task], timeout=OUTPUT_DRAIN_SECONDS)
             await reader_tasks.close()
-        return self.clock.monotonic() - self._started_at
+        return self.clock.monotonic() - self.started_at
 
 
 def _describe_exit(code: int | None) -> str:

@@ -1,7 +1,7 @@
 """A running replica of an app: its sidecar, its process and its readiness."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -36,6 +36,10 @@ SUBSCRIPTION_QUIET_SECONDS_BEFORE_STOP = 3.0
 """A longer `SUBSCRIPTION_QUIET_SECONDS` for an app that is scaled to zero after startup, and cannot subscribe later."""
 MAX_SUBSCRIPTION_WAIT_SECONDS = 15.0
 """Maximum time that startup waits for an app to stop changing its subscriptions."""
+TERMINATION_GRACE_SECONDS = 25.0
+"""Time allowed for a drained app to exit after SIGTERM."""
+MAX_STARTUP_PERIOD_SECONDS = 10.0
+"""An app that is still not ready after this long is assumed to have finished generating files."""
 
 
 @dataclass(eq=False, repr=False)  # the environments may contain secrets
@@ -47,7 +51,7 @@ class Replica:
     """
 
     spec: PlannedReplica
-    sidecar: Sidecar
+    make_sidecar: Callable[[PlannedReplica], Sidecar]
     reaper: ProcessReaper
     output: TerminalOutput
     clock: Clock
@@ -58,6 +62,7 @@ class Replica:
     def __post_init__(self) -> None:
         spec = self.spec
         self.label = spec.label
+        self.sidecar = self.make_sidecar(spec)
         self.app = SupervisedProcess(
             [checks.SHELL, "-c", checks.build_command_line(spec.app.command, spec.environment.get("PATH"))],
             spec.directory,
@@ -69,6 +74,9 @@ class Replica:
             spec.app.restart if spec.app.scale is None else RestartPolicy.ALWAYS,
         )
         self.ready = False
+        """Whether the replica has been ready at least once."""
+        self._ready_at = 0.0
+        """Monotonic time at which it last became ready."""
         self.not_ready_reason = "it was not started"
         self.is_blocked_by_app = True
         """Whether the replica is unready because of its app, and not because of the broker or the registry."""
@@ -82,6 +90,8 @@ class Replica:
         """Prevents the sidecar from being started, drained and closed concurrently."""
         self._is_consuming = False
         """Whether the sidecar is running and has not been drained."""
+        self._is_stopping = False
+        self._restart_task: asyncio.Task[None] | None = None
         self._closed = False
 
     async def start_sidecar(self) -> None:
@@ -116,8 +126,72 @@ class Replica:
             if not self.spec.is_initial and self._get_not_ready_reason():
                 ready_since = now
 
+    @property
+    def can_restart(self) -> bool:
+        """Whether the app has been started, and is not being stopped permanently."""
+        return self.app.start_count > 0 and not (self.terminating or self._is_stopping)
+
+    def restart(self, reason: str) -> asyncio.Task[None]:
+        """Replace the app's process in the background, regardless of its restart policy and backoff.
+
+        The sidecar keeps running, so new messages wait in their queues, and its ports stay open.
+
+        Returns:
+            The task that starts the new process. Requests that arrive before it is done share it.
+        """
+        if self._restart_task is None or self._restart_task.done():
+            self.output.write_mesh_line(self.label, f"restarting: {reason}")
+            self._restart_task = self._tasks.start(self._restart(), f"restart {self.label}")
+        return self._restart_task
+
+    async def _restart(self) -> None:
+        current_label.set(self.label)
+        with self.sidecar.replacing_app():
+            deadline = self.clock.monotonic() + self.spec.settings.drain_timeout
+            if self.sidecar.in_flight:
+                self.output.write_mesh_line(self.label, f"waiting for in-flight messages: {self.sidecar.in_flight}")
+            while self.sidecar.in_flight and self.clock.monotonic() < deadline:  # noqa: ASYNC110 - there is no event
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            await self.stop_within_grace_period(self.app.terminate())
+        if self.sidecar.is_draining and self.can_restart:  # the app or an operator drained it, which is permanent
+            async with self._lifecycle_lock:
+                await run_with_timeout(self.sidecar.drain(), SIDECAR_DRAIN_TIMEOUT_SECONDS)
+                await self.sidecar.stop()
+                self.sidecar = self.make_sidecar(self.spec)
+                await self._start_sidecar()
+        if self.can_restart:
+            self.app.start()
+
+    async def wait_for_restart(self, restart_task: asyncio.Task[None]) -> str:
+        """Wait for the outcome of `restart`. Return why the new process is not ready, or "" once it is ready."""
+        await asyncio.wait([restart_task])
+        deadline = self.clock.monotonic() + self.ready_timeout
+        while self.can_restart:
+            if self.app.exit_code:
+                return f"it exited with code {self.app.exit_code}"
+            if not (reason := self._get_not_ready_reason()) or self.clock.monotonic() >= deadline:
+                return reason
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        return "it is being stopped"
+
+    def was_starting_at(self, moment: float) -> bool:
+        """Return whether the app's latest process was running, but not ready yet, at this monotonic time."""
+        started_at = self.app.started_at
+        max_seconds = MIN_READY_UPTIME_SECONDS if self.spec.port is None else MAX_STARTUP_PERIOD_SECONDS
+        ends = (end for end in (self._ready_at, self.app.exited_at, started_at + max_seconds) if end > started_at)
+        return started_at - 0.01 <= moment <= min(ends)  # file times lag by up to 10 ms
+
+    async def stop_within_grace_period(self, termination: Awaitable[None]) -> None:
+        """Await `termination`, and kill the app if that takes longer than `TERMINATION_GRACE_SECONDS`."""
+        if not await run_with_timeout(termination, TERMINATION_GRACE_SECONDS):
+            self.output.write_mesh_line(
+                self.label, f"still running {TERMINATION_GRACE_SECONDS:g} s after SIGTERM; killing it", is_error=True
+            )
+            await self.app.kill()
+
     async def drain(self) -> None:
         """Stop consuming new messages, and wait until the app has finished those in flight. Idempotent."""
+        self._is_stopping = True
         async with self._lifecycle_lock:
             if self._is_consuming:
                 await self.sidecar.drain_inbound()
@@ -125,12 +199,14 @@ class Replica:
 
     async def terminate(self) -> None:
         """Stop the app, then drain its sidecar, which the app may use while exiting. The caller applies a timeout."""
+        self._is_stopping = True
         await self.app.terminate()
         async with self._lifecycle_lock:
             if not self._closed:
                 await run_with_timeout(self.sidecar.drain(), SIDECAR_DRAIN_TIMEOUT_SECONDS)
 
     async def kill(self) -> None:
+        self._is_stopping = True
         await self.app.kill()
 
     async def close(self) -> None:
@@ -161,9 +237,9 @@ class Replica:
         while port is not None:
             self.app.started_event.clear()
             await self.app.started_event.wait()
-            started_at = self.clock.monotonic()
             await self._wait_until_healthy(port, health_path)
-            self.output.write_mesh_line(self.label, f"ready again after {self.clock.monotonic() - started_at:.1f} s")
+            self._ready_at = self.clock.monotonic()
+            self.output.write_mesh_line(self.label, f"ready again after {self.app.uptime:.1f} s")
 
     async def _wait_until_ready(self) -> None:
         started_at = self.clock.monotonic()
@@ -187,7 +263,7 @@ class Replica:
                 self.startup_failed = True
                 self.on_startup_failed(self)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        self.ready = True
+        self.ready, self._ready_at = True, self.clock.monotonic()
         self.output.write_mesh_line(self.label, f"ready after {elapsed:.1f} s")
 
     def refresh_readiness(self) -> None:

@@ -8,14 +8,15 @@ from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.control.app import ControlServer
+from meshq.control.errors import NotFoundError
 from meshq.control.tokens import RegistrationTokens, parse_secrets
 from meshq.dev import banner, checks, servers
-from meshq.dev.output import RUNNER_LABEL, open_terminal
+from meshq.dev.output import RUNNER_LABEL, current_label, open_terminal
 from meshq.dev.plan import Plan, PlannedReplica
 from meshq.dev.process import CLEAN_EXIT_CODES, ProcessReaper
 from meshq.dev.replica import POLL_INTERVAL_SECONDS, Replica, ReplicaPool
@@ -28,6 +29,9 @@ from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError
 from meshq.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.api.listeners import PortUnavailableError
+
+if TYPE_CHECKING:
+    from meshq.gateway.app import Gateway
 
 MIN_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 IDLE_WAIT_SECONDS = 5.0
@@ -60,13 +64,18 @@ class Runner:
         file: The path of the mesh.yaml that the plan was built from.
         run_seconds: Stop automatically after this long; None to run until interrupted.
         ready_timeout: Time allowed for each replica to become ready, in seconds.
+        reload: Whether to restart apps when their files change.
     """
 
-    def __init__(self, plan: Plan, file: Path, run_seconds: float | None, ready_timeout: float) -> None:
+    def __init__(
+        self, plan: Plan, file: Path, run_seconds: float | None, ready_timeout: float, reload: bool = False
+    ) -> None:
         self._plan = plan
         self._mesh_file_path = file
         self._run_seconds = run_seconds
         self._ready_timeout = ready_timeout
+        self._reload = reload
+        self._gateway: Gateway | None = None
         self._clock = SystemClock()
         self._reaper = ProcessReaper()
         self._scaler: ReplicaScaler | None = None
@@ -85,9 +94,10 @@ class Runner:
             InvalidSettingsError: The run cannot start.
         """
         request_stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
-        async with open_terminal(
-            {spec.label: spec.settings for spec in self._plan.replicas}, request_stop
-        ) as self._output:
+        settings_by_label = {spec.label: spec.settings for spec in self._plan.replicas}
+        if (gateway := self._plan.gateway) is not None:
+            settings_by_label[gateway.settings.service] = gateway.settings
+        async with open_terminal(settings_by_label, request_stop) as self._output:
             async with AsyncExitStack() as stack:
                 with _as_settings_error():
                     await self._start(stack)
@@ -127,6 +137,7 @@ class Runner:
             self._as_json,
             tokens=self._build_tokens(state_dir),
             overview_interval=backends.stats_interval,
+            restart_app=self._restart_app,
         )
         stack.push_async_callback(control_server.close)
         try:
@@ -141,6 +152,7 @@ class Runner:
                 await backends.mesh.registry_cache.registry.put_current_version(service, current_version)
         for replica in initial_replicas:
             await replica.start_sidecar()
+        await asyncio.gather(self._start_gateway(backends, stack))  # as a task, so that it gets its own context
         url = f"http://127.0.0.1:{port}"
         state_dir.write_run_info(RunInfo(url, os.getpid(), str(self._mesh_file_path), self._plan.mesh))
         for line in banner.format_banner(self._plan, self._mesh_file_path, url, self._output.bold):
@@ -148,6 +160,11 @@ class Runner:
         for warning in self._plan.warnings:
             self._output.write_mesh_line(RUNNER_LABEL, f"warning: {warning}", is_error=True)
         stack.push_async_callback(self._tasks.close)
+        if self._reload:
+            from meshq.dev.reload import Reloader
+
+            reloader = Reloader(self._plan, self._mesh_file_path, self._replicas, self._output, self._clock)
+            self._tasks.start(reloader.run(self._stop_requested), "watch the apps' files")
         for replica in initial_replicas:
             if replica.spec.starts_only_to_subscribe:
                 self._output.write_mesh_line(replica.label, "starting once so that it can subscribe")
@@ -155,6 +172,28 @@ class Runner:
         if self._plan.autoscaled_apps:
             self._start_scaling(backends, stack)
         self._tasks.start(self._announce_ready(), "wait until all apps are ready")
+
+    async def _start_gateway(self, backends: Backends, stack: AsyncExitStack) -> None:
+        if (spec := self._plan.gateway) is not None:
+            current_label.set(spec.settings.service)
+            self._gateway = backends.make_gateway(spec)
+            stack.push_async_callback(self._gateway.stop)
+            await self._gateway.start()
+
+    async def _restart_app(self, name: str) -> list[dict[str, Any]]:
+        try:
+            app_indexes = self._plan.find_app_indexes(name)
+        except LookupError as error:
+            raise NotFoundError(str(error)) from error
+        restarts = {
+            replica: replica.restart("requested with `meshq dev --restart`")
+            for replica in self._replicas.all
+            if replica.spec.app_index in app_indexes and replica.can_restart
+        }
+        return [
+            {"name": replica.label, "error": await replica.wait_for_restart(restart) or None}
+            for replica, restart in restarts.items()
+        ]
 
     def _build_tokens(self, state_dir: StateDirectory) -> RegistrationTokens:
         """Build the registration token verifier from MESHQ_CONTROL_SECRET and the secret stored in `.meshq/`.
@@ -169,15 +208,20 @@ class Runner:
 
     async def _check_ports(self, after_unclean_exit: bool) -> None:
         deadline = self._clock.monotonic() + (PORT_RELEASE_TIMEOUT_SECONDS if after_unclean_exit else 0)
-        while conflicts := checks.check_ports(self._plan.replicas, self._plan.control_port):
+        while conflicts := checks.check_ports(self._plan.replicas, self._plan.control_port, self._plan.gateway):
             if self._clock.monotonic() >= deadline:
                 raise InvalidSettingsError([SettingError("", message) for message in conflicts])
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     def _create_replica(self, spec: PlannedReplica, backends: Backends) -> Replica:
-        sidecar = backends.make_sidecar(spec)
         return Replica(
-            spec, sidecar, self._reaper, self._output, self._clock, self._ready_timeout, self._on_startup_failed
+            spec,
+            backends.make_sidecar,
+            self._reaper,
+            self._output,
+            self._clock,
+            self._ready_timeout,
+            self._on_startup_failed,
         )
 
     def _start_scaling(self, backends: Backends, stack: AsyncExitStack) -> None:
@@ -218,8 +262,8 @@ class Runner:
         self._output.write_mesh_line(RUNNER_LABEL, text)
 
     def _on_startup_failed(self, replica: Replica) -> None:
-        """Shut down `meshq dev`, unless another replica of the same app is ready."""
-        if any(other.ready for other in self._replicas.for_app(replica.spec.app_index)):
+        """Shut down `meshq dev`, unless another replica of the same app is ready, or an edit can fix the app."""
+        if self._reload or any(other.ready for other in self._replicas.for_app(replica.spec.app_index)):
             self._output.write_mesh_line(replica.label, f"is not ready: {replica.not_ready_reason}", is_error=True)
         else:
             self._stop_requested.set()
@@ -261,7 +305,8 @@ class Runner:
     async def _stop_gracefully(self) -> None:
         client_only_replicas = [replica for replica in self._replicas.all if replica.spec.port is None]
         server_replicas = [replica for replica in self._replicas.all if replica.spec.port is not None]
-        await asyncio.gather(*(replica.terminate() for replica in client_only_replicas))
+        gateway_drains = [] if self._gateway is None else [self._gateway.drain()]
+        await asyncio.gather(*gateway_drains, *(replica.terminate() for replica in client_only_replicas))
         await self._wait_until_idle(server_replicas)
         server_replicas.sort(key=lambda replica: replica.spec.app_index)
         async with asyncio.TaskGroup() as task_group:

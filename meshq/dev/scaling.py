@@ -10,11 +10,9 @@ from meshq.dev.plan import AutoscaledApp, PlannedReplica
 from meshq.dev.replica import Replica, ReplicaPool
 from meshq.scaling.signals import SignalSource
 from meshq.settings import InvalidSettingsError
-from meshq.tasks import BackgroundTasks, run_with_timeout
+from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api.listeners import PortUnavailableError
 
-TERMINATION_GRACE_SECONDS = 25.0
-"""Time allowed for a drained app to exit after SIGTERM."""
 STOP_WAIT_SECONDS = 5.0
 """How long startup waits for an idle replica to stop. It bounds the delay if the app ignores SIGTERM."""
 
@@ -151,11 +149,7 @@ class ReplicaScaler:
 
     async def _remove_replica(self, app: AutoscaledApp, replica: Replica, message: str) -> None:
         await replica.drain()
-        if not await run_with_timeout(replica.terminate(), TERMINATION_GRACE_SECONDS):
-            self._output.write_mesh_line(
-                replica.label, f"still running {TERMINATION_GRACE_SECONDS:g} s after SIGTERM; killing it", is_error=True
-            )
-            await replica.kill()
+        await replica.stop_within_grace_period(replica.terminate())
         await self._replicas.remove(replica)
         self._output.write_mesh_line(replica.label, message)
         self._reconcile(app)  # its ports are free again

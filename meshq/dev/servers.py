@@ -3,8 +3,9 @@
 import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from meshq.adapters import factory
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
@@ -16,22 +17,28 @@ from meshq.control.app import build_mesh, build_queue_lister
 from meshq.control.mesh import ControlledMesh, ListQueues
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.dev.output import current_label
-from meshq.dev.plan import Plan, PlannedReplica
+from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
 from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry
 from meshq.settings import Settings, with_instance_defaults
 from meshq.settings.servers import tls_files
 from meshq_sidecar.app import Sidecar, create_tracer
+
+if TYPE_CHECKING:
+    from meshq.gateway.app import Gateway
+
+T = TypeVar("T")
 
 EMBEDDED_STATS_INTERVAL_SECONDS = 1.0
 """Sampling interval for the embedded broker, whose statistics are always current."""
 
 
 class Backends(NamedTuple):
-    """The broker and registry connections of `meshq dev`, and a factory for its sidecars."""
+    """The broker and registry connections of `meshq dev`, and factories for its sidecars and gateway."""
 
     mesh: ControlledMesh
     make_sidecar: Callable[[PlannedReplica], Sidecar]
     """Creates a replica's sidecar. Can raise `StorageUnavailableError`, `ValueError` or `OSError`."""
+    make_gateway: "Callable[[PlannedGateway], Gateway]"
     registry: Registry
     """The registry connection of `meshq dev` itself; each sidecar has a separate one."""
     list_queues: ListQueues
@@ -75,17 +82,27 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             else factory.create_broker(plan.broker, name, SERVICE, clock, default_tls_files)
         )
 
-    def make_sidecar(spec: PlannedReplica) -> Sidecar:
-        settings = with_instance_defaults(spec.settings)
+    def make_instance(constructor: Callable[..., T], settings: Settings, label: str) -> T:
+        settings = with_instance_defaults(settings)
         files = _get_tls_files(settings)
         if embedded_hub is not None:
-            sidecar_broker: Broker = _LabelledBroker(embedded_hub, settings.service, spec.label)
+            sidecar_broker: Broker = _LabelledBroker(embedded_hub, settings.service, label)
         else:
             name = f"meshq {settings.service} {settings.instance}"
             sidecar_broker = factory.create_broker(plan.broker, name, settings.service, clock, files)
         store = embedded_store or factory.create_store(plan.registry, plan.mesh, clock, files)
-        return Sidecar(
+        return constructor(
             settings, sidecar_broker, make_registry(files), store, clock, tracer=create_tracer(settings, clock)
+        )
+
+    def make_sidecar(spec: PlannedReplica) -> Sidecar:
+        return make_instance(Sidecar, spec.settings, spec.label)
+
+    def make_gateway(spec: PlannedGateway) -> "Gateway":
+        from meshq.gateway.app import Gateway  # imported lazily: it needs the `gateway` extra
+
+        return make_instance(
+            partial(Gateway, spec.loaded_config, (GATEWAY_HOST,)), spec.settings, spec.settings.service
         )
 
     if embedded_hub is not None:
@@ -96,7 +113,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             SAMPLE_INTERVAL_SECONDS,
         )
     mesh = build_mesh(make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval)
-    return Backends(mesh, make_sidecar, make_registry(), list_queues, stats_interval)
+    return Backends(mesh, make_sidecar, make_gateway, make_registry(), list_queues, stats_interval)
 
 
 def _get_tls_files(settings: Settings) -> ClientTlsFiles:

@@ -53,6 +53,18 @@ SIDECAR_ONLY_SETTINGS = (
 """Settings for a sidecar's app or its loopback ports. A gateway has neither, so it ignores them."""
 
 
+def load_valid_config(file: Path) -> LoadedConfig:
+    """Read a gateway configuration, and check its routes and the files that it references.
+
+    Raises:
+        InvalidSettingsError: A file is unreadable or invalid.
+    """
+    loaded_config = load_config(file)
+    load_tls_contexts(loaded_config)
+    compile_config(loaded_config, AccessGuardFactory(float))
+    return loaded_config
+
+
 class Gateway:
     """One gateway replica.
 

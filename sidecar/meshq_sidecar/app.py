@@ -4,7 +4,8 @@ import asyncio
 import logging
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -491,6 +492,23 @@ class Sidecar:
         return self._drain_controller.in_flight
 
     @property
+    def is_draining(self) -> bool:
+        return self._drain_controller.is_draining
+
+    @contextmanager
+    def replacing_app(self) -> Iterator[None]:
+        """Keep messages in their queues while the block stops the app, and afterwards until a new process is healthy.
+
+        In-flight messages and outbound calls continue. Unlike a drain, this is reversible.
+        """
+        self.health_monitor.suspend()
+        try:
+            yield
+        finally:
+            self._membership.app_pause.resume()  # the new process does not know that the old one paused
+            self.health_monitor.resume()
+
+    @property
     def has_received_messages(self) -> bool:
         return bool(self.in_flight or self._app_client.inbound_counters.get_stats_by_topic())
 
@@ -618,7 +636,7 @@ class Sidecar:
                 "the app is ready, %s",
                 "over its link" if self._link_pool.is_serving else f"on port {self.settings.app_port}",
             )
-        elif not self._drain_controller.is_draining:  # an app is expected to exit during a drain
+        elif self.health_monitor.was_ever_healthy and not self.is_draining:  # drains and restarts are expected
             logger.warning("the app is not ready: %s; its messages stay in the queue", reason)
         self._membership.state_machine.update(healthy=healthy, ever_healthy=self.health_monitor.was_ever_healthy)
 

@@ -10,8 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshq import __version__
-from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
-from meshq.cli.options import duration_option, listen_option, port_option
+from meshq.cli.exit_codes import (
+    EXIT_FAILURE,
+    EXIT_INVALID_SETTINGS,
+    EXIT_UNREACHABLE,
+    exit_on_invalid_settings,
+    exit_with_error,
+)
+from meshq.cli.options import duration_option, listen_option, port_option, reject_ineffective_options
 from meshq.control import PORT
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
@@ -22,11 +28,21 @@ from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 if TYPE_CHECKING:
     from meshq.adapters.kubernetes import ServiceAccount
     from meshq.dev.plan import Plan
+    from meshq.gateway.config.model import LoadedConfig
+
+READY_WITHIN = "60s"
+RESTART_TIMEOUT_SECONDS = 3600.0
+"""A generous limit: the dev mesh applies its own timeouts to each step of a restart."""
 
 
 def dev(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="Mesh file that lists the apps.")] = Path("mesh.yaml"),
     check: Annotated[bool, typer.Option("--check", help="Validate the file without starting anything.")] = False,
+    reload: Annotated[bool, typer.Option("--reload", help="Restart an app when its source files change.")] = False,
+    restart: Annotated[
+        str | None,
+        typer.Option(metavar="APP", help="Restart an app of the running dev mesh: orders, orders@2 or orders.v2."),
+    ] = None,
     duration: Annotated[
         str | None, duration_option("--for", help="Stop after this time, such as 20s.", metavar="DURATION")
     ] = None,
@@ -41,14 +57,24 @@ def dev(
     control_port: Annotated[int, port_option("Port of the control API. 0 picks a free port.")] = PORT,
     ready_within: Annotated[
         str, duration_option(help="Exit with 1 if an app is not ready within this time.", metavar="DURATION")
-    ] = "60s",
+    ] = READY_WITHIN,
 ) -> None:
     """Run the apps of a mesh.yaml locally.
 
     Each app gets its own sidecar. The output of all apps is shown in this terminal.
 
+    To restart one app, run `meshq dev --restart APP` in a second terminal. With --restart and --reload, an app first
+    finishes its in-flight messages, and new ones wait in its queue. With --reload, an app that fails to start does not
+    stop the mesh, so that you can fix it.
+
     Exits with 1 if an app never became ready or, with --for, if a client-only app failed.
     """
+    if restart is not None:
+        options = {"--check": check, "--reload": reload, "--for": duration, "--broker": broker, "--registry": registry}
+        options |= {"--control-port": control_port != PORT, "--ready-within": ready_within != READY_WITHIN}
+        reject_ineffective_options("with --restart", options)
+        _restart_app(restart, file)
+        return
     run_seconds = None if duration is None else parse_duration_ms(duration) / 1000
     ready_timeout = parse_duration_ms(ready_within) / 1000
     plan = _load_plan(file, broker, registry, control_port)
@@ -60,8 +86,30 @@ def dev(
     from meshq.dev.runner import Runner
 
     with exit_on_invalid_settings():
-        exit_code = uvloop.run(Runner(plan, file.resolve(), run_seconds, ready_timeout).run())
+        exit_code = uvloop.run(Runner(plan, file.resolve(), run_seconds, ready_timeout, reload).run())
     raise typer.Exit(exit_code)
+
+
+def _restart_app(name: str, file: Path) -> None:
+    from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+    from meshq.dev.state import find_dev_mesh
+
+    directory = file.resolve().parent
+    if find_dev_mesh(directory).run_info is None:
+        exit_with_error(
+            EXIT_UNREACHABLE,
+            f"no dev mesh is running in {directory} or its parents: start one with `meshq dev`, or name its mesh.yaml",
+        )
+    with open_client(str(directory)) as client:
+        request = build_request("POST", f"/v1/apps/{quote_segment(name)}/restart")
+        replicas = request_json(client, request, RESTART_TIMEOUT_SECONDS)
+    if not replicas:
+        typer.echo(f"{name} has no running replica to restart; the next one will start with the current code")
+    for replica in replicas:
+        if not replica["error"]:
+            typer.echo(f"{replica['name']} restarted")
+    if errors := [f"{replica['name']} is not ready: {replica['error']}" for replica in replicas if replica["error"]]:
+        exit_with_error(EXIT_FAILURE, *(f"{error}; see the output of `meshq dev`" for error in errors))
 
 
 def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
@@ -72,7 +120,10 @@ def _load_plan(file: Path, broker: str | None, registry: str | None, control_por
     with exit_on_invalid_settings(str(file)):
         mesh_config = meshfile.read_mesh_file(file).with_servers(broker, registry)
         environment = add_python_to_path(os.environ, Path(sys.executable))
-        plan = make_plan(mesh_config, file.resolve().parent, environment, control_port, checks.find_free_port)
+        gateway_config = _load_gateway_config(file.parent / mesh_config.gateway) if mesh_config.gateway else None
+        plan = make_plan(
+            mesh_config, file.resolve().parent, environment, control_port, checks.find_free_port, gateway_config
+        )
         errors = checks.check_directories_and_commands(plan)
         if errors:
             raise InvalidSettingsError(errors)
@@ -82,7 +133,7 @@ def _load_plan(file: Path, broker: str | None, registry: str | None, control_por
 def _print_plan(plan: "Plan", file: Path) -> None:
     from meshq.dev import banner
 
-    for line in banner.format_table(plan):
+    for line in (*banner.format_table(plan), *banner.format_gateway(plan)):
         typer.echo(line)
     for warning in plan.warnings:
         typer.echo(f"warning: {warning}", err=True)
@@ -145,21 +196,14 @@ def gateway(
     service `gateway` (MESHQ_SERVICE), and serves health checks and metrics on MESHQ_ADMIN_PORT. On SIGTERM, it finishes
     in-flight requests and exits.
     """
-    from meshq.gateway.access import AccessGuardFactory
-    from meshq.gateway.config.loader import load_config
-    from meshq.gateway.rules import compile_config
     from meshq.settings import load_settings, with_instance_defaults
     from meshq_sidecar.api.listeners import has_ipv6_loopback
     from meshq_sidecar.runner import run
 
     with require_extra("gateway", "meshq gateway"):
         from meshq.gateway.app import Gateway
-        from meshq.gateway.tls import load_tls_contexts
 
-    with exit_on_invalid_settings(str(config)):
-        loaded_config = load_config(config)
-        load_tls_contexts(loaded_config)
-        compile_config(loaded_config, AccessGuardFactory(float))
+    loaded_config = _load_gateway_config(config)
     if check:
         typer.echo(f"{config}: no errors")
         return
@@ -176,6 +220,15 @@ def gateway(
     all_addresses = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
     create_gateway = partial(Gateway, loaded_config, (listen,) if listen else all_addresses, account=service_account)
     sys.exit(run(settings, create_gateway, "meshq gateway"))
+
+
+def _load_gateway_config(file: Path) -> "LoadedConfig":
+    """Read and validate a gateway configuration and the files that it names. Exit with code 64 if one is invalid."""
+    with require_extra("gateway", "meshq gateway"):
+        from meshq.gateway.app import load_valid_config
+
+    with exit_on_invalid_settings(str(file)):
+        return load_valid_config(file)
 
 
 def _load_service_account() -> "ServiceAccount":

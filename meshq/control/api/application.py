@@ -27,7 +27,7 @@ from meshq.control.api import (  # noqa: F401 - importing the endpoint modules f
     routers,
     status,
 )
-from meshq.control.api.context import Context
+from meshq.control.api.context import Context, RestartApp
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.errors import ConflictError, NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
@@ -146,6 +146,7 @@ class ControlApplication:
         tokens: Validates registration tokens. If None, containers without a sidecar cannot register.
         get_extra_status: Returns additional fields for `/v1/status`.
         overview_interval: Time between updates of the overview, in seconds.
+        restart_app: Restarts an app. Only `meshq dev` provides it.
     """
 
     def __init__(
@@ -155,9 +156,12 @@ class ControlApplication:
         tokens: RegistrationTokens | None = None,
         get_extra_status: Callable[[], dict[str, Any]] = dict,
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
+        restart_app: RestartApp | None = None,
     ) -> None:
         self.overview = LiveOverview(mesh, get_extra_status, overview_interval)
-        self._context = Context(mesh, access, tokens or RegistrationTokens("", ()), self.overview, get_extra_status)
+        self._context = Context(
+            mesh, access, tokens or RegistrationTokens("", ()), self.overview, get_extra_status, restart_app
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request: HttpRequest = scope[RAW_REQUEST_KEY]

@@ -1,6 +1,6 @@
 """The per-application context that endpoints receive through dependency injection."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, cast
 
@@ -13,6 +13,9 @@ from meshq.control.overview.live import LiveOverview
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest
 
+RestartApp = Callable[[str], Awaitable[list[dict[str, Any]]]]
+"""Restarts the `meshq dev` app with the given name, and returns a `models.RestartedReplica` for each replica."""
+
 
 @dataclass(frozen=True, slots=True)
 class Context:
@@ -24,6 +27,8 @@ class Context:
     overview: LiveOverview
     get_extra_status: Callable[[], dict[str, Any]]
     """Returns additional fields for `/v1/status`."""
+    restart_app: RestartApp | None = None
+    """Set only under `meshq dev`."""
 
 
 def get_context(request: HTTPConnection) -> Context:

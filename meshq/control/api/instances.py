@@ -6,11 +6,12 @@ An instance applies an operator's command at its next heartbeat. It cannot resum
 from contextlib import suppress
 from typing import Annotated, Any
 
+from fastapi import Request
 from pydantic import AfterValidator, Field
 
 from meshq.control.api import models
 from meshq.control.api.blocking import WatchedSnapshot
-from meshq.control.api.context import Mesh
+from meshq.control.api.context import Mesh, get_context
 from meshq.control.api.parameters import YEAR_MS, Paging, ServiceFilter, seconds_or_duration_field
 from meshq.control.api.routers import change_router, error_responses, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
@@ -153,3 +154,16 @@ async def _find_instance(mesh: ControlledMesh, instance_id: str, service: str | 
         suggestion = suggest_name(instance_id, (i.id for i in candidates))
         raise NotFoundError(f"there is no instance {instance_id[:80]!r}{service_suffix}{suggestion}")
     return matches[0]
+
+
+@change_router.post(
+    "/v1/apps/{app}/restart", response_model=list[models.RestartedReplica], responses=error_responses(404)
+)
+async def restart_app(app: str, request: Request) -> Any:
+    """Restart an app of `meshq dev`, such as `orders` or `orders@2`, and wait until its replicas are ready or fail.
+
+    The list is empty if the app is scaled to zero.
+    """
+    if (restart := get_context(request).restart_app) is None:
+        raise NotFoundError("this control API runs no apps: only `meshq dev` can restart an app")
+    return await restart(app)

@@ -32,6 +32,15 @@ class Problem(_Model, extra="allow"):
     retryable: bool
 
 
+class RestartedReplica(_Model):
+    """The outcome of restarting one replica of a `meshq dev` app."""
+
+    name: str
+    """The replica's label in the output of `meshq dev`."""
+    error: str | None
+    """Why the new process is not ready. Null if it is ready."""
+
+
 class Pause(_Model):
     """An active pause of an instance."""
 

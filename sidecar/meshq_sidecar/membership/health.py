@@ -52,6 +52,7 @@ class AppHealthMonitor:
         self._is_app_throttled = False
         self._consecutive_failures = 0
         self._probe_requested = asyncio.Event()
+        self._is_suspended = False
 
     async def run(self) -> None:
         while True:
@@ -61,6 +62,16 @@ class AppHealthMonitor:
 
     def request_probe(self) -> None:
         self._probe_requested.set()
+
+    def suspend(self) -> None:
+        """Ignore probe results until `resume`, and treat the app as one that has not started yet."""
+        self._is_suspended, self.is_healthy, self.was_ever_healthy = True, False, False
+        self.unhealthy_reason = "the app is restarting"
+        self._on_change(False, self.unhealthy_reason)
+
+    def resume(self) -> None:
+        self._is_suspended = False
+        self.request_probe()
 
     def on_connection_refused(self) -> None:
         """Mark the app unhealthy immediately because a connection to it was refused."""
@@ -75,6 +86,8 @@ class AppHealthMonitor:
         return THROTTLED_PROBE_INTERVAL_SECONDS if self._is_app_throttled else HEALTHY_PROBE_INTERVAL_SECONDS
 
     def _on_probe_result(self, result: HealthCheckResult) -> None:
+        if self._is_suspended:
+            return
         if not result.error:
             self._consecutive_failures = 0
             self._is_app_throttled = self._adjust_capacity(result.overloaded)

@@ -251,3 +251,15 @@ def test_dev_mesh_runs_on_rabbitmq_with_the_embedded_registry(tmp_path: Path, br
         dev.wait_for("all 2 apps are ready")
         assert http_request(f"http://127.0.0.1:{first}", "GET", "/v1/call/beta/x").status == 200
         assert dev.stop() == 0, dev.output
+
+
+def test_gateway_named_in_the_mesh_file_routes_to_an_app(tmp_path: Path) -> None:
+    first = free_port_block()
+    gateway = {"listeners": [{"port": first + 50}], "routes": [{"rules": [{"backendRefs": ["alpha"]}]}]}
+    (tmp_path / "gateway.yaml").write_text(json.dumps(gateway))
+    write_mesh(tmp_path, echo_app("alpha", first), gateway="gateway.yaml")
+    with running_dev(tmp_path, "--control-port", "0") as dev:
+        dev.wait_for(f"^gateway: +http://127.0.0.1:{first + 50}")
+        dev.wait_for("the app is ready")
+        assert http_request(f"http://127.0.0.1:{first + 50}", "GET", "/x").body["caller"] == "gateway"
+        assert dev.stop() == 0

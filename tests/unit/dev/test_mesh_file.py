@@ -3,7 +3,9 @@
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from meshq.cli.main import app as cli
 from meshq.core.names import EventAddress
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.scaling.model import ScalingPolicy
@@ -11,9 +13,10 @@ from meshq.core.selectors import parse_address
 from meshq.core.subscriptions.model import EventPattern, Subscription, SubscriptionMode
 from meshq.dev import banner, meshfile
 from meshq.dev.meshfile import MeshFile
-from meshq.dev.plan import Plan, make_plan
+from meshq.dev.plan import Plan, add_python_to_path, make_plan
 from meshq.settings import InvalidSettingsError, load_settings
 from tests.support import ROOT
+from tests.support.processes.dev_mesh import echo_app, write_mesh
 
 EXAMPLES = ROOT / "examples"
 
@@ -135,7 +138,7 @@ def test_every_mesh_file_key_is_parsed() -> None:
         (f"brocker: embedded\napps:\n{APP}}}\n", "line 1: brocker: no such key; did you mean broker?"),
         (
             f"zzz: 1\napps:\n{APP}}}\n",
-            "line 1: zzz: no such key; choose from mesh, broker, registry, apps",
+            "line 1: zzz: no such key; choose from mesh, broker, registry, gateway, apps",
         ),
         (
             f"broker: http://h\napps:\n{APP}}}\n",
@@ -683,3 +686,42 @@ def test_autoscaling_is_rejected_when_two_apps_serve_the_same_major_version() ->
     ).autoscaled_apps
     assert build_plan(mesh_with_app("port: 8001, scale: {max: 1}")).autoscaled_apps
     assert build_plan(mesh_with_app("scale: {min: 1}, subscribe: [{event: x, path: /x, mode: replay}]")).autoscaled_apps
+
+
+def test_app_is_found_by_service_major_version_or_topic() -> None:
+    plan = build_plan(f"apps:\n{APP}}}\n{APP.replace('1.0.0', '2.1.0')}}}\n")
+    found = [plan.find_app_indexes(name) for name in ("orders", "orders@2", "orders.v1", "orders@2.1.0")]
+    assert found == [{0, 1}, {1}, {0}, {1}]
+    with pytest.raises(LookupError, match="did you mean orders@2"):
+        plan.find_app_indexes("order@2")
+
+
+@pytest.mark.parametrize(
+    ("gateway", "exit_code", "message"),
+    [
+        ("routes: [{rules: [{backendRefs: [order]}]}]", 0, "did you mean orders"),
+        ("routes: [{rules: [{backendRef: [orders]}]}]", 64, "did you mean backendRefs"),
+        ("{listeners: [{port: 3600}], routes: [{rules: [{backendRefs: [orders]}]}]}", 64, "port 3600 is also used"),
+        ("kubernetes: {service: meshq/gateway}", 64, "from Kubernetes"),
+    ],
+)
+def test_check_validates_the_gateway_configuration(tmp_path: Path, gateway: str, exit_code: int, message: str) -> None:
+    (tmp_path / "gateway.yaml").write_text(gateway)
+    file = write_mesh(tmp_path, echo_app("orders", 3600), gateway="gateway.yaml")
+    result = CliRunner().invoke(cli, ["dev", str(file), "--check"])
+    assert result.exit_code == exit_code
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("environment", "path"),
+    [
+        ({"PATH": "/bin"}, "/venv/bin:/bin"),
+        ({"PATH": "/bin:/venv/bin"}, "/bin:/venv/bin"),
+        ({"PATH": "/other/bin", "VIRTUAL_ENV": "/other"}, "/other/bin"),
+    ],
+)
+def test_python_of_meshq_is_put_first_on_the_path_unless_the_user_chose_another(
+    environment: dict[str, str], path: str
+) -> None:
+    assert add_python_to_path(environment, Path("/venv/bin/python"))["PATH"] == path

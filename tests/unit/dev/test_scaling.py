@@ -101,7 +101,7 @@ class ScaledWorker:
     def _create_replica(self, spec: PlannedReplica) -> Replica:
         return Replica(
             spec,
-            self.backends.make_sidecar(spec),
+            self.backends.make_sidecar,
             self._reaper,
             self._output,
             self._clock,

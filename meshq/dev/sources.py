@@ -1,0 +1,153 @@
+"""Determines which apps a changed file affects, for `meshq dev --reload`.
+
+An app with a `watch:` list is affected only by the files that match it. For the others, only source files count, so
+that logs and databases cannot cause a reload loop. Apps often share a directory, so a source file affects:
+
+1. The Python and JavaScript apps that import it, directly or indirectly, starting from the files in their commands.
+2. The apps whose directory is the closest one above the file, if their imports are unknown (`npm start`, `go run .`), or
+   if no app is known to import the file, which may be loaded dynamically. Tests are excluded.
+"""
+
+import ast
+import os
+import re
+import shlex
+import warnings
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from fnmatch import fnmatch
+from itertools import pairwise, takewhile
+from pathlib import Path
+
+from meshq.dev.checks import parse_executable
+from meshq.dev.plan import PlannedReplica
+
+JAVASCRIPT_SUFFIXES = (".js", ".mjs", ".cjs", ".jsx", ".ts", ".mts", ".cts", ".tsx")
+SOURCE_SUFFIXES = (
+    ".py", *JAVASCRIPT_SUFFIXES, ".c", ".cc", ".cpp", ".cs", ".ex", ".exs", ".go", ".h", ".java", ".kt", ".lua", ".php",
+    ".pl", ".rb", ".rs", ".scala", ".sh", ".swift",
+)  # fmt: skip
+DEPENDENCY_DIRECTORIES = frozenset({"__pycache__", "node_modules", "site-packages"})
+"""Directories that are never watched, like hidden directories and virtual environments."""
+NON_SOURCE_DIRECTORIES = frozenset({"build", "dist", "obj", "target", "test", "tests"})
+"""Directories whose files count only if an app imports them."""
+_TEST_FILE = re.compile(r"test_.*|conftest\.py|.*[._](test|spec)\.\w+")
+_RELATIVE_JAVASCRIPT_IMPORT = re.compile(r"""\b(?:from|import|require)[\s(]*["'](\.\.?/[^"'\n]*)["']""")
+
+
+def get_watch_roots(spec: PlannedReplica) -> set[Path]:
+    """Return the existing directories that contain the files to watch for an app."""
+    paths = [spec.directory] if spec.app.watch is None else [root for root, _ in _iter_watch_patterns(spec)]
+    return {next(parent for parent in (path, *path.parents) if parent.is_dir()) for path in paths}
+
+
+def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) -> dict[Path, set[int]]:
+    """Return the `app_index` of each app that a file affects, by file. `apps` has one replica of each app."""
+    default_apps = [spec for spec in apps if spec.app.watch is None]
+    imports_by_app: dict[int, set[Path]] | None = None
+    indexes_by_file = {}
+    for file in files:
+        indexes = {spec.app_index for spec in apps if _matches_watch_list(spec, file)}
+        indexes |= {
+            spec.app_index for spec in default_apps if file == spec.directory / parse_executable(spec.app.command)
+        }
+        enclosing_apps = [spec for spec in default_apps if _is_watched_under(spec.directory, file)]
+        if enclosing_apps and file.suffix in SOURCE_SUFFIXES and not file.name.startswith("."):
+            if imports_by_app is None:  # read them only when needed, and anew for each change
+                imports_by_app = {spec.app_index: _find_imported_files(spec) for spec in apps}
+            importers = {index for index, imported_files in imports_by_app.items() if file in imported_files}
+            indexes |= importers & {spec.app_index for spec in default_apps}
+            closest = max((spec.directory for spec in enclosing_apps), key=lambda directory: len(directory.parts))
+            if not _TEST_FILE.fullmatch(file.name) and NON_SOURCE_DIRECTORIES.isdisjoint(
+                file.relative_to(closest).parts
+            ):
+                indexes |= {
+                    spec.app_index
+                    for spec in enclosing_apps
+                    if spec.directory == closest and not (importers and imports_by_app[spec.app_index])
+                }
+        if indexes and not file.is_dir():
+            indexes_by_file[file] = indexes
+    return indexes_by_file
+
+
+def _iter_watch_patterns(spec: PlannedReplica) -> Iterator[tuple[Path, str]]:
+    """Yield each `watch:` entry as an absolute path without wildcards, and the pattern below it ("" if it has none)."""
+    for entry in spec.app.watch or ():
+        parts = Path(entry).parts
+        fixed_parts = list(takewhile(lambda part: not re.search(r"[*?\[]", part), parts))
+        yield spec.directory.joinpath(*fixed_parts).resolve(), "/".join(parts[len(fixed_parts) :]).replace("**/", "*")
+
+
+def _matches_watch_list(spec: PlannedReplica, file: Path) -> bool:
+    return any(
+        _is_watched_under(root, file) and fnmatch(str(file.relative_to(root)), pattern or "*")
+        for root, pattern in _iter_watch_patterns(spec)
+    )
+
+
+def _is_watched_under(root: Path, file: Path) -> bool:
+    """Return whether `file` is `root` or is below it, outside hidden directories, caches and installed packages."""
+    return file.is_relative_to(root) and not any(
+        parent.name.startswith(".")
+        or parent.name in DEPENDENCY_DIRECTORIES
+        or os.path.exists(root / parent / "pyvenv.cfg")
+        for parent in file.relative_to(root).parents[:-1]
+    )
+
+
+def _find_imported_files(spec: PlannedReplica) -> set[Path]:
+    """Return the files that the app's command names, and the local files that they import. Empty if it names none.
+
+    The result includes the paths at which an import was not found, since creating a file there changes the app.
+    """
+    pending = [file for file in _iter_entry_files(spec) if os.path.isfile(file)]
+    search_path = {spec.directory, spec.directory / "src", *(file.parent for file in pending)}
+    files: set[Path] = set()
+    while pending:
+        if (file := Path(os.path.normpath(pending.pop()))) not in files:
+            files.add(file)
+            with suppress(OSError, SyntaxError, ValueError, RecursionError):  # missing, or being edited
+                pending += (
+                    _iter_python_imports(file, search_path) if file.suffix == ".py" else _iter_javascript_imports(file)
+                )
+    return files
+
+
+def _iter_entry_files(spec: PlannedReplica) -> Iterator[Path]:
+    """Yield the possible paths of the code in commands like `node app.js`, `python -m shop` and `uvicorn shop:app`."""
+    with suppress(ValueError):
+        for previous_word, word in pairwise(["", *shlex.split(spec.app.command)]):
+            if word.endswith((".py", *JAVASCRIPT_SUFFIXES)):
+                yield spec.directory / word
+            elif previous_word == "-m":
+                yield from _iter_module_files(spec.directory, f"{word}.__main__")
+            elif re.match(r"[\w.]+:[A-Za-z_]", word):
+                yield from _iter_module_files(spec.directory, word.partition(":")[0])
+
+
+def _iter_module_files(directory: Path, module: str) -> Iterator[Path]:
+    """Yield the possible paths of a Python module and of the packages that contain it."""
+    for name in filter(None, module.split(".")):
+        yield directory / f"{name}.py"
+        directory /= name
+        yield directory / "__init__.py"
+
+
+def _iter_python_imports(file: Path, search_path: Iterable[Path]) -> Iterator[Path]:
+    with warnings.catch_warnings(action="ignore"):  # the app itself reports them
+        tree = ast.parse(file.read_bytes())
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            package, level = (node.module or "", node.level) if isinstance(node, ast.ImportFrom) else ("", 0)
+            for directory in file.parents[level - 1 : level] if level else search_path:
+                for alias in node.names:
+                    yield from _iter_module_files(directory, f"{package}.{alias.name}")
+
+
+def _iter_javascript_imports(file: Path) -> Iterator[Path]:
+    for specifier in _RELATIVE_JAVASCRIPT_IMPORT.findall(file.read_text("utf-8")):
+        yield file.parent / specifier
+        for suffix in JAVASCRIPT_SUFFIXES:
+            yield file.parent / f"{specifier.removesuffix('.js')}{suffix}"  # TypeScript imports x.ts as x.js
+            yield file.parent / specifier / f"index{suffix}"
