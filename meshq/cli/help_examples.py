@@ -14,6 +14,7 @@ EXAMPLES = {
     "check": ("check", "check --pre"),
     "services": ("services --watch",),
     "instances": ("instances orders -o json",),
+    "stat": ("stat", "stat orders@2 -o wide --watch"),
     "queues": ("queues --watch", "queues orders@2 --all -o wide"),
     "top": ("top",),
     "tap": ("tap", "tap orders@2 --failed", "tap payments.settled --payload --limit 1"),

@@ -1,11 +1,11 @@
-"""`meshq services`, `meshq instances` and `meshq queues`: the commands that list the state of the mesh."""
+"""`meshq services`, `meshq instances`, `meshq stat` and `meshq queues`: the commands that list the state of the mesh."""
 
 from functools import partial
 from typing import Annotated
 
 import typer
 
-from meshq.cli import tables
+from meshq.cli import stats_table, tables
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, show_resource
 from meshq.cli.targets import TargetFilter
 
@@ -34,6 +34,27 @@ def instances(
     """List instances and their states."""
     query = {"service": service and service.service}
     show_resource(control, "/v1/instances", query, tables.instances_table, output, watch, target=service)
+
+
+def stat(
+    service: TargetFilter = None,
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    control: ControlOption = None,
+) -> None:
+    """Show success rate, request rate and latency percentiles.
+
+    The table has one row per service version and covers the last minute. With SERVICE, it also has a row per caller.
+
+    A request-reply call fails if it times out or gets a 5xx status. A durable call or an event fails once for each
+    attempt that is retried or dead-lettered.
+
+    P50, P95 and P99 are the latency from sending a request to the app's response. WAIT is the part spent in the queue,
+    and PROC is the app's processing time. Percentiles are estimates, accurate to about 9 %.
+    """
+    table_builder = stats_table.versions_table if service is None else stats_table.callers_table
+    query = {"service": service and service.service}
+    show_resource(control, "/v1/stats", query, table_builder, output, watch, target=service)
 
 
 def queues(

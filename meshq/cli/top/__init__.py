@@ -12,7 +12,7 @@ def top(control: ControlOption = None) -> None:
 
     Runs full-screen and requires a terminal. In scripts, use `meshq queues --watch` instead.
 
-    Keys: 1 to 4 switch views, Enter opens a row, Escape goes back, / filters and s sorts. On an instance, p pauses, u
+    Keys: 1 to 5 switch views, Enter opens a row, Escape goes back, / filters and s sorts. On an instance, p pauses, u
     resumes and d drains. On a queue, r replays its dead letters. Every action prompts for confirmation.
     """
     if not (sys.stdin.isatty() and sys.stdout.isatty()):

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NamedTuple
 
-from meshq.cli import tables
+from meshq.cli import stats_table, tables
 from meshq.cli.tables import Cell, Table, format_duration, format_rate, format_value
 from meshq.cli.top.feed import Overview, Record, to_records
 from meshq.core.diagnostics.findings import CheckStatus, suggest_name
@@ -128,10 +128,15 @@ def format_sparkline(values: Sequence[int | None]) -> str:
 def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
-            rate, failed_rate = version["rate"], version["failedRate"]
-            success_rate = 1 - failed_rate / rate if rate and failed_rate is not None else None
+            stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", {})
             backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
-            yield Record(version, key=f"{name} {version['version']}", of=name, success=success_rate, waiting=backlog)
+            yield Record({**stats, **version}, key=f"{name} {version['version']}", of=name, waiting=backlog)
+
+
+def _caller_rows(overview: Overview) -> Iterable[Record]:
+    for name, stats in overview.get_records("stats").items():
+        for caller in to_records(stats["callers"]):
+            yield Record({**stats, **caller}, key=f"{name} {caller['caller']} {caller['event']}", of=stats["service"])
 
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
@@ -161,6 +166,7 @@ _TRAFFIC_COLUMNS = {
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
 }
+_METRIC_COLUMNS = {heading: Column(*functions) for heading, functions in stats_table.METRIC_COLUMNS.items()}
 SERVICES_VIEW = View(
     "services",
     _version_rows,
@@ -172,16 +178,23 @@ SERVICES_VIEW = View(
             lambda counts: counts and tables.ready_cell(*counts),
         ),
         "QUEUED": number_column("waiting"),
-        "SUCCESS": number_column(
-            "success", lambda ratio: Cell(tables.format_success_rate(ratio), "" if ratio in (None, 1) else "red")
-        ),
-        "RPS": number_column("rate", format_rate),
-        "LATENCY": number_column(
-            "seconds", lambda seconds: tables.UNKNOWN_PLACEHOLDER if seconds is None else tables.format_latency(seconds)
-        ),
+        **_METRIC_COLUMNS,
     },
     "no services",
-    ("LATENCY", "RPS", "QUEUED"),
+    ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "WAIT P95", "PROC P95", "P50", "P99", "RPS", "QUEUED"),
+)
+CALLERS_VIEW = View(
+    "callers",
+    _caller_rows,
+    {
+        "SERVICE": text_column("of"),
+        "VERSION": text_column("version"),
+        "CALLER": text_column("caller"),
+        "EVENT": text_column("event"),
+        **_METRIC_COLUMNS,
+    },
+    "no requests in the last minute",
+    (*stats_table.DROP_ORDER, "EVENT"),
 )
 TOPICS_VIEW = View(
     "queues",
@@ -245,5 +258,5 @@ PROBLEMS_VIEW = View(
     },
     "no problems detected",
 )
-VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW)
-"""The views that the user selects with the keyboard keys 1 to 4."""
+VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW, CALLERS_VIEW)
+"""The views that the user selects with the keyboard keys 1 to 5."""

@@ -126,3 +126,17 @@ def test_number_of_series_is_bounded_and_no_request_is_lost() -> None:
 
     assert len(series) == MAX_SERIES + 1
     assert sum(stats.requests for stats in series.values()) == 1000
+
+
+async def test_stat_command_lists_versions_or_the_callers_of_one_service(harness: Harness) -> None:
+    orders, web = await harness.start("orders", "2.1.0"), await harness.start_client("web")
+    for status in (200, 500):
+        orders.app.respond_with(status, after=0.1)
+        await web.call("orders")
+    await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    versions, callers = [(await harness.cli("stat", *words)).out.splitlines() for words in ((), ("orders.v2",))]
+
+    assert versions[0].split()[:7] == ["SERVICE", "VERSION", "SUCCESS", "RPS", "P50", "P95", "P99"]
+    assert versions[1].split()[:3] == ["orders", "2.1.0", "50.0%"]
+    assert [line.split()[:3] for line in callers[1:]] == [["2.1.0", "(all)", "50.0%"], ["2.1.0", "web", "50.0%"]]
