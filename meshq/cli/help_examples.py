@@ -6,14 +6,16 @@ import typer
 from typer.core import TyperGroup
 
 EXAMPLES = {
-    "": ("dev", "check", "call orders /orders/7"),
-    "dev": ("dev", "dev shop/mesh.yaml --for 20s"),
+    "": ("init my-project", "dev", "check", "call orders /orders/7"),
+    "init": ("init my-project",),
+    "dev": ("dev", "dev --reload", "dev --restart orders@2", "dev shop/mesh.yaml --for 20s"),
     "call": ("call orders /orders/7", 'call orders@^2 /orders -d \'{"item": "tea"}\' --async'),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),
     "check": ("check", "check --pre"),
     "services": ("services --watch",),
     "instances": ("instances orders -o json",),
-    "queues": ("queues --watch",),
+    "stat": ("stat", "stat orders@2 -o wide --watch"),
+    "queues": ("queues --watch", "queues orders@2 --all -o wide"),
     "top": ("top",),
     "tap": ("tap", "tap orders@2 --failed", "tap payments.settled --payload --limit 1"),
     "trace": ("trace 383e312cd222b317aca3ba4676f3dadf", "trace 383e312cd222 -o json"),
@@ -31,7 +33,7 @@ EXAMPLES = {
     "scale simulate": ("scale simulate monday.csv",),
     "subscriptions": ("subscriptions orders", "subscriptions remove orders receipts --dry-run"),
     "retire": ("retire orders@1 --dry-run", "retire orders@1"),
-    "pause": ("pause orders-7d9f-k3m2qa --for 10m --reason 'new disk'",),
+    "pause": ("pause orders-7d9f-k3m2qa --for 10m --reason 'new disk'", "pause orders@2"),
     "resume": ("resume orders-7d9f-k3m2qa",),
     "drain": ("drain orders-7d9f-k3m2qa --wait",),
     "gc": ("gc --dry-run",),

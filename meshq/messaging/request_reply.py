@@ -22,6 +22,7 @@ from meshq.core.protocol.message import ErrorReply, Message, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
+from meshq.core.registry.request_stats import add_sample
 from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.core.traffic.routing import add_deprecation_headers, explain_unroutable
 from meshq.core.traffic.sinks import explain_unroutable_worker_call
@@ -125,6 +126,12 @@ class RequestReplyClient:
             None on success, or the problem if the call cannot be sent. In that case `pending.on_response` is not
             called.
         """
+        problem = self._try_send(pending_call, has_full_timeout=has_full_timeout)
+        if problem is not None:
+            self._record_failure(pending_call, problem.code)
+        return problem
+
+    def _try_send(self, pending_call: PendingCall, *, has_full_timeout: bool) -> Problem | None:
         call_id, timeout = pending_call.id, pending_call.timeout_ms / 1000
         deadline = pending_call.started_at + timeout
         service = pending_call.call.address.service
@@ -136,7 +143,7 @@ class RequestReplyClient:
             if shedder is None:
                 shedder = self._load_shedders[service] = LoadShedder(pending_call.started_at)
             if retry_after := shedder.get_retry_after(pending_count, timeout, pending_call.started_at):
-                detail = f"{service} cannot respond in time: {pending_count} calls are already waiting for it"
+                detail = f"{service} is unlikely to respond in time: {pending_count} calls are already waiting for it"
                 return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
         try:
             self._pending_calls.add(call_id, deadline, len(pending_call.encoded_message), pending_call)
@@ -329,11 +336,23 @@ class RequestReplyClient:
     def _reject(self, call_id: str, problem: Problem) -> None:
         pending_call = self._pop_call(call_id)
         if pending_call is not None:
+            self._record_failure(pending_call, problem.code)
             self._respond(pending_call, problem.as_response())
 
-    def _respond(self, pending_call: PendingCall, response: HttpResponse, *, expired: bool = False) -> None:
-        if expired:
-            self._call_counts.record_timeout(pending_call)
+    def _record_failure(self, pending_call: PendingCall, code: Code) -> None:
+        """Count a call that got no reply in the golden metrics, because no receiver counts it."""
+        if pending_call.native_properties is not None:
+            return
+        now = self._clock.monotonic()
+        stats = self._sender.stats_recorder.get_series((pending_call.route.topic, "", "", True), now)
+        stats.requests += 1
+        stats.failures += 1
+        stats.last_failure = code.value
+        if code is Code.DEADLINE:
+            stats.timeouts += 1
+            add_sample(stats.latency, now - pending_call.started_at)
+
+    def _respond(self, pending_call: PendingCall, response: HttpResponse) -> None:
         add_deprecation_headers(response.headers, pending_call.route.deprecation_headers)
         response.headers.append((b"Meshq-Message-Id", pending_call.id.encode()))
         code = get_error_code(response) or str(response.status)
@@ -345,7 +364,9 @@ class RequestReplyClient:
     def _on_call_timeout(self, pending_call: PendingCall) -> None:
         self._untrack_call(pending_call)
         problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)
-        self._respond(pending_call, problem.as_response(), expired=True)
+        self._call_counts.record_timeout(pending_call)
+        self._record_failure(pending_call, problem.code)
+        self._respond(pending_call, problem.as_response())
 
     def _describe_timeout(self, pending_call: PendingCall) -> str:
         service_name = pending_call.call.address.service
@@ -353,7 +374,7 @@ class RequestReplyClient:
         reason = self._broker.state.error
         if reason:
             return f"{summary}: {reason}"
-        if pending_call.native_properties is not None:
+        if pending_call.native_properties is not None or self._sender.snapshots.snapshot.stale:
             return summary
         service = self._sender.snapshots.snapshot.services.get(service_name)
         if service is not None and is_in_panic_mode(service):

@@ -12,7 +12,7 @@ from meshq.cli import client
 from meshq.cli.connect import build_request, create_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.options import reject_ineffective_options
-from meshq.cli.output import ControlOption, FormatOption, OutputFormat, write_document
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, fit_text, write_document
 from meshq.cli.tables import sanitize_text
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 
@@ -77,7 +77,7 @@ def check(
     has_errors = any(
         finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
     )
-    if output is OutputFormat.TABLE:  # the format of `linkerd check`
+    if output.is_table:  # the format of `linkerd check`
         for group, findings in findings_by_group.items():
             print_findings(group, findings)
         typer.echo(f"Status check results are {(CheckStatus.FAILED if has_errors else CheckStatus.OK).value}")
@@ -127,7 +127,7 @@ def print_findings(group: str, findings: Iterable[Finding]) -> None:
     """Print findings under the heading `group`. Each warning or failure is followed by its suggested fix."""
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
-        typer.echo(f"{finding.status.value} {sanitize_text(finding.message)}")
+        typer.echo(fit_text(sanitize_text(finding.message), f"{finding.status.value} "))
         if finding.hint and finding.status is not CheckStatus.OK:
-            typer.echo(f"    {sanitize_text(finding.hint)}")
+            typer.echo(fit_text(sanitize_text(finding.hint), "    "))
     typer.echo()

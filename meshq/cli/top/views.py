@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NamedTuple
 
-from meshq.cli import tables
+from meshq.cli import stats_table, tables
 from meshq.cli.tables import Cell, Table, format_duration, format_rate, format_value
 from meshq.cli.top.feed import Overview, Record, to_records
-from meshq.core.diagnostics.findings import CheckStatus
+from meshq.core.diagnostics.findings import CheckStatus, suggest_name
 
 SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH = 10
@@ -31,6 +31,8 @@ class View(NamedTuple):
     """Builds the view's rows from the overview. Each row has a `key` that identifies it across updates."""
     columns: Mapping[str, Column]
     empty_message: str
+    drop_order: Sequence[str] = ()
+    """The columns that a narrow terminal may omit, least important first. The sort column is always shown."""
 
 
 class ViewOptions(NamedTuple):
@@ -60,7 +62,20 @@ def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Re
 def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
     if not overview.records_by_kind or (view is INSTANCES_VIEW and "instances" not in overview.records_by_kind):
         return "loading"
-    return f"no rows match {options.filter!r}" if options.filter else view.empty_message
+    if not options.filter:
+        return describe_no_problems(overview) if view is PROBLEMS_VIEW else view.empty_message
+    rows = select_rows(view, overview, options._replace(filter=""))
+    names = [] if view is PROBLEMS_VIEW else [str(next(iter(view.columns.values())).value(row)) for row in rows]
+    return f"no rows match {options.filter!r}{tables.sanitize_line(suggest_name(options.filter, names))}"
+
+
+def describe_no_problems(overview: Overview) -> str:
+    """Return the message for an overview without problems. It names any checks that lacked their data."""
+    if overview.connection_error:
+        return "unknown: the data is stale"
+    if missing_data := overview.get_records("mesh").get("mesh", Record())["missingData"]:
+        return tables.sanitize_line(f"cannot check {' or '.join(missing_data)}")
+    return PROBLEMS_VIEW.empty_message
 
 
 def _get_search_text(view: View, row: Record) -> str:
@@ -73,7 +88,7 @@ def as_table(view: View, rows: Sequence[Record], sort_column: int) -> Table:
         f"{'>' if column.align_right else ''}{heading}": partial(_format_cell, column)
         for heading, column in zip(headings, view.columns.values(), strict=True)
     }
-    return tables.build_table(rows, view.empty_message, columns)
+    return tables.build_table(rows, view.empty_message, columns, view.drop_order)
 
 
 def _format_cell(column: Column, row: Record) -> object:
@@ -89,10 +104,6 @@ def text_column(name: str) -> Column:
 
 def number_column(name: str, formatter: Callable[[Any], object] = format_value) -> Column:
     return Column(lambda row: row[name], formatter)
-
-
-def _error_count_cell(value: int | None) -> Cell:
-    return Cell(format_value(value), "red" if value else "")
 
 
 def _severity_cell(text: str, status: CheckStatus) -> Cell:
@@ -117,10 +128,15 @@ def format_sparkline(values: Sequence[int | None]) -> str:
 def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
-            rate, failed_rate = version["rate"], version["failedRate"]
-            failure_ratio = failed_rate / rate if rate and failed_rate is not None else None
+            stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", {})
             backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
-            yield Record(version, key=f"{name} {version['version']}", of=name, failed=failure_ratio, waiting=backlog)
+            yield Record({**stats, **version}, key=f"{name} {version['version']}", of=name, waiting=backlog)
+
+
+def _caller_rows(overview: Overview) -> Iterable[Record]:
+    for name, stats in overview.get_records("stats").items():
+        for caller in to_records(stats["callers"]):
+            yield Record({**stats, **caller}, key=f"{name} {caller['caller']} {caller['event']}", of=stats["service"])
 
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
@@ -145,43 +161,55 @@ def _age_seconds(timestamp: str | None) -> float | None:
 
 
 _TRAFFIC_COLUMNS = {
+    "CONSUMERS": number_column("consumers"),
+    "OLDEST": number_column("oldestAgeSeconds", format_duration),
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
-    "OLDEST": number_column("oldestAgeSeconds", format_duration),
-    "IN FLIGHT": number_column("inFlight"),
 }
+_METRIC_COLUMNS = {heading: Column(*functions) for heading, functions in stats_table.METRIC_COLUMNS.items()}
 SERVICES_VIEW = View(
     "services",
     _version_rows,
     {
         "SERVICE": text_column("of"),
         "VERSION": text_column("version"),
-        "READY": number_column("ready"),
-        "INSTANCES": number_column("instances"),
-        "WAITING": number_column("waiting"),
-        "CALLS/S": number_column("rate", format_rate),
-        "FAILED": number_column(
-            "failed",
-            lambda ratio: Cell(tables.UNKNOWN_PLACEHOLDER if ratio is None else f"{ratio:.0%}", "red" if ratio else ""),
+        "READY": Column(
+            lambda row: None if row["ready"] is None else (row["ready"], row["instances"]),
+            lambda counts: counts and tables.ready_cell(*counts),
         ),
-        "LATENCY": number_column(
-            "seconds", lambda seconds: tables.UNKNOWN_PLACEHOLDER if seconds is None else tables.format_latency(seconds)
-        ),
+        "QUEUED": number_column("waiting"),
+        **_METRIC_COLUMNS,
     },
-    "no services: none has registered yet",
+    "no services",
+    ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "WAIT P95", "PROC P95", "P50", "P99", "RPS", "QUEUED"),
+)
+CALLERS_VIEW = View(
+    "callers",
+    _caller_rows,
+    {
+        "SERVICE": text_column("of"),
+        "VERSION": text_column("version"),
+        "CALLER": text_column("caller"),
+        "EVENT": text_column("event"),
+        **_METRIC_COLUMNS,
+    },
+    "no requests in the last minute",
+    (*stats_table.DROP_ORDER, "EVENT"),
 )
 TOPICS_VIEW = View(
     "queues",
     _topic_rows,
     {
         "TOPIC": text_column("key"),
-        "WAITING": number_column("waiting"),
+        "QUEUED": number_column("waiting"),
         "TREND": Column(lambda row: row["spark"], align_right=False),
+        "IN FLIGHT": number_column("inFlight"),
+        "RETRYING": number_column("retrying"),
+        "DEAD": number_column("dead", tables.error_count_cell),
         **_TRAFFIC_COLUMNS,
-        "CONSUMERS": number_column("consumers"),
-        "DEAD": number_column("dead", _error_count_cell),
     },
-    "no queues: no service has declared one yet",
+    "no queues",
+    ("CONSUMERS", "TREND", "OUT/S", "IN/S", "IN FLIGHT", "OLDEST"),
 )
 QUEUES_VIEW = View(
     "topic queues",
@@ -189,11 +217,12 @@ QUEUES_VIEW = View(
     {
         "QUEUE": text_column("queue"),
         "KIND": text_column("kind"),
-        "WAITING": number_column("ready"),
+        "QUEUED": number_column("ready"),
+        "IN FLIGHT": number_column("inFlight"),
         **_TRAFFIC_COLUMNS,
-        "CONSUMERS": number_column("consumers"),
     },
     "this topic has no queues",
+    ("KIND", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS"),
 )
 INSTANCES_VIEW = View(
     "instances",
@@ -212,6 +241,7 @@ INSTANCES_VIEW = View(
         "SERVICE": text_column("service"),
     },
     "no instances",
+    ("CAPACITY", "LAST SEEN", "IN FLIGHT", "SERVICE"),
 )
 PROBLEMS_VIEW = View(
     "problems",
@@ -226,7 +256,7 @@ PROBLEMS_VIEW = View(
             align_right=False,
         ),
     },
-    "no problems",
+    "no problems detected",
 )
-VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW)
-"""The views that the user selects with the keyboard keys 1 to 4."""
+VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW, CALLERS_VIEW)
+"""The views that the user selects with the keyboard keys 1 to 5."""

@@ -32,6 +32,15 @@ class Problem(_Model, extra="allow"):
     retryable: bool
 
 
+class RestartedReplica(_Model):
+    """The outcome of restarting one replica of a `meshq dev` app."""
+
+    name: str
+    """The replica's label in the output of `meshq dev`."""
+    error: str | None
+    """Why the new process is not ready. Null if it is ready."""
+
+
 class Pause(_Model):
     """An active pause of an instance."""
 
@@ -82,6 +91,8 @@ class Service(_Model):
     versions: list[ServiceVersion]
     current: int | None = optional_field()
     """The major version that gets unversioned calls, if there are several."""
+    weights: dict[str, int] | None = optional_field()
+    """The route policy's weights by major version, if it has any. They take precedence over `current`."""
     panic: bool | None = optional_field()
     """Present if all instances are unhealthy (panic mode)."""
 
@@ -128,6 +139,48 @@ class Queue(_Model):
     dead: int | None
     failures: list[str] | None = optional_field()
     """The most recent delivery failures. Present only in a row that counts the messages waiting for a retry."""
+
+
+class Percentiles(_Model):
+    """Percentiles in seconds, estimated from a histogram to within 9 %. Null if there are no samples."""
+
+    p50: Number | None
+    p95: Number | None
+    p99: Number | None
+
+
+class _GoldenMetrics(_Model):
+    requests: int
+    """The number of requests in the last minute. Each attempt at a message counts as one request."""
+    success_rate: Number | None
+    """The fraction of requests that succeeded, from 0 to 1. Null if there were none."""
+    requests_per_second: Number | None
+    """Null if no instance has reported recently."""
+    latency_seconds: Percentiles
+    """The time from sending a request to the app's response: queue wait plus processing time."""
+    queue_wait_seconds: Percentiles
+    """The time until the app received the request. Requested delays, retries and replays are not included."""
+    processing_seconds: Percentiles
+    """The time that the app took to respond."""
+
+
+class CallerStats(_GoldenMetrics):
+    """The golden metrics of the requests from one caller."""
+
+    caller: str | None
+    """The calling service, or the event's publisher. Null if it is unknown."""
+    event: str | None
+    """The event topic. Null for calls."""
+
+
+class VersionStats(_GoldenMetrics):
+    """The golden metrics of one service version."""
+
+    service: str
+    topic: str
+    version: str | None
+    """Null for calls that got no reply while the topic had no instance, or instances of several versions."""
+    callers: list[CallerStats]
 
 
 class OrphanedQueue(_Model):

@@ -87,7 +87,7 @@ def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
         ["tap", "--slow", "5"],
         ["bench"],
         ["bench", "orders", "--for", "0s"],
-        ["retire", "orders"],
+        ["queues", "orders.2"],
         ["retire", "orders@^1"],
         ["retire", "Orders@1"],
         ["retire", "orders@1", "--idle-for", "soon"],
@@ -142,7 +142,7 @@ def test_command_without_mesh_exits_with_69_and_prints_hint(arguments: list[str]
 def test_help_lists_everyday_commands_first() -> None:
     commands = run(app, ["--help"]).stdout.partition("Commands:\n")[2].partition("\n\n")[0]
     names = [line.split()[0] for line in commands.splitlines()]
-    assert names[:4] == ["dev", "call", "publish", "check"]
+    assert names[:5] == ["init", "dev", "call", "publish", "check"]
     assert names.index("dead") < names.index("retire") < names.index("install")
 
 
@@ -320,15 +320,32 @@ QUEUES = [
 ]  # fmt: skip
 
 
-def render_lines(table: tables.Table) -> list[str]:
-    return [line.rstrip() for line in str(output.render_table(table)).splitlines()]
+def render_lines(table: tables.Table, width: int | None = None) -> list[str]:
+    return str(output.render_table(table, width)).splitlines()
+
+
+@pytest.mark.parametrize(
+    ("width", "expected"),
+    [
+        (None, ["NAME    ADDRESS    DEAD  STATE    NOTE", "orders  host:3600     2  suspect  the last heartbeat of host-a was 40s ago"]),
+        (66, ["NAME    ADDRESS    DEAD  STATE    NOTE", "orders  host:3600     2  suspect  the last heartbeat of host-a was", f"{' ' * 34}40s ago"]),
+        (30, ["NAME    DEAD  STATE", "orders     2  suspect", "  └ the last heartbeat of", "    host-a was 40s ago", "(-o wide adds ADDRESS)"]),
+        (14, ["NAME", "orders", "  └ state:", "    suspect", "  └ the last", "    heartbeat", "    of host-a", "    was 40s", "    ago", "(-o wide adds", "ADDRESS, DEAD)"]),
+    ],
+)  # fmt: skip
+def test_narrow_table_drops_optional_columns_and_wraps_the_rest(width: int | None, expected: list[str]) -> None:
+    note = "the last heartbeat of host-a was 40s ago"
+    row = {"NAME": "orders", "ADDRESS": "host:3600", ">DEAD": 2, "STATE": "suspect", "NOTE": note}
+    assert (
+        render_lines(tables.build_table([row], "", {key: key for key in row}, ("ADDRESS", "DEAD")), width) == expected
+    )
 
 
 def test_services_table_has_expected_layout() -> None:
     assert render_lines(tables.services_table(SERVICES)) == [
-        "SERVICE  VERSION  TOPIC      INSTANCES  READY  STATES",
-        "orders   1.4.2    orders.v1          2      1  1 ready, 1 down",
-        "orders   2.0.0    -                  0      0  -",
+        "SERVICE  VERSION  TOPIC      READY  WEIGHT  STATES",
+        "orders   1.4.2    orders.v1    1/2    100%  1 ready, 1 down",
+        "orders   2.0.0    -            0/0       -  -",
     ]
 
 
@@ -354,9 +371,19 @@ def test_instances_table_shows_why_instance_is_not_ready() -> None:
 
 def test_queues_table_shows_unknown_values_as_dash() -> None:
     assert render_lines(tables.queues_table(QUEUES)) == [
-        "TOPIC      QUEUE                 KIND  READY  IN FLIGHT  CONSUMERS  OLDEST  IN/S  OUT/S  DEAD",
-        "orders.v1  meshq.orders.v1.call  call     12          0          0   1h02m   0.2    0.0     0",
-        "-          meshq.lost            lost      1          -          -       -     -      -     -",
+        "TOPIC      QUEUE                 KIND  QUEUED  IN FLIGHT  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders.v1  meshq.orders.v1.call  call      12          0     0          0   1h02m   0.2    0.0",
+        "-          meshq.lost            lost       1          -     -          -       -     -      -",
+    ]
+
+
+def test_topics_table_adds_up_the_queues_of_a_topic_and_keeps_their_notes() -> None:
+    call = QUEUES[0]
+    more_queues = [{"kind": "work"}, {"kind": "dead", "ready": 3}, {"kind": "delay", "ready": 2, "failures": ["503"]}]
+    assert render_lines(tables.topics_table([call, *(call | queue for queue in more_queues)]), 80) == [
+        "TOPIC      QUEUED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders.v1      24          0         2     3          0   1h02m   0.5    0.0",
+        "  └ messages await a retry; the last attempt failed with 503",
     ]
 
 
@@ -369,7 +396,7 @@ def test_pluralize_formats_known_and_unknown_counts(count: int | None, expected:
 
 def test_queues_table_highlights_only_backlog_without_consumers() -> None:
     abandoned, lost = tables.queues_table(QUEUES).rows
-    assert [cell.style for cell in abandoned] == [""] * 5 + ["red"] + [""] * 4
+    assert [cell.style for cell in abandoned] == [""] * 6 + ["red"] + [""] * 3
     assert {cell.style for cell in lost} == {""}
     written = io.StringIO()
     Console(file=written, force_terminal=True, color_system="standard").print(

@@ -57,6 +57,22 @@ def test_healthy_broker_and_redis_pass_all_checks() -> None:
     assert failed_checks(check_redis(REDIS, False, SIZE, NOW)) == []
 
 
+def test_check_without_its_data_is_reported_as_unchecked_instead_of_passing() -> None:
+    broker = HEALTHY_BROKER._replace(
+        overview={"disable_stats": True}, nodes=[{"name": "a", "running": True}] * 3, queues=[{"name": "q"}]
+    )
+    findings = [*check_broker(broker, "shop", SIZE), *check_redis({"redis_version": "7.2.4"}, False, SIZE, NOW)]
+    assert [finding.message for finding in failed_checks(findings)] == [
+        "the broker's queue statistics are disabled",
+        "cannot check the memory alarm",
+        "cannot check the disk alarm",
+        "cannot check whether every queue has a quorum",
+        "cannot check whether key eviction is off",
+        "cannot check whether AOF persistence is on",
+        "cannot check whether its clock is in sync with this machine's",
+    ]
+
+
 def test_broker_check_reports_required_queues_connections_and_channels() -> None:
     """docs/how-to/configure-rabbitmq-and-redis.md computes the same example."""
     messages = [finding.message for finding in check_broker(HEALTHY_BROKER, "shop", SIZE)]
@@ -188,12 +204,14 @@ async def test_mesh_check_warns_until_the_failure_rate_of_a_service_is_known(har
         return list(check_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
 
     (warning,) = await get_findings()
-    message = "the failure rate of billing 1.0.0 is not known yet"
+    message = "cannot check the failure rate of billing 1.0.0"
     assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
+    mesh_record = (await harness.control("GET /v1/overview")).json()["overview"]["mesh"]["mesh"]
+    assert mesh_record["missingData"] == ["the failure rate of billing 1.0.0"], "for `meshq top` and the dashboard"
     while await get_findings() == [warning]:
         await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), LoadReport())
         await asyncio.sleep(1)
-    assert await get_findings() == [Finding(CheckStatus.OK, "no problems found in 1 service in 1 instance")]
+    assert await get_findings() == [Finding(CheckStatus.OK, "no problems detected in 1 service in 1 instance")]
 
 
 async def test_mesh_check_reports_queued_messages_that_have_no_consumer(harness: Harness) -> None:

@@ -57,9 +57,9 @@ async def test_drain_request_stores_a_drain_command_for_the_instance_in_the_regi
             "/v1/instances/nobody/pause",
             {},
             404,
-            "there is no instance 'nobody'; instances known: host-a, host-b",
+            "there is no instance 'nobody'; choose from host-a, host-b",
         ),
-        ("POST", PAUSE + "?service=other", {}, 404, "there is no instance 'host-a' of other; instances known: none"),
+        ("POST", PAUSE + "?service=other", {}, 404, "there is no instance 'host-a' of other"),
         (
             "POST",
             PAUSE,
@@ -128,7 +128,10 @@ async def test_pause_resume_and_drain_commands_print_the_resulting_state(harness
     result = await harness.cli("drain", "host-a", "-o", "json")
     assert (result.code, result.json()["id"]) == (0, "host-a")
     result = await harness.cli("drain", "nobody")
-    assert (result.code, result.err) == (1, "meshq: there is no instance 'nobody'; instances known: host-a\n")
+    assert (result.code, result.err) == (
+        1,
+        "meshq: there is no instance 'nobody'; choose from host-a\n",
+    )
 
 
 async def test_drain_waits_until_nothing_is_in_flight(harness: Harness) -> None:
@@ -152,7 +155,7 @@ async def test_drain_command_stops_waiting_when_the_instance_deregisters(harness
     while not (await get_instance(harness, "orders", "host-a")).commands.drain:
         await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
     await harness.registry.deregister("orders", "host-a", generation)
-    assert (await with_timeout(waiting)).out == "orders/host-a is drained\n"
+    assert (await with_timeout(waiting)).out == "orders/host-a is no longer registered\n"
 
 
 # --- blocking queries -------------------------------------------------------------------------------------------------

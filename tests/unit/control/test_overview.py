@@ -9,12 +9,12 @@ import pytest
 from meshq.control.app import build_mesh
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.overview import live, problems
-from meshq.control.overview.rates import CallRates, RateTracker, Throughput
 from meshq.control.overview.state import build_overview, build_topic_records, diff_overviews
+from meshq.control.overview.stats import MeshStats
 from meshq.core.names import Version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
-from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, NotReadyStatus, OutboundStats
+from meshq.core.registry.load_reports import LoadReport, NotReadyStatus
 from meshq.core.registry.views import format_unix_ms
 from tests.support.control import (
     register,
@@ -22,69 +22,9 @@ from tests.support.control import (
 from tests.support.harness import Harness
 from tests.support.http_tools import RawPeer, connected, with_timeout
 
-# --- rates ----------------------------------------------------------------------------------------------------------------
-
-
-def _report(at: int, sent: int, late: int, handled: int, busy: float) -> InstanceReport:
-    calls, work = (
-        {"orders.v1": OutboundStats(sent, late, 1)},
-        {"shop.v1": InboundStats(busy, 0, handled, handled // 10)},
-    )
-    return InstanceReport("shop", "shop-1", at * 1000, LoadReport(work, calls))
-
 
 def _shop_snapshot(*instances: Instance) -> Snapshot:
     return Snapshot(1, {"shop": ServiceRecord("shop", {1: Version(1, 0, 0)}, instances)})
-
-
-def test_rate_needs_two_load_reports_and_drops_to_zero_when_idle() -> None:
-    rates = RateTracker()
-    snapshot = _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY))
-    rates.on_reports([_report(0, 100, 0, 50, 5.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(None, None, 1)}
-    assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput()}
-    rates.on_reports([_report(5, 150, 5, 150, 10.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(10.0, 1.0, 1)}
-    assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(20.0, 2.0, 1.0)}
-    for at in range(10, 65, 5):  # the instance is idle from here on
-        rates.on_reports([_report(at, 150, 5, 150, 10.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(0.0, 0.0, 1)}
-
-
-def test_rate_is_unknown_after_a_counter_reset() -> None:
-    rates = RateTracker()
-    for at, sent in ((0, 100), (5, 110), (10, 3)):
-        rates.on_reports([_report(at, sent, 0, 0, 0.0)])
-    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(None, None, 1)}
-
-
-def test_version_without_messages_has_rate_zero_not_unknown() -> None:
-    rates, snapshot = (
-        RateTracker(),
-        _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY)),
-    )
-    for at_ms, rate in ((0, None), (5000, 0.0)):
-        rates.on_reports([InstanceReport("shop", "shop-1", at_ms, LoadReport())])
-        assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(rate, rate, rate)}
-
-
-def test_last_failure_is_reported_only_while_messages_fail() -> None:
-    rates, snapshot = (
-        RateTracker(),
-        _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY)),
-    )
-
-    def failures(at: int, failed: int) -> frozenset[str]:
-        work = {"shop.v1": InboundStats(handled=10 + at, failed=failed, last_failure="503" if failed else "")}
-        rates.on_reports([InstanceReport("shop", "shop-1", at * 1000, LoadReport(work))])
-        return rates.get_throughputs(snapshot)["shop.v1", "1.2.0"].failures
-
-    assert [failures(at, failed) for at, failed in ((0, 0), (5, 0), (10, 2))] == [
-        frozenset(),
-        frozenset(),
-        frozenset({"503"}),
-    ]
-    assert [failures(at, 2) for at in range(15, 65, 5)][-1] == frozenset()
 
 
 # --- records --------------------------------------------------------------------------------------------------------------
@@ -101,6 +41,12 @@ def test_topic_backlog_is_unknown_if_any_queue_depth_is_unknown() -> None:
     assert (shop["waiting"], shop["inRate"], shop["dead"]) == (None, 0.0, None)
     (nothing,) = build_topic_records(_shop_snapshot(), []).values()
     assert (nothing["waiting"], nothing["queues"]) == (None, []), "the broker says nothing"
+
+
+def test_oldest_message_age_of_a_topic_is_unknown_if_a_queue_with_messages_reports_no_age() -> None:
+    for work_depth, age in ((0, 2.0), (5, None)):
+        rows = [_queue("call", "call", 1, oldestAgeSeconds=2.0), _queue("work", "work", work_depth)]
+        assert build_topic_records(EMPTY_SNAPSHOT, rows)["shop.v1"]["oldestAgeSeconds"] == age
 
 
 def test_overview_diff_has_only_added_changed_and_removed_records() -> None:
@@ -167,7 +113,14 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
             "1 instance of shop 1.0.0 is unhealthy.",
             "see the app's log",
         ),
-        ([], {"failedRate": 1.4}, "shop 1.0.0 is failing 14 % of its messages.", "log"),
+        ([_queue("meshq.shop.v1.work", "work", 90, outRate=1.0)], {}, "shop v1 may be falling behind.", "explain"),
+        ([_queue("meshq.delay", "delay", 2)], {}, "2 messages are waiting for a retry at shop v1.", "--failed"),
+        (
+            [_queue("meshq.delay", "delay", 2)],
+            {"failedRate": 1.4},
+            "shop 1.0.0 is failing 14 % of its messages.",
+            "`meshq tap shop --failed --payload`",
+        ),
         ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop stopped sending heartbeats.", "node"),
     ],
 )
@@ -194,7 +147,7 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     gateway = Instance("gateway", "g-1", Version(1, 0, 0), (), InstanceState.READY, metadata=metadata)
     snapshot = Snapshot(1, {"gateway": ServiceRecord("gateway", {}, (gateway,))})
     found = problems.find_problems(
-        {**_overview([]), "services": build_overview({}, snapshot, [], RateTracker(), [])["services"]}
+        {**_overview([]), "services": build_overview({}, snapshot, [], MeshStats(snapshot, [], 0), [])["services"]}
     )
     assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
 
@@ -209,13 +162,17 @@ def test_problem_reported_for_a_slow_version_includes_its_topic() -> None:
 
 def test_problem_reported_for_a_failing_version_lists_its_latest_failures() -> None:
     (found,) = problems.find_problems(_overview([], failedRate=1.4, failures=["503", "timeout"]))
-    assert found.detail.startswith("The latest failure was 503, timeout. Durable calls are retried")
+    assert found.detail.startswith("The latest failure was 503, timeout. ")
 
 
 def test_problem_details_include_the_not_ready_reason() -> None:
     waiting = [_queue("meshq.shop.v1.work", "work", 2, consumers=0, oldestAgeSeconds=12.0)]
     for rows, states, detail in (
-        (waiting, {"unhealthy": 2}, "The oldest has been waiting for 12 s. Not ready: GET /healthz answered 503."),
+        (
+            waiting,
+            {"unhealthy": 2},
+            "The oldest has been waiting for about 12 s. Not ready: GET /healthz answered 503.",
+        ),
         ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
         ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
     ):
@@ -279,17 +236,6 @@ async def test_event_stream_sends_the_full_overview_and_then_changes(harness: Ha
         assert [version["version"] for version in seen["services"]["shop"]["versions"]] == ["1.0.0"]
     once = await harness.control("GET /v1/overview")
     assert once.json()["overview"]["services"].keys() == {"shop"}
-
-
-async def test_first_overview_response_already_includes_message_rates(harness: Harness) -> None:
-    generation = await register(harness, "shop", "shop-1")
-
-    await harness.control_port()
-    for _ in range(2):
-        await harness.registry.heartbeat("shop", "shop-1", generation, InstanceLoad(), LoadReport())
-        await asyncio.sleep(5)
-    (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["shop"]["versions"]
-    assert version["rate"] == 0.0
 
 
 async def test_failed_refresh_ends_event_streams_and_the_next_refresh_recovers(
