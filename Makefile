@@ -159,7 +159,7 @@ docs: $(ready)  ## Regenerate the reference pages and build the documentation si
 docs-serve: docs  ## Preview the documentation site at http://localhost:8000
 	@$(bin)/zensical serve $(ARGS)
 
-stats: $(ready)  ## Print source statistics and update their totals in docs/architecture.md
+stats: $(ready)  ## Print size and structure statistics of the source
 	@$(bin)/python -m scripts.stats
 
 proto: $(ready)  ## Generate the KEDA protobuf modules in meshq/adapters/keda_proto/

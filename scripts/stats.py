@@ -1,4 +1,4 @@
-"""Size and structure statistics of the source. `make stats` prints them and updates docs/architecture.md."""
+"""Size and structure statistics of the source. `make stats` prints them."""
 
 import ast
 from collections import Counter, defaultdict
@@ -8,8 +8,6 @@ from functools import cache
 from scripts.docs.markdown import format_table
 from scripts.imports import FILES, ROOT, find_all_imports
 
-ARCHITECTURE_PAGE = ROOT / "docs" / "architecture.md"
-BEGIN_MARKER, END_MARKER = "<!-- `make stats` writes from here -->", "<!-- to here -->"
 MAX_FUNCTION_LINES = 60
 """Functions longer than this are reported."""
 
@@ -88,14 +86,10 @@ def main() -> None:
     }
     for title, items in findings.items():
         print(f"{title}: {len(items)}", *(f"  {line}" for line in items), "", sep="\n")
-    summary = format_table(["statistic", "count"], [[title, str(len(items))] for title, items in findings.items()])
     sizes = count_lines_by_folder()
     sizes["all"] = sum(files for files, _ in sizes.values()), sum(lines for _, lines in sizes.values())
     rows = [[folder, str(files), f"{lines:,}"] for folder, (files, lines) in sizes.items()]
-    report = f"{summary}\n\n{format_table(['folder', 'files', 'lines'], rows)}"
-    print(report)
-    before, _, rest = ARCHITECTURE_PAGE.read_text().partition(BEGIN_MARKER)
-    ARCHITECTURE_PAGE.write_text(f"{before}{BEGIN_MARKER}\n\n{report}\n\n{END_MARKER}{rest.partition(END_MARKER)[2]}")
+    print(format_table(["folder", "files", "lines"], rows))
 
 
 if __name__ == "__main__":

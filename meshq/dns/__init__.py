@@ -1,1 +1,1 @@
-"""Mesh DNS: resolves service names for apps. See docs/architecture.md, "Names"."""
+"""Mesh DNS: resolves service names for apps. See docs/internals/code-tour.md, "Mesh DNS"."""

@@ -5,7 +5,7 @@ respond-async`) returns 202 once the broker or the spool has stored it (see `mes
 response is delivered later, as a result, to any instance of the calling service. With `wait=N`, the caller also
 receives a copy of the response if it arrives in time.
 
-The code is callback-based, so a call needs no asyncio task. docs/architecture.md describes the full path of a call.
+The code is callback-based, so a call needs no asyncio task. docs/internals/code-tour.md follows a whole call.
 """
 
 import asyncio

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -52,32 +53,40 @@ def runs_in_main_suite(path: str, name: str) -> bool:
     )
 
 
+def read_guarantees(page: str) -> dict[str, str]:
+    """Return the text of each numbered section of a page, by heading."""
+    return dict(re.findall(r"^## (\d[^\n]+)(.*?)(?=^## |\Z)", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL))
+
+
 def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
-    guarantees = re.split(r"\n## (?=\d)", (ROOT / "docs" / "behaviour.md").read_text())[1:]
+    guarantees = read_guarantees("docs/concepts/delivery-guarantees.md")
     assert guarantees
-    untested = [
-        guarantee.partition("\n")[0]
-        for guarantee in guarantees
-        if not any(
-            runs_in_main_suite(*test) for test in re.findall(r"\]\(\.\./(tests/[^)]+)\) `(test_\w+)`", guarantee)
-        )
+    tested = [
+        heading
+        for heading, text in read_guarantees("docs/internals/guarantee-tests.md").items()
+        if any(runs_in_main_suite(*test) for test in re.findall(r"`(tests/[\w/]+\.py)::(test_\w+)`", text))
     ]
-    assert untested == []
+    assert tested == list(guarantees)
 
 
 @pytest.mark.parametrize(
-    "page", ["docs/architecture.md", "docs/behaviour.md", "docs/concepts/security.md", "CONTRIBUTING.md"]
+    "page",
+    [ROOT / "CONTRIBUTING.md", ROOT / "docs/concepts/security.md", *sorted(ROOT.glob("docs/internals/*.md"))],
+    ids=lambda page: str(page.relative_to(ROOT)),
 )
-def test_tests_code_symbols_and_make_targets_cited_in_the_docs_exist(page: str) -> None:
-    """Checks names that follow a link to their file, and make targets. test_documents.py checks the links."""
-    file = ROOT / page
-    text = file.read_text()
-    tests = re.findall(r"\]\(([^)]+\.py)\) `(test_\w+)`", text)
-    unknown = [name for path, name in tests if f"def {name}(" not in (file.parent / path).read_text()]
-    assert unknown == []
-    for line in re.findall(r"^\|.*\?.*\|$", text, re.MULTILINE):  # table rows of the form: question, files, names
-        sources = "".join((file.parent / path).read_text() for path in re.findall(r"\]\(([^)]+)\)", line))
-        assert [name for name in re.findall(r"`([\w.]+)`", line) if name.rpartition(".")[2] not in sources] == []
+def test_paths_code_symbols_and_make_targets_cited_in_the_docs_exist(page: Path) -> None:
+    """Checks citations of the form `path`, `path::name` and `make target`. test_documents.py checks the links."""
+    text = page.read_text()
+    folders = "meshq|sidecar|tests|examples|benchmarks|scripts|broker-config|deploy|docs"
+    citations = re.findall(rf"`((?:{folders})/[\w/.-]+)(?:::([\w.]+))?`", text)
+    assert [path for path, _ in citations if not (ROOT / path).exists()] == []
+    undefined = [
+        f"{path}::{symbol}"
+        for path, symbol in citations
+        for name in re.findall(r"\w+", symbol)
+        if not re.search(rf"\b(def|class) {name}\b|^{name}\b", (ROOT / path).read_text(), re.MULTILINE)
+    ]
+    assert undefined == []
     targets = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert set(re.findall(r"`make ([a-z0-9-]+)", text)) <= targets
 

@@ -1,6 +1,6 @@
 """RabbitMQ permissions and Redis ACL rules for services.
 
-Each service has a RabbitMQ user of the same name in the mesh's virtual host (docs/architecture.md, "The broker").
+Each service has a RabbitMQ user of the same name in the mesh's virtual host (docs/internals/broker-topology.md).
 tests/contract/broker/test_permissions.py checks every expression against real brokers.
 
 RabbitMQ applies two checks (rabbitmq.com/docs/access-control, "How Permissions Work" and "Topic Authorisation"):

@@ -2,7 +2,7 @@
 
 `decide_before_call` and `decide_after_call` handle request-reply calls. `decide_before_durable` and `decide_after_durable`
 handle durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
-or the copy before it acknowledges the original. docs/architecture.md describes the whole path of a call.
+or the copy before it acknowledges the original. docs/internals/code-tour.md describes the whole path of a call.
 
 A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
 docs/concepts/delivery-guarantees.md). The only evidence that a consumer died is the broker's `redelivered` flag, so a

@@ -3,7 +3,8 @@
 A sidecar captures nothing until a tap is open, and then at most `MAX_MESSAGES_PER_POLL` messages between two polls. The
 instance that handled a message reports it. The sender reports messages that the mesh rejected or that timed out.
 
-Every pod can reach the admin port, so a poll needs a token (docs/architecture.md, "Watching messages").
+Every pod can reach the admin port, so a poll needs a token
+(docs/internals/code-tour.md, "Message tracing and taps").
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""The declarations of meshq's exchanges, queues and bindings (docs/architecture.md, "The broker").
+"""The declarations of meshq's exchanges, queues and bindings (docs/internals/broker-topology.md).
 
 Both broker adapters declare them from here, and a test compares broker-config/definitions.json with
 `shared_topology()`.

@@ -1,4 +1,4 @@
-"""Builds and parses the names and routing keys of meshq's exchanges and queues (docs/architecture.md, "The broker").
+"""Builds and parses the names and routing keys of meshq's exchanges and queues (docs/internals/broker-topology.md).
 
 The `declarations` module defines their arguments and bindings.
 """

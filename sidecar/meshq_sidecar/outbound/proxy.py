@@ -1,7 +1,7 @@
 """The outbound proxy, which turns the app's HTTP requests into mesh calls.
 
 It supports five addressing modes with the same behaviour: by path, `Host` header, HTTP proxy, port and DNS name.
-docs/architecture.md describes the full path of a call.
+docs/internals/code-tour.md describes the full path of a call.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,8 +1,7 @@
 """The pipeline for durable messages: durable calls, events, and the results of this service's own calls.
 
-An unstarted message can be requeued at any time without counting as an attempt. "Settling" in docs/architecture.md
-describes how a message leaves its queue. An ordered message is retried in place, and later messages with the same
-ordering key wait behind it.
+An unstarted message can be requeued at any time without counting as an attempt. An ordered message is retried in
+place, and later messages with the same ordering key wait behind it. See docs/internals/code-tour.md, "Settlement".
 """
 
 import asyncio
