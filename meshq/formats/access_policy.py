@@ -119,7 +119,7 @@ class ServiceAccess(StrictModel):
     """The queues, exchanges and streams outside the mesh that this service may consume from."""
     destinations: Destinations = Field((), alias="to")
     """The queues and exchanges outside the mesh that this service may publish to."""
-    answers: StrictBool = False
+    replies: StrictBool = False
     """Whether this service may send replies to external AMQP clients that set `reply_to`."""
     namespace: Namespace | None = None
     """The Kubernetes namespace of this service's pods. Default: the `namespace` at the top of the file."""
@@ -176,7 +176,7 @@ class AccessPolicy(StrictModel):
                 logged_events=service.logs or (),
                 external_sources=service.sources,
                 external_destinations=service.destinations,
-                replies_externally=service.answers,
+                replies_externally=service.replies,
             )
 
 

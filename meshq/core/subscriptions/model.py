@@ -136,7 +136,7 @@ class Subscription:
         if self.method != "POST":
             body["method"] = self.method
         if not self.sends_replies:
-            body["answers"] = False
+            body["replies"] = False
         if self.celery:
             body["celery"] = True
         if self.dead_letters is not None:

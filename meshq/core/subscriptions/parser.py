@@ -41,7 +41,7 @@ SUBSCRIPTION_KEYS = (
     "filter",
     "from",
     "method",
-    "answers",
+    "replies",
     "celery",
     "deadLetters",
 )
@@ -72,7 +72,7 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
     header_filter = read_key("filter", parse_filter, _NO_FILTER)
     replay_start = read_key("from", _parse_offset if is_external else parse_replay_start, None)
     method = read_key("method", parse_method if is_external else _reject_method, "POST")
-    sends_replies = read_key("answers", parse_flag if is_external else _reject_external_option, True)
+    sends_replies = read_key("replies", parse_flag if is_external else _reject_external_option, True)
     is_celery = read_key("celery", parse_flag if is_external else _reject_external_option, False)
     dead_letter_destination = read_key(
         "deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, None

@@ -142,7 +142,7 @@ def test_service_may_read_only_its_declared_external_queues_and_routing_keys() -
     assert re.search(permissions["permissions"][0]["read"], "invoices")
     assert not re.search(permissions["permissions"][0]["write"], "invoices")
     assert not re.search(permissions["permissions"][0]["write"], "amq.default")
-    replying = build_broker_definitions(build_policy(services={"orders": {"answers": True}}), PASSWORDS)
+    replying = build_broker_definitions(build_policy(services={"orders": {"replies": True}}), PASSWORDS)
     assert re.search(replying["permissions"][0]["write"], "amq.default")
     topics = {each["exchange"]: each for each in permissions["topic_permissions"]}
     shop, invoices = topics["shop"], topics["invoices"]
@@ -176,7 +176,7 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ({"services": {"a": {"call": []}}}, "services.a.call: no such key; did you mean calls?"),
         ({"services": {"A": {}}}, "services.A: 'A' is not a service name"),
         ({"services": {"a": {"publishes": ["a..b"]}}}, "neither an event name nor an event pattern"),
-        ({"services": {"a": {"answers": "yes"}}}, "services.a.answers: must be true or false"),
+        ({"services": {"a": {"replies": "yes"}}}, "services.a.replies: must be true or false"),
         ({"services": {"a": {"from": [{"queue": "meshq.x"}]}}}, "services.a.from[0]: meshq.x belongs to the mesh"),
         ({"services": {"a": {"to": {"stream": "x"}}}}, "must be a queue or an exchange"),
         ({"services": {"meshq-control": {}}}, "is the control API's user"),

@@ -331,7 +331,7 @@ def test_external_queue_exchange_or_stream_is_accepted_as_source() -> None:
     assert audit == Subscription("audit", ExternalSource(stream="audit"), "/x", SubscriptionMode.REPLAY, start=7)
     put = parse_subscription({"from": {"queue": "stock"}, "path": "/stock/{type}", "method": "PUT"})
     assert put == Subscription("stock", ExternalSource("stock"), "/stock/{type}", method="PUT")
-    one_way = parse_subscription({"from": {"queue": "a"}, "path": "/{header:kind}", "answers": False})
+    one_way = parse_subscription({"from": {"queue": "a"}, "path": "/{header:kind}", "replies": False})
     assert one_way == Subscription("a", ExternalSource("a"), "/{header:kind}", sends_replies=False)
     tasks = parse_subscription({"from": {"queue": "b"}, "path": "/{header:task}", "celery": True})
     assert tasks == Subscription("b", ExternalSource("b"), "/{header:task}", celery=True)
@@ -371,7 +371,7 @@ def test_default_subscription_name_is_derived_from_the_external_queue_or_exchang
         ({"path": "/{key"}, "path", "unmatched brace"),
         ({"unwrap": {"body": "message"}}, "unwrap", "no such key; choose from"),
         ({"from": {"stream": "a"}, "celery": True}, "from", "cannot be read from a stream"),
-        ({"answers": "no"}, "answers", "must be true or false"),
+        ({"replies": "no"}, "replies", "must be true or false"),
         ({"deadLetters": "dead"}, "deadLetters", "expected {exchange: dead}"),
         ({"deadLetters": {"queue": "meshq.lost"}}, "deadLetters", "belongs to the mesh"),
         ({"deadLetters": {"queue": "invoices"}}, "deadLetters", "loop back"),

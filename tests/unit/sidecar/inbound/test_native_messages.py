@@ -420,7 +420,7 @@ async def test_amqp_reply_restores_original_header_names_and_values_from_their_h
     assert expected.items() <= reply.properties()["headers"].items()
 
 
-@pytest.mark.parametrize(("options", "reply_to"), [({"answers": False}, "berlin"), ({}, WORK)])
+@pytest.mark.parametrize(("options", "reply_to"), [({"replies": False}, "berlin"), ({}, WORK)])
 async def test_no_amqp_reply_is_sent_if_replies_are_disabled_or_reply_to_is_a_mesh_queue(
     harness: Harness, options: dict[str, Any], reply_to: str
 ) -> None:
