@@ -47,17 +47,18 @@ plugins:
         python:
           paths: [.]
           options:
+            docstring_section_style: list
             filters: ["!^_"]
             heading_level: 3
             members_order: source
             merge_init_into_class: true
             separate_signature: true
+            show_if_no_docstring: true
             show_overloads: false
             show_root_full_path: false
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
-            docstring_section_style: list
 
 nav:
   - Home: index.md

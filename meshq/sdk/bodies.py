@@ -66,7 +66,7 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     Raises:
         TypeError: The value cannot be encoded in that format.
 
-    Example:
+    Examples:
         >>> encode({"a": 1})
         EncodedBody(body=b'{"a":1}', content_type='application/json')
         >>> encode(b"raw").content_type
@@ -159,7 +159,7 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     Raises:
         InvalidBodyError: The body is malformed or does not match the type (422), or its format is unsupported (415).
 
-    Example:
+    Examples:
         >>> decode(b'{"a":1}', "application/json", Any)
         {'a': 1}
         >>> decode(b"raw", "", bytes)

@@ -40,7 +40,7 @@ class Context:
         request: The request as delivered by the sidecar.
         mesh: The client for the handler's own calls, or None if it makes none.
 
-    Example:
+    Examples:
         >>> from meshq.core.http import HttpRequest
         >>> headers = [(b"Meshq-Message-Id", b"7f"), (b"Meshq-Attempt", b"2")]
         >>> ctx = Context(HttpRequest(b"POST", b"/pay", headers, b""), None)

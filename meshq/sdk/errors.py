@@ -46,7 +46,7 @@ class Problem(Exception):
         TypeError: `code` is not a string. Unlike `HTTPException`, `Problem` does not take the status first.
         ValueError: `status` is not between 400 and 999, or `retry_after` is not a valid duration.
 
-    Example:
+    Examples:
         >>> problem = Problem("sold-out", "no tea is left", status=409)
         >>> problem.status, problem.retryable
         (409, False)

@@ -70,7 +70,7 @@ class Mesh:
     Raises:
         ValueError: The URL or the health timeout is malformed.
 
-    Example:
+    Examples:
         >>> mesh = Mesh("http://127.0.0.1:3600")
         >>> mesh.url
         'http://127.0.0.1:3600'
@@ -202,10 +202,11 @@ class Mesh:
             TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
             ValueError: An argument is malformed.
 
-        Example::
-
+        Examples:
+            ```python
             receipt = await mesh.call("orders@^2", "POST /create", order, returns=Receipt, timeout=2)
             order = await mesh.call("orders", "GET /orders/{id}", params={"id": 7}, returns=Order)
+            ```
         """
         headers, encoded_body = build_headers_and_body(body, **options)
         request, derived_idempotency_key = self._request_builder.build_call(
@@ -302,9 +303,10 @@ class Mesh:
             TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
             ValueError: An argument is malformed.
 
-        Example::
-
+        Examples:
+            ```python
             ticket = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
+            ```
         """
         headers, encoded_body = build_headers_and_body(body, **options)
         # not `Prefer: respond-async`: the caller may set its own Prefer header
@@ -380,9 +382,10 @@ class Mesh:
             TypeError: An argument has the wrong type, or the data cannot be encoded in its content type.
             ValueError: An argument is malformed.
 
-        Example::
-
+        Examples:
+            ```python
             await mesh.publish("payments.settled@1", settled, key=settled.customer)
+            ```
         """
         headers, body = build_headers_and_body(data, **options)
         attributes = {"ce-id": id, "ce-type": type, "ce-source": source, "ce-subject": subject}
@@ -425,9 +428,10 @@ class Mesh:
                 `fields["published"]` is the number of accepted events.
             TypeError: An event's data cannot be encoded as JSON. Earlier events may have been published.
 
-        Example::
-
+        Examples:
+            ```python
             await mesh.publish_many("payments.settled@1", events, key=lambda event: event.customer)
+            ```
         """
         outcomes: list[Published] = []
         batch_error: MeshError | None = None
@@ -495,10 +499,11 @@ class Mesh:
             CallError: The sidecar returned a permanent error.
             ValueError: The name is malformed.
 
-        Example::
-
+        Examples:
+            ```python
             async for orders in mesh.watch("orders"):
                 print(orders.ready)
+            ```
         """
         validate_service_name(service)
         previous_view: ServiceView | None = None

@@ -28,7 +28,7 @@ def parse_operation(text: str) -> Operation:
     Raises:
         ValueError: The text is malformed, or contains characters that must be percent-encoded.
 
-    Example:
+    Examples:
         >>> parse_operation("POST /orders?dry=1")
         Operation(method='POST', path='/orders?dry=1')
         >>> parse_operation("/orders")
@@ -51,7 +51,7 @@ def apply_params(path: str, params: Mapping[str, object]) -> str:
         ValueError: A path parameter is missing or empty, or would form a `.` or `..` segment.
         TypeError: A value cannot be represented in a URL.
 
-    Example:
+    Examples:
         >>> apply_params("/orders/{id}", {"id": "a/b", "limit": 5, "tag": ["x", "y"], "page": None})
         '/orders/a%2Fb?limit=5&tag=x&tag=y'
     """

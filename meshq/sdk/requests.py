@@ -77,7 +77,7 @@ def encode_header(name: str, value: str) -> tuple[bytes, bytes]:
         TypeError: The value is not a string.
         ValueError: The name is invalid, or the value contains control characters.
 
-    Example:
+    Examples:
         >>> encode_header("X-User", "Zoë")
         (b'X-User', b'Zo\xc3\xab')
     """

@@ -26,7 +26,7 @@ class Retry:
     Raises:
         ValueError: `within` is zero or not a valid duration.
 
-    Example:
+    Examples:
         >>> overloaded = Problem("overloaded", retry_after=2.0)
         >>> Retry(attempts=3).compute_delay(1, overloaded, remaining=10.0, random=lambda: 0.5)
         2.05
@@ -78,7 +78,7 @@ async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry) -
     Raises:
         Problem: The error of the last attempt.
 
-    Example:
+    Examples:
         >>> calls = []
         >>> async def flaky(remaining: float) -> str:
         ...     calls.append(1)

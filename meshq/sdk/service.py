@@ -58,7 +58,7 @@ class Service(FastAPI):
     Raises:
         ValueError: The name or the version is malformed.
 
-    Example:
+    Examples:
         >>> orders = Service("orders", version="2.3.0")
         >>> @orders.get("/orders/{id}")
         ... async def find(id: int) -> dict:
@@ -145,10 +145,11 @@ class Service(FastAPI):
         Raises:
             ValueError: The event name is malformed, or `new` is not greater than `old`.
 
-        Example::
-
+        Examples:
+            ```python
             @orders.upgrade("payments.settled", 1, 2)
             def add_currency(old: SettledV1) -> SettledV2: ...
+            ```
         """
         name = parse_event(f"{event}@{old}").name
         if new <= old:
@@ -209,9 +210,10 @@ class Service(FastAPI):
         Raises:
             MeshError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is rejected.
 
-        Example::
-
+        Examples:
+            ```python
             app = FastAPI(lifespan=orders.serving)
+            ```
         """
         return server.serving(self)
 

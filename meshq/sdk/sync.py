@@ -90,10 +90,11 @@ class SyncMesh:
     Raises:
         ValueError: The URL or the health timeout is malformed.
 
-    Example::
-
+    Examples:
+        ```python
         with SyncMesh() as mesh:
             receipt = mesh.call("orders", "POST /create", order, returns=Receipt, timeout=2)
+        ```
     """
 
     def __init__(

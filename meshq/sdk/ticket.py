@@ -37,10 +37,11 @@ class Ticket(Generic[Body]):
 
     The type argument is the type of the result.
 
-    Example::
-
+    Examples:
+        ```python
         ticket = await mesh.send("orders", "POST /create", order, returns=Receipt)
         receipt = await ticket.result(timeout=60)
+        ```
     """
 
     def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any) -> None:

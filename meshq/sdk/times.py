@@ -18,7 +18,7 @@ def to_seconds(duration: Seconds) -> float:
     Raises:
         ValueError: The duration is negative, NaN, or 10**9 seconds or more.
 
-    Example:
+    Examples:
         >>> to_seconds(timedelta(minutes=2)), to_seconds(0.5)
         (120.0, 0.5)
     """
@@ -34,7 +34,7 @@ def to_unix_time(timestamp: Timestamp) -> float:
     Raises:
         ValueError: The datetime has no time zone, or the number is below `MIN_UNIX_TIME`.
 
-    Example:
+    Examples:
         >>> from datetime import UTC
         >>> to_unix_time(datetime(1970, 1, 2, tzinfo=UTC))
         86400.0

@@ -26,7 +26,7 @@ class VersionView:
 class ServiceView:
     """A service with its registered versions.
 
-    Example:
+    Examples:
         >>> version = VersionView("2.0.0", "orders.v2", 2, 1, (("ready", 1), ("starting", 1)))
         >>> ServiceView("orders", (version,), 7, False).ready
         1

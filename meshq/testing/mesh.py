@@ -55,14 +55,15 @@ class TestMesh:
         stall_timeout: Seconds of real time without any activity after which a waiting test fails with
             `MeshStalledError`.
 
-    Example::
-
+    Examples:
+        ```python
         async with TestMesh() as mesh:
             await mesh.serve(orders)
             shop = mesh.client("shop")
             await shop.send("orders", "POST /create", Order(item="tea"), delay=3600)
             await mesh.advance(3600)
             mesh.assert_sent("orders", "POST /create", Order(item="tea"), times=1)
+        ```
     """
 
     __test__ = False

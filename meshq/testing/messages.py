@@ -25,9 +25,10 @@ from meshq.sdk.operation import parse_operation
 class Message:
     """A call or event that the broker accepted. Returned by `TestMesh.sent` and `TestMesh.published`.
 
-    Example::
-
+    Examples:
+        ```python
         assert [message.body for message in mesh.sent("orders")] == [{"item": "tea"}]
+        ```
     """
 
     id: str

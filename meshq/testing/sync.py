@@ -27,11 +27,12 @@ class SyncTestMesh:
         stall_timeout: Seconds of real time without any activity after which a waiting test fails with
             `MeshStalledError`.
 
-    Example::
-
+    Examples:
+        ```python
         with SyncTestMesh() as mesh:
             mesh.serve(orders)
             receipt = mesh.client("shop").call("orders", "POST /create", Order(item="tea"), returns=Receipt)
+        ```
     """
 
     __test__ = False

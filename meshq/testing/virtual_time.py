@@ -322,7 +322,7 @@ def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     Returns:
         A synchronous function with the same parameters.
 
-    Example:
+    Examples:
         >>> @run
         ... async def test_addition() -> int:
         ...     return 1 + 1
