@@ -180,7 +180,9 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
         len(pod_counts_by_version) > 1,
         f"all sidecars have the same version: {version_summary}",
         Finding(
-            CheckStatus.WARNING, f"sidecar versions differ: {version_summary}", "finish the upgrade: docs/upgrading.md"
+            CheckStatus.WARNING,
+            f"sidecar versions differ: {version_summary}",
+            "finish the upgrade: docs/how-to/upgrade.md",
         ),
     )
     crash_loops = [
