@@ -89,7 +89,7 @@ _SUBSCRIPTION = _object_schema(
     },
     filter=_optional_schema("object", "Header names and the value that each must have."),
     method={"enum": [*parser.SUPPORTED_METHODS, None], "description": "The HTTP method for external messages."},
-    answers=_optional_schema("boolean", "Whether the response is published to the `reply_to` of an external message."),
+    replies=_optional_schema("boolean", "Whether the response is published to the `reply_to` of an external message."),
     celery=_CELERY,
     deadLetters={
         "anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA, {"type": "null"}],
