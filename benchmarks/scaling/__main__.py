@@ -1,4 +1,4 @@
-"""`make bench-scaling`: compare meshq's autoscaling rule with KEDA, AWS and the HPA (see docs/benchmarks.md).
+"""`make bench-scaling`: compare meshq's autoscaling rule with KEDA, AWS and the HPA.
 
 Runs on your own traces (ARGS=monday.csv), or by default on synthetic held-out traces on which no rule was tuned.
 --training uses the training traces instead. --search repeats the grid search for the other rules' parameters. It exits
@@ -57,7 +57,7 @@ def _compare(options: argparse.Namespace) -> int:
 
 
 def format_table(body: dict[str, Any]) -> list[str]:
-    """Return the lines of two Markdown tables for docs/benchmarks.md: the results and the acceptance criteria."""
+    """Return the lines of two Markdown tables: the results and the acceptance criteria."""
     baseline = search.load_baseline().name
     pairs = [RunComparison(row["trace"], row["runs"][MESHQ_RULE], row["runs"][baseline]) for row in body["traces"]]
     rows = [_format_row(row, pair) for row, pair in zip(body["traces"], pairs, strict=True)]
