@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md: creates its files, runs its commands, and compares their output with the page."""
+"""Follows the local quickstart and the tutorial: edits their files, runs their commands, and checks the output."""
 
 import re
 import subprocess
@@ -13,55 +13,81 @@ from tests.support.documents import code_blocks
 from tests.support.processes.dev_mesh import ROOT, WAIT_TIMEOUT_SECONDS, environment, free_port_block, running_dev
 from tests.support.processes.example_mesh import PATH, reassign_ports
 
+PAGES = [ROOT / "docs" / "getting-started" / name for name in ("quickstart-local.md", "tutorial.md")]
+READ_ONLY_COMMANDS = ("curl", "meshq services", "meshq dead list", "meshq stat")
+VARIABLE_WORD = re.compile(r"\b[0-9a-f]{12,}\b|\b\d[\d.m]*s\b|(?<![\d.])\d+\.\d(?![\d.%])|\b[1-9]\d\.\d%|\b36\d\d\b")
+"""Matches the values that differ between runs: IDs, durations, rates, partial success rates and ports."""
+
 
 def parse_steps(block: str) -> Iterator[tuple[str, list[str]]]:
     """Yield each command of a console block with its expected output lines."""
     for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
         command, *expected = step.splitlines()
-        yield command, [line for line in expected if line != "..."]
+        yield command, expected
 
 
-def normalize_output(lines: list[str]) -> list[str]:
-    """Remove the details that vary between runs: IDs, ages and column widths."""
-    return [
-        re.sub(r"\b[0-9a-f]{12,}\b", "ID", re.sub(r"\b\d[\d.m]*s\b", "AGE", " ".join(line.split()))) for line in lines
-    ]
+def output_pattern(expected: str) -> str:
+    """Return a regular expression for documented output, in which `...` stands for any text."""
+    words = (r"\S+".join(map(re.escape, VARIABLE_WORD.split(word))) for word in expected.split())
+    return r"\s+".join(words).replace(re.escape("..."), ".*")
 
 
-def run_command(command: str, folder: Path) -> list[str]:
-    """Run a shell command, and return its output as it would appear in a terminal."""
-    done = subprocess.run(
-        ["bash", "-c", command.replace("curl ", "curl --silent ")],  # curl shows no progress meter in a terminal
-        cwd=folder,
-        env=environment(PATH=PATH),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=WAIT_TIMEOUT_SECONDS,
-        check=False,
-    )
-    return done.stdout.splitlines()
+def apply_diff(file: Path, diff: str) -> None:
+    lines = diff.splitlines(keepends=True)
+    old, new = ("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
+    assert file.read_text().count(old) == 1, f"{file.name} does not contain:\n{old}"
+    file.write_text(file.read_text().replace(old, new))
+
+
+def check_command(command: str, expected: list[str], folder: Path) -> None:
+    """Run a shell command, and compare its output with the page."""
+    deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
+    while True:
+        done = subprocess.run(
+            ["bash", "-c", command.replace("curl ", "curl --silent ")],  # curl shows no progress meter in a terminal
+            cwd=folder,
+            env=environment(PATH=PATH),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=WAIT_TIMEOUT_SECONDS,
+            check=False,
+        )
+        if done.returncode == 0 and re.fullmatch(output_pattern("\n".join(expected)), done.stdout.strip(), re.DOTALL):
+            return
+        # The test runs faster than a reader and may overtake a message in flight, so it retries queries.
+        assert command.startswith(READ_ONLY_COMMANDS), f"$ {command}\n{done.stdout}"
+        assert time.monotonic() < deadline, f"$ {command}\n{done.stdout}"
 
 
 @pytest.mark.long
 @pytest.mark.needs_program("curl")
-def test_tutorial_commands_print_documented_output(tmp_path: Path) -> None:
-    first = free_port_block()
+def test_quickstart_and_tutorial_print_documented_output(tmp_path: Path) -> None:
+    first_port = free_port_block()
+    folder = tmp_path
+    (tmp_path / "pytest.ini").write_text("[pytest]\n")  # else pytest looks for settings in every folder above
     with ExitStack() as first_terminal:
-        for block in code_blocks(ROOT / "docs" / "tutorial.md"):
-            if block.file:
-                (tmp_path / block.file).write_text(block.text)
+        dev = None
+        for block in (block for page in PAGES for block in code_blocks(page)):
+            if block.language == "diff":
+                apply_diff(folder / block.file, block.text)
+            elif block.file:
+                (folder / block.file).write_text(block.text)
+            elif block.language == "python":  # an excerpt from the generated project
+                assert any(block.text in file.read_text() for file in folder.glob("*.py")), block.text
+            elif block.language == "text":  # output in the first terminal
+                assert dev is not None
+                for line in block.text.splitlines():
+                    dev.wait_for(output_pattern(line))
             for command, expected in parse_steps(block.text) if block.language == "console" else ():
-                if command == "meshq dev":
+                if command.startswith("cd "):
+                    folder /= command.removeprefix("cd ")
+                elif command.startswith("meshq dev"):
                     first_terminal.close()
-                    reassign_ports(tmp_path / "mesh.yaml", first)
-                    dev = first_terminal.enter_context(running_dev(tmp_path, "--control-port", "0", PATH=PATH))
+                    reassign_ports(folder / "mesh.yaml", first_port)
+                    options = [*command.split()[2:], "--control-port", "0"]
+                    dev = first_terminal.enter_context(running_dev(folder, *options, PATH=PATH))
                     for line in expected:
-                        dev.wait_for(r"\s+".join(map(re.escape, line.split())))
-                    continue
-                until = time.monotonic() + WAIT_TIMEOUT_SECONDS
-                # The test runs faster than a reader and may overtake a message in flight, so retry the command.
-                while normalize_output(
-                    output := run_command(command.replace(":3600", f":{first}"), tmp_path)
-                ) != normalize_output(expected):
-                    assert time.monotonic() < until, f"$ {command}\n" + "\n".join(output)
+                        dev.wait_for(output_pattern(line))
+                else:
+                    check_command(command.replace(":3600", f":{first_port}"), expected, folder)
