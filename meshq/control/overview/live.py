@@ -19,6 +19,7 @@ from fastapi.sse import format_sse_event
 from meshq.control.errors import UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
+from meshq.control.overview.events import EventTracker
 from meshq.control.overview.state import Overview, Records
 from meshq.control.overview.stats import MeshStats
 from meshq.control.registry_cache import translate_registry_errors
@@ -40,7 +41,7 @@ MAX_CALLER_QUERIES_PER_REFRESH = 20
 Successive refreshes go through the services round-robin.
 """
 CALLER_TTL_MS = 3_600_000
-"""How long after its last call a service is still shown as a caller of another service."""
+"""How long after its last call a service is still shown as a caller, or as the publisher of an event."""
 HISTORY_FIELDS = ("waiting", "inRate", "outRate")
 KEEP_ALIVE_SECONDS = 15.0
 """The idle time after which an event stream sends an SSE comment, so that proxies keep the connection open."""
@@ -70,6 +71,7 @@ class LiveOverview:
         self._update_signal = asyncio.Event()
         self._change_event = b""
         """The encoded server-sent `change` event, which updates the previous overview to the current one."""
+        self._event_tracker = EventTracker(CALLER_TTL_MS)
         self._callers_by_service: dict[str, set[str]] = {}
         """Maps each service to its callers, as strings of the form `<calling service>><called topic>`."""
         self._problem_started_ms: dict[str, int] = {}
@@ -210,6 +212,7 @@ class LiveOverview:
         stats = MeshStats(snapshot, reports, mesh.clock.mesh_ms())
         overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
         mesh_info["missingData"] = problems.find_missing_data(overview)
+        overview["events"] = self._event_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:

@@ -34,7 +34,7 @@ def build_overview(
     stats: MeshStats,
     callers: Iterable[str],
 ) -> Overview:
-    """Build the overview, except for its `problems`.
+    """Build the overview, except for its `events` and `problems`.
 
     Args:
         mesh_info: The mesh's name and the status of its broker and registry.
@@ -104,12 +104,12 @@ def _topic_record(name: str, queues: Sequence[dict[str, Any]], snapshot: Snapsho
     service = name.rpartition(".v")[0]
     return {
         "service": service if service in snapshot.services else None,
-        "waiting": _sum_if_all_known(backlog_queues, "ready") if backlog_queues or not queues else 0,
-        "inFlight": _sum_if_all_known(backlog_queues, "inFlight"),
+        "waiting": sum_if_all_known(backlog_queues, "ready") if backlog_queues or not queues else 0,
+        "inFlight": sum_if_all_known(backlog_queues, "inFlight"),
         "consumers": max((row["consumers"] for row in backlog_queues if row["consumers"] is not None), default=None),
         "oldestAgeSeconds": None if None in ages else max(ages, default=None),
-        "inRate": _sum_known(backlog_queues, "inRate"),
-        "outRate": _sum_known(backlog_queues, "outRate"),
+        "inRate": sum_known(backlog_queues, "inRate"),
+        "outRate": sum_known(backlog_queues, "outRate"),
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),
         "failures": [failure for row in queues for failure in row.get("failures", ())],
         "dead": _count_dead_letters(queues),
@@ -120,7 +120,7 @@ def _topic_record(name: str, queues: Sequence[dict[str, Any]], snapshot: Snapsho
 _QUEUE_FIELDS = ("queue", "kind", "ready", "inFlight", "consumers", "oldestAgeSeconds", "inRate", "outRate")
 
 
-def _sum_if_all_known(rows: Sequence[dict[str, Any]], field: str) -> int | None:
+def sum_if_all_known(rows: Sequence[dict[str, Any]], field: str) -> int | None:
     """Return the sum of `field`, or None if there are no rows or any value is unknown."""
     values = [row[field] for row in rows]
     return None if not values or None in values else sum(values)
@@ -129,11 +129,11 @@ def _sum_if_all_known(rows: Sequence[dict[str, Any]], field: str) -> int | None:
 def _count_dead_letters(rows: Sequence[dict[str, Any]]) -> int | None:
     """Count the dead letters, including those in flight because an operator is reading them."""
     dead_letter_queues = [row for row in rows if row["kind"] in ("dead", "lost")]
-    ready_count = _sum_if_all_known(dead_letter_queues, "ready")
+    ready_count = sum_if_all_known(dead_letter_queues, "ready")
     return None if ready_count is None else ready_count + sum(row["inFlight"] or 0 for row in dead_letter_queues)
 
 
-def _sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
+def sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
     """Return the sum of the known values. The broker has no rate for a queue that has never been used."""
     values = [row[field] for row in rows if row[field] is not None]
     return round(sum(values), 3) if values else None

@@ -242,7 +242,7 @@ def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> 
     """Yield the subscription queues that receive this event and whose consumer must be scaled up from zero."""
     for name, service in snapshot.services.items():
         matching_declarations = [
-            item for item in service.subscriptions if _matches_binding_pattern(item.source, event_topic)
+            item for item in service.subscriptions if matches_binding_pattern(item.source, event_topic)
         ]
         if not matching_declarations or {item.major for item in matching_declarations} <= majors_with_instances(
             service
@@ -254,7 +254,7 @@ def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> 
 
 
 @lru_cache(maxsize=16384)
-def _matches_binding_pattern(pattern: str, event_topic: str) -> bool:
+def matches_binding_pattern(pattern: str, event_topic: str) -> bool:
     """Return whether an event topic matches a binding pattern, by the rules of an AMQP topic exchange.
 
     Any service can supply a pattern, so the algorithm avoids backtracking, which a crafted pattern could exploit.
