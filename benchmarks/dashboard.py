@@ -41,7 +41,7 @@ def main(arguments: Sequence[str]) -> None:
             dev.wait_for("all 6 apps are ready")
             page.goto(f"{dev.control_url}/#/{options.page}")
             for minute in range(options.minutes + 1):
-                page.wait_for_selector('#link:text-is("Live")')
+                page.wait_for_selector('#connection:text-is("Live")')
                 print(f"{minute:3} min  {_format_memory_usage(page)}", flush=True)
                 page.wait_for_timeout(60_000 if minute < options.minutes else 0)
 

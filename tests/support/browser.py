@@ -36,3 +36,15 @@ def browser_page(**options: Any) -> Iterator["Page"]:
             yield page
         finally:
             browser.close()
+
+
+def find_accessibility_violations(page: "Page") -> list[str]:
+    """Run axe-core on the page, and return a line for each element with a serious or critical finding."""
+    from axe_playwright_python.sync_playwright import Axe
+
+    return [
+        f"{violation['id']}: {node['html']}"
+        for violation in Axe().run(page).response["violations"]
+        if violation["impact"] in ("serious", "critical")
+        for node in violation["nodes"]
+    ]

@@ -90,7 +90,7 @@ async def get_overview(request: Request, events: Annotated[Any, Depends(_subscri
 
 
 @public_router.get("/", include_in_schema=False)
-@public_router.get("/dashboard/{name}", include_in_schema=False)
+@public_router.get("/dashboard/{name:path}", include_in_schema=False)
 async def get_dashboard_file(request: Request) -> Response:
     file = dashboard.load_files().get(request.path_params.get("name", "index.html"))
     if file is None:

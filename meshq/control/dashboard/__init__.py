@@ -39,8 +39,9 @@ class StaticFile(NamedTuple):
 
 @cache
 def load_files() -> dict[str, StaticFile]:
-    """Return the dashboard's static files, keyed by file name."""
-    return {path.name: _load_file(path) for path in STATIC_DIR.iterdir() if path.suffix in _CONTENT_TYPES}
+    """Return the dashboard's static files, keyed by their path in `STATIC_DIR`."""
+    paths = (path for path in STATIC_DIR.rglob("*") if path.suffix in _CONTENT_TYPES)
+    return {path.relative_to(STATIC_DIR).as_posix(): _load_file(path) for path in paths}
 
 
 def _load_file(path: Path) -> StaticFile:

@@ -3,7 +3,8 @@
 
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "g", "path", "circle", "line", "text", "title"]);
-const EVENT_HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle"];
+// Set as properties, not as attributes. `model` is the data of a custom element.
+const PROPERTIES = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle", "model"];
 const USER_CONTROLLED_ATTRIBUTES = new Set(["open"]);
 
 // Creates an element, in the style of hyperscript: h("a.muted", {href: "#/"}, "text", child, ...).
@@ -14,7 +15,7 @@ export function h(selector, properties, ...children) {
   if (classes.length) element.setAttribute("class", classes.join(" "));
   for (const [key, value] of Object.entries(properties ?? {})) {
     if (value === null || value === undefined || value === false) continue;
-    if (EVENT_HANDLERS.includes(key)) element[key] = value;
+    if (PROPERTIES.includes(key)) element[key] = value;
     else if (key === "style") for (const [name, css] of Object.entries(value)) element.style.setProperty(name, css);
     else if (key === "class") element.setAttribute("class", [...classes, value].join(" "));
     else element.setAttribute(key, value === true ? "" : value);
@@ -45,9 +46,10 @@ function patchElement(current, desired) {
     if (name === "style") current.style.cssText = desired.style.cssText;
     else current.setAttribute(name, value);
   }
-  for (const handler of EVENT_HANDLERS) if (current[handler] !== desired[handler]) current[handler] = desired[handler];
+  for (const name of PROPERTIES) if (current[name] !== desired[name]) current[name] = desired[name];
   if (current.type === "checkbox") current.checked = desired.hasAttribute("checked");
-  if (current.nodeName !== "TEXTAREA") patchChildren(current, desired);
+  const ownsContent = current.nodeName === "TEXTAREA" || "model" in current;
+  if (!ownsContent) patchChildren(current, desired);
 }
 
 // Children are matched by id if they have one, and otherwise by position.

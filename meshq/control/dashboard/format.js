@@ -3,19 +3,22 @@ import { h } from "./dom.js";
 
 const INTEGER_FORMAT = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const COMPACT_FORMAT = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+export const TIME_FORMAT = new Intl.DateTimeFormat([], { timeStyle: "medium", hourCycle: "h23" });
 
 export const unknownValue = () =>
   h(
     "span.unknown",
     { title: "unknown" },
-    h("span", { "aria-hidden": "true" }, "?"),
+    h("span", { "aria-hidden": "true" }, "-"),
     h("span.visually-hidden", null, "unknown"),
   );
 
-export const notApplicable = () => h("span.muted", null, "–");
+export const notApplicable = () => h("span.muted", null, "-");
 
 export const formatOrUnknown = (value, format) =>
   value === null || value === undefined ? unknownValue() : format(value);
+
+export const formatEstimate = (value, format) => formatOrUnknown(value, () => `~${format(value)}`);
 
 export const formatCount = (count) => (count < 100000 ? INTEGER_FORMAT.format(count) : COMPACT_FORMAT.format(count));
 
@@ -33,7 +36,15 @@ export function formatDuration(seconds) {
   return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
 
-export const formatPercent = (fraction) => `${fraction > 0 && fraction < 0.01 ? "<1" : Math.round(fraction * 100)} %`;
+export const formatPercent = (fraction) => `${fraction > 0 && fraction < 0.01 ? "<1" : Math.round(fraction * 100)}%`;
+
+// Rounds down, so that 100% means that no request failed. The small addend cancels floating-point error.
+export const formatSuccessRate = (fraction) => `${(Math.floor(fraction * 1000 + 1e-9) / 10).toFixed(1)}%`;
+
+export function formatLatency(seconds) {
+  if (seconds < 0.00995) return seconds < 0.0001 ? "<0.1 ms" : `${(seconds * 1000).toFixed(1)} ms`;
+  return seconds < 0.9995 ? `${Math.round(seconds * 1000)} ms` : formatDuration(seconds);
+}
 
 export const pluralize = (count, singular, plural = `${singular}s`) =>
   `${formatCount(count)} ${count === 1 ? singular : plural}`;
@@ -46,8 +57,8 @@ export function formatTimestamp(timestamp) {
   const date = new Date(timestamp);
   const isToday = date.toDateString() === new Date().toDateString();
   const label = isToday
-    ? date.toLocaleTimeString()
-    : date.toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
+    ? TIME_FORMAT.format(date)
+    : date.toLocaleString([], { dateStyle: "medium", timeStyle: "short", hourCycle: "h23" });
   return h("time", { datetime: timestamp, title: date.toLocaleString() }, label);
 }
 

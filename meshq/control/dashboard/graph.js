@@ -1,32 +1,47 @@
-// The service graph: a card for each service, a row in it for each topic and subscription, and an edge from each caller
-// to the topic that it calls. A row's gauge has one bar for each digit in its number of waiting messages.
+// The service graph: a card for each service, with a row for each of its topics and subscriptions, and a node for each
+// subscribed event. Edges lead from callers to topics, from publishers to events, and from events to subscriptions. A
+// row's gauge has one bar for each digit in its number of queued messages.
 //
-// The cards are a list of links that also name the callers in text, so the edges are purely visual. On a narrow screen,
-// the edges are hidden and the text is shown instead.
+// The nodes also name their incoming edges in text, so the drawn edges are purely visual. On a narrow screen, the edges
+// are hidden and the text is shown instead.
 import { h } from "./dom.js";
 import { CARD_WIDTH, computeLayout } from "./layout.js";
 import { getRecords, live } from "./live.js";
 import { getHealth, healthIcon } from "./problems.js";
-import { formatCount, formatOrUnknown, formatRate } from "./format.js";
+import { formatCount, formatOrUnknown, formatRate, formatTopic, sumField } from "./format.js";
 
 // In pixels.
 const HEADER_HEIGHT = 34;
 const ROW_HEIGHT = 26;
 const BOTTOM_PADDING = 6;
+const BACKWARD_EDGE_OFFSET = 9;
 
 const MAX_INITIAL_SERVICES = 40;
 
 export function serviceGraph(showAll, onShowAll) {
-  const topicsByService = Map.groupBy(getRecords("topics"), ([, topic]) => topic.service);
-  const allCards = getRecords("services").map(([name, service]) =>
-    buildCard(name, service, topicsByService.get(name) ?? []),
-  );
-  const cards = showAll || allCards.length <= MAX_INITIAL_SERVICES ? allCards : selectMostImportant(allCards);
-  const names = new Set(cards.map(({ name }) => name));
-  const calls = getRecords("calls")
-    .map(([id, call]) => ({ id, ...call, service: live.state.topics[call.to]?.service }))
-    .filter((call) => names.has(call.from) && names.has(call.service));
-  const layout = layOutGraph(cards, calls);
+  const allEdges = buildEdges();
+  const allCards = buildCards();
+  const cards = showAll || allCards.length <= MAX_INITIAL_SERVICES ? allCards : selectMostImportant(allCards, allEdges);
+  const services = new Set(cards.map(({ name }) => name));
+  const eventNodes = getRecords("events")
+    .filter(([, { subscribers }]) => subscribers.some(({ service }) => services.has(service)))
+    .map(([source]) => ({ name: getEventNodeName(source), source, rows: [], height: HEADER_HEIGHT }));
+  const nodes = [...cards, ...eventNodes];
+  const names = new Set(nodes.map(({ name }) => name));
+  const edges = allEdges.filter(({ from, to }) => names.has(from) && names.has(to));
+  const edgesByTarget = Map.groupBy(allEdges, ({ to }) => to);
+  const layout = layOutGraph(nodes, edges);
+  const drawNode = (node) => {
+    const { x, y } = layout.positions.get(node.name);
+    return h(
+      node.source ? "li.card.event" : "li.card",
+      {
+        id: `card-${node.name}`,
+        style: { left: `${x}px`, top: `${y}px`, width: `${CARD_WIDTH}px`, height: `${node.height}px` },
+      },
+      (node.source ? drawEvent : drawService)(node, edgesByTarget.get(node.name) ?? []),
+    );
+  };
   return h(
     "div",
     null,
@@ -34,114 +49,137 @@ export function serviceGraph(showAll, onShowAll) {
       h(
         "p.muted",
         null,
-        `Showing the ${cards.length} of ${allCards.length} services that have problems or the most calls. `,
+        `Showing the ${cards.length} of ${allCards.length} services that have problems or the most traffic. `,
         h("button.link", { type: "button", onclick: onShowAll }, "Show all"),
       ),
     h(
       "div.graph",
-      { tabindex: "0", role: "group", "aria-label": "Services and their callers" },
+      { tabindex: "0", role: "group", "aria-label": "Services, calls and events" },
       h(
         "svg",
         { width: layout.width, height: layout.height, "aria-hidden": "true" },
-        calls.map((call, index) => drawEdge(call, layout.edgePoints[index], layout.labelPositions[index])),
+        edges.map((edge, index) => drawEdge(edge, layout.edgePoints[index], layout.labelPositions[index])),
       ),
-      h(
-        "ul.cards",
-        { style: { width: `${layout.width}px`, height: `${layout.height}px` } },
-        cards.map((card) => drawCard(card, layout.positions.get(card.name), calls)),
-      ),
+      h("ul.cards", { style: { width: `${layout.width}px`, height: `${layout.height}px` } }, nodes.map(drawNode)),
     ),
+    edges.length > 0 &&
+      h(
+        "p.graph-legend.wide-only",
+        { "aria-hidden": "true" },
+        h("span", null, "Calls"),
+        h("span.event", null, "Events"),
+        h("span.idle", null, "No recent traffic"),
+        h("span.timing-out", null, "Timeouts"),
+      ),
   );
 }
 
-// Services with problems come first, then those with the highest call rate.
-function selectMostImportant(cards) {
-  const callRates = new Map();
-  for (const [, call] of getRecords("calls")) {
-    for (const name of [call.from, live.state.topics[call.to]?.service]) {
-      callRates.set(name, (callRates.get(name) ?? 0) + (call.rate ?? 0));
-    }
+// Services with problems come first, then those with the most traffic.
+function selectMostImportant(cards, edges) {
+  const rates = new Map();
+  for (const { from, to, rate } of edges) {
+    for (const name of [from, to]) rates.set(name, (rates.get(name) ?? 0) + (rate ?? 0));
   }
   const scores = new Map(
-    cards.map(({ name }) => [
-      name,
-      (["bad", "warning"].includes(getHealth(name)) ? 1e9 : 0) + (callRates.get(name) ?? 0),
-    ]),
+    cards.map(({ name }) => [name, (["bad", "warning"].includes(getHealth(name)) ? 1e9 : 0) + (rates.get(name) ?? 0)]),
   );
   return [...cards].sort((a, b) => scores.get(b.name) - scores.get(a.name)).slice(0, MAX_INITIAL_SERVICES);
 }
 
-// --- Cards ---
+// An event can have the same name as a service, but a service name has no colon.
+const getEventNodeName = (source) => `event:${encodeURIComponent(source)}`;
+const getSubscriptionRowKey = (source, subscription) => `${subscription}:${encodeURIComponent(source)}`;
 
-function buildCard(name, service, topics) {
-  const rows = topics.flatMap(([topic, record]) => [
-    ...(acceptsCalls(record)
-      ? [
-          {
-            topic,
-            waiting: countWaiting(record, false),
-            versions: service.versions.filter((version) => version.topic === topic),
-          },
-        ]
-      : []),
-    ...buildSubscriptionRows(topic, record),
+// Returns {from, to, rowKey, label, rate, classes} for each edge. `from` and `to` are node names, `rowKey` selects a row
+// of the target, and `label` names the origin in text.
+function buildEdges() {
+  const calls = getRecords("calls").map(([, { from, to, rate, timeoutRate }]) => ({
+    from,
+    to: live.state.topics[to]?.service,
+    rowKey: to,
+    label: from,
+    rate,
+    classes: rate ? (timeoutRate / rate >= 0.01 ? "timing-out" : "") : "idle",
+  }));
+  const events = getRecords("events").flatMap(([source, { publishers, subscribers }]) => [
+    // These have no rate, because only deliveries are counted, and one event can have any number of them.
+    ...publishers.map(({ service, active }) => ({
+      from: service,
+      to: getEventNodeName(source),
+      label: service,
+      rate: null,
+      classes: active ? "event" : "event idle",
+    })),
+    ...subscribers.map(({ service, subscription, rate }) => ({
+      from: getEventNodeName(source),
+      to: service,
+      rowKey: getSubscriptionRowKey(source, subscription),
+      label: formatTopic(source),
+      rate,
+      classes: rate || publishers.some(({ active }) => active) ? "event" : "event idle",
+    })),
   ]);
-  return { name, service, rows, height: HEADER_HEIGHT + ROW_HEIGHT * rows.length + (rows.length ? BOTTOM_PADDING : 0) };
+  return [...calls, ...events]; // calls first, so that they run from left to right
+}
+
+// --- Nodes ---
+
+function buildCards() {
+  const topicRows = getRecords("topics")
+    .filter(([, record]) => record.service && acceptsCalls(record))
+    .map(([topic, record]) => ({ key: topic, topic, service: record.service, waiting: countQueuedCalls(record) }));
+  const subscriptionRows = getRecords("events").flatMap(([source, { subscribers }]) =>
+    subscribers.map((row) => ({ ...row, key: getSubscriptionRowKey(source, row.subscription) })),
+  );
+  const rowsByService = Map.groupBy([...topicRows, ...subscriptionRows], ({ service }) => service);
+  return getRecords("services").map(([name, service]) => {
+    const rows = rowsByService.get(name) ?? [];
+    const height = HEADER_HEIGHT + ROW_HEIGHT * rows.length + (rows.length ? BOTTOM_PADDING : 0);
+    return { name, service, rows, height };
+  });
 }
 
 // A client-only service has no queue for calls. If no queues are known (broker outage), assume that it has one.
 const acceptsCalls = ({ queues }) => !queues.length || queues.some(({ kind }) => kind === "call" || kind === "work");
-const isEventQueue = (queue) => queue.kind === "event";
 
-// Returns the number of waiting events or calls, or null if it is unknown.
-function countWaiting(record, countEvents) {
-  const counts = record.queues
-    .filter((queue) => isEventQueue(queue) === countEvents && ["call", "work", "key", "event"].includes(queue.kind))
-    .map((queue) => queue.ready);
+// Returns null if the number is unknown.
+function countQueuedCalls({ queues }) {
+  const counts = queues.filter(({ kind }) => ["call", "work", "key"].includes(kind)).map(({ ready }) => ready);
   return counts.length && !counts.includes(null) ? counts.reduce((sum, ready) => sum + ready, 0) : null;
 }
 
-function buildSubscriptionRows(topic, record) {
-  const queuesBySubscription = new Map();
-  for (const queue of record.queues.filter(isEventQueue)) {
-    const name = queue.queue.match(/^meshq\.[^.]+(?:\.v\d+)?\.on\.([^.]+)/)[1];
-    queuesBySubscription.set(name, [...(queuesBySubscription.get(name) ?? []), queue]);
-  }
-  return [...queuesBySubscription].map(([name, queues]) => ({
-    topic,
-    event: name,
-    waiting: countWaiting({ queues }, true),
-    rate: queues.reduce((sum, queue) => sum + (queue.inRate ?? 0), 0),
-  }));
-}
-
-function drawCard({ name, service, rows, height }, position, calls) {
-  const instances = service.versions.reduce((sum, version) => sum + version.instances, 0);
-  const ready = service.versions.reduce((sum, version) => sum + version.ready, 0);
-  return h(
-    "li.card",
-    {
-      id: `card-${name}`,
-      style: { left: `${position.x}px`, top: `${position.y}px`, width: `${CARD_WIDTH}px`, height: `${height}px` },
-    },
-    h(
-      "a.service",
-      { href: `#/service/${name}`, title: name },
-      healthIcon(getHealth(name)),
-      h("span.name", null, name),
-      h("span.muted", null, `${ready}/${instances}`, h("span.visually-hidden", null, " instances ready")),
-    ),
-    rows.map((row) =>
-      h(
-        "a.row",
-        { href: `#/topic/${row.topic}`, title: row.event ?? row.topic },
-        drawBacklogGauge(row),
-        drawRowLabel(row),
-        drawCallers(row, calls),
-      ),
-    ),
+const drawEvent = ({ source }, incomingEdges) =>
+  h(
+    "div.row",
+    { title: source },
+    // An external source names its own kind, as in "queue jobs".
+    h("span.name", null, !source.includes(" ") && h("span.muted", null, "event "), formatTopic(source)),
+    drawOrigins(incomingEdges),
   );
-}
+
+const drawService = ({ name, service: { versions }, rows }, incomingEdges) => [
+  h(
+    "a.service",
+    { href: `#/service/${name}`, title: name },
+    healthIcon(getHealth(name)),
+    h("span.name", null, name),
+    h(
+      "span.muted",
+      null,
+      `${sumField(versions, "ready")}/${sumField(versions, "instances")}`,
+      h("span.visually-hidden", null, " instances ready"),
+    ),
+  ),
+  rows.map((row) =>
+    h(
+      "a.row",
+      { href: `#/topic/${row.topic}`, title: row.subscription ? `Subscription ${row.subscription}` : row.topic },
+      drawBacklogGauge(row),
+      drawRowLabel(row, versions),
+      drawOrigins(incomingEdges.filter(({ rowKey }) => rowKey === row.key)),
+    ),
+  ),
+];
 
 function drawBacklogGauge({ waiting }) {
   const digits = waiting ? Math.min(5, String(waiting).length) : 0;
@@ -152,49 +190,52 @@ function drawBacklogGauge({ waiting }) {
   );
 }
 
-function drawRowLabel(row) {
+function drawRowLabel({ topic, subscription, waiting }, versions) {
   const backlog =
-    row.waiting === 0
-      ? h("span.visually-hidden", null, "no messages waiting")
-      : [formatOrUnknown(row.waiting, formatCount), h("span.visually-hidden", null, " waiting")];
-  if (row.event) return [h("span.name", null, `event ${row.event}`), h("span.backlog", null, backlog)];
-  const versions = row.versions.map(({ version }) => version).join(", ");
-  return [
-    h("span.name", null, `v${row.topic.split(".v").at(-1)} `, h("span.muted", null, versions)),
-    h("span.backlog", null, backlog),
-  ];
+    waiting === 0
+      ? h("span.visually-hidden", null, "no messages queued")
+      : [formatOrUnknown(waiting, formatCount), h("span.visually-hidden", null, " queued")];
+  const topicVersions = versions.filter((record) => record.topic === topic).map(({ version }) => version);
+  const label = subscription
+    ? [h("span.muted", null, "on "), subscription]
+    : [`v${topic.split(".v").at(-1)} `, h("span.muted", null, topicVersions.join(", "))];
+  return [h("span.name", null, label), h("span.backlog", null, backlog)];
 }
 
-function drawCallers(row, calls) {
-  const incoming = row.event ? [] : calls.filter((call) => call.to === row.topic);
-  const labels = incoming.map((call) => `${call.from}${call.rate === null ? "" : ` ${formatRate(call.rate)}/s`}`);
-  return labels.length > 0 && h("span.callers", null, `from ${labels.join(", ")}`);
+function drawOrigins(edges) {
+  const labels = edges.map(({ label, rate }) => (rate === null ? label : `${label} (${formatRate(rate)}/s)`));
+  return labels.length > 0 && h("span.origins", null, `from ${labels.join(", ")}`);
 }
 
 // --- Edges ---
 
+const getEdgeId = ({ from, to, rowKey = "" }) => `edge-${from}>${to}>${rowKey}`;
+
 let layoutCache = { key: "", layout: null };
 
-// Returns the positions of the cards, edges and labels. The layout is cached until the set of cards or calls changes.
-function layOutGraph(cards, calls) {
-  const key = JSON.stringify([cards.map(({ name, height }) => [name, height]), calls.map(({ id }) => id)]);
+// Returns the positions of the nodes, edges and labels. The layout is cached until the set of nodes or edges changes.
+function layOutGraph(nodes, edges) {
+  const key = JSON.stringify([nodes.map(({ name, height }) => [name, height]), edges.map(getEdgeId)]);
   if (layoutCache.key !== key)
     layoutCache = {
       key,
       layout: computeLayout(
-        cards,
-        calls.map((call) => [call.from, call.service]),
+        nodes,
+        edges.map(({ from, to }) => [from, to]),
       ),
     };
   const { positions, waypoints, width, height } = layoutCache.layout;
-  const cardsByName = new Map(cards.map((card) => [card.name, card]));
-  const edgePoints = calls.map((call, index) => {
-    const from = positions.get(call.from);
-    const to = positions.get(call.service);
-    const rowIndex = cardsByName.get(call.service).rows.findIndex(({ topic, event }) => topic === call.to && !event);
+  const nodesByName = new Map(nodes.map((node) => [node.name, node]));
+  const edgePoints = edges.map((edge, index) => {
+    const from = positions.get(edge.from);
+    const to = positions.get(edge.to);
+    const rowIndex = nodesByName.get(edge.to).rows.findIndex(({ key }) => key === edge.rowKey);
     const isForward = from.x < to.x;
-    const start = { x: from.x + (isForward ? CARD_WIDTH : 0), y: from.y + HEADER_HEIGHT / 2 };
-    const end = { x: to.x + (isForward ? 0 : CARD_WIDTH), y: to.y + HEADER_HEIGHT + ROW_HEIGHT * (rowIndex + 0.5) };
+    // A backward edge is offset at a node's header, so that it does not merge with the forward edges there.
+    const headerY = HEADER_HEIGHT / 2 + (isForward ? 0 : BACKWARD_EDGE_OFFSET);
+    const start = { x: from.x + (isForward ? CARD_WIDTH : 0), y: from.y + headerY };
+    const endY = rowIndex < 0 ? headerY : HEADER_HEIGHT + ROW_HEIGHT * (rowIndex + 0.5);
+    const end = { x: to.x + (isForward ? 0 : CARD_WIDTH), y: to.y + endY };
     const crossings = waypoints[index].flatMap(({ x, y }) => {
       const left = { x, y };
       const right = { x: x + CARD_WIDTH, y };
@@ -205,10 +246,11 @@ function layOutGraph(cards, calls) {
   return { positions, width, height, edgePoints, labelPositions: placeLabels(edgePoints) };
 }
 
-// Places each label in the middle of its edge's last segment, and moves it down if it would overlap another label.
+// Places each label in the middle of its edge, or of its last straight segment, where no other edge crosses it. A label
+// is moved down if it would overlap another one.
 function placeLabels(edgePoints) {
   const labels = edgePoints.map((points) => {
-    const [a, b] = points.slice(-2);
+    const [a, b] = points.slice(-3);
     return { x: (a.x + b.x) / 2, y: (a.y + b.y) / 2 - 4 };
   });
   const lastYByX = new Map();
@@ -219,7 +261,7 @@ function placeLabels(edgePoints) {
   return labels;
 }
 
-function drawEdge(call, points, labelPosition) {
+function drawEdge(edge, points, labelPosition) {
   let pathData = `M${points[0].x} ${points[0].y}`;
   for (let index = 1; index < points.length; index++) {
     const [a, b] = [points[index - 1], points[index]];
@@ -228,16 +270,14 @@ function drawEdge(call, points, labelPosition) {
   }
   const [a, b] = points.slice(-2);
   const arrowDirection = b.x > a.x ? -1 : 1;
-  const hasTimeouts = call.rate && call.timeoutRate / call.rate >= 0.01;
-  const stateClass = hasTimeouts ? "timing-out" : call.rate ? "" : "idle";
   return h(
     "g",
-    { id: `edge-${call.id}`, class: `call ${stateClass}` },
+    { id: getEdgeId(edge), class: `edge ${edge.classes}` },
     h("path", {
       d: pathData,
-      style: { "stroke-width": (1 + Math.min(3, Math.log10(1 + (call.rate ?? 0)))).toFixed(1) },
+      style: { "stroke-width": (1 + Math.min(3, Math.log10(1 + (edge.rate ?? 0)))).toFixed(1) },
     }),
     h("path.arrowhead", { d: `M${b.x} ${b.y}l${6 * arrowDirection} -3.5v7z` }),
-    call.rate > 0 && h("text", { ...labelPosition, "text-anchor": "middle" }, `${formatRate(call.rate)}/s`),
+    edge.rate > 0 && h("text", { ...labelPosition, "text-anchor": "middle" }, `${formatRate(edge.rate)}/s`),
   );
 }

@@ -3,11 +3,11 @@
 
 // In pixels.
 export const CARD_WIDTH = 224;
-const COLUMN_GAP = 128; // leaves space for the rate labels
+const COLUMN_GAP = 92; // leaves space for the rate labels
 const NODE_GAP = 18;
 const DUMMY_NODE_HEIGHT = 14; // the space for an edge that passes through a column
 
-// `cards` is [{name, height}], and `edges` is [[caller, callee], ...].
+// `cards` is [{name, height}], and `edges` is [[from, to], ...]. In a cycle, the last edge points backwards.
 //
 // Returns {width, height, positions, waypoints}. `positions` maps each card's name to {x, y}. `waypoints` has, for each
 // edge, the points {x, y} at which it passes through the columns between its two ends.
@@ -29,26 +29,21 @@ export function computeLayout(cards, edges) {
   return { width: x(columns.length) - COLUMN_GAP, height: bottom, positions, waypoints };
 }
 
-// Returns the edges without self-loops, and with every edge that closes a cycle reversed.
+// Returns the edges without self-loops, and with every edge reversed that closes a cycle with the edges before it.
 function breakCycles(names, edges) {
-  const outgoing = new Map(names.map((name) => [name, []]));
-  const inDegree = new Map(names.map((name) => [name, 0]));
-  edges.forEach(([from, to], index) => {
-    outgoing.get(from).push([to, index]);
-    inDegree.set(to, inDegree.get(to) + 1);
-  });
-  const acyclicEdges = [...edges];
-  const state = new Map();
-  const visit = (name) => {
-    state.set(name, "visiting");
-    for (const [to, index] of outgoing.get(name)) {
-      if (state.get(to) === "visiting") acyclicEdges[index] = [to, name];
-      else if (!state.has(to)) visit(to);
-    }
-    state.set(name, "visited");
+  const successors = new Map(names.map((name) => [name, new Set()]));
+  const hasPath = (from, to) => {
+    const reached = new Set([from]);
+    for (const name of reached) for (const successor of successors.get(name)) reached.add(successor);
+    return reached.has(to);
   };
-  for (const name of [...names].sort((a, b) => inDegree.get(a) - inDegree.get(b))) if (!state.has(name)) visit(name);
-  return acyclicEdges.filter(([from, to]) => from !== to);
+  return edges
+    .filter(([from, to]) => from !== to)
+    .map(([from, to]) => {
+      const [left, right] = hasPath(to, from) ? [to, from] : [from, to];
+      successors.get(left).add(right);
+      return [left, right];
+    });
 }
 
 function assignColumns(names, edges) {

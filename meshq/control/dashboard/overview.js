@@ -1,5 +1,5 @@
 // The overview page: current problems, the service graph, and charts of all queues.
-import { lineChart, sumSeries } from "./chart.js";
+import { queueCharts } from "./chart.js";
 import { h } from "./dom.js";
 import { getRecords } from "./live.js";
 import { serviceGraph } from "./graph.js";
@@ -48,18 +48,7 @@ function drawCharts() {
   const topics = getRecords("topics")
     .filter(([, topic]) => topic.service)
     .map(([name]) => name);
-  return [
-    h("h2", null, "All queues"),
-    h(
-      "div.charts",
-      null,
-      lineChart("Waiting", [["waiting", sumSeries("waiting", topics)]], formatCount),
-      lineChart("Messages per second", [
-        ["in", sumSeries("inRate", topics)],
-        ["out", sumSeries("outRate", topics)],
-      ]),
-    ),
-  ];
+  return [h("h2", null, "All queues"), queueCharts(topics)];
 }
 
 function formatTotals() {
@@ -75,11 +64,7 @@ function formatTotals() {
     pluralize(getRecords("services").length, "service"),
     pluralize(sum(versions.map(({ instances }) => instances)), "instance"),
     rates.length > 0 && `${formatRate(sum(rates))} calls per second`,
-    backlogs.includes(null)
-      ? "backlog unknown"
-      : sum(backlogs)
-        ? `${formatCount(sum(backlogs))} waiting`
-        : "no backlog",
+    backlogs.includes(null) ? "backlog unknown" : sum(backlogs) ? `${formatCount(sum(backlogs))} queued` : "no backlog",
   ]
     .filter(Boolean)
     .join(" · ");

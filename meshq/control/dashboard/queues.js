@@ -3,14 +3,16 @@ import { sparkline, timeSpanMs } from "./chart.js";
 import { h } from "./dom.js";
 import { getRecords, live } from "./live.js";
 import { getHealth, healthIcon } from "./problems.js";
-import { createTable } from "./table.js";
-import { formatCount, formatDuration, formatOrUnknown, formatRate, formatTopic, notApplicable } from "./format.js";
-
-export const numericColumn = (field, format) => ({
-  numeric: true,
-  sortKey: (row) => row[field],
-  cell: (row) => formatOrUnknown(row[field], format),
-});
+import { createTable, numericColumn } from "./table.js";
+import {
+  formatCount,
+  formatDuration,
+  formatOrUnknown,
+  formatRate,
+  formatTopic,
+  notApplicable,
+  pluralize,
+} from "./format.js";
 
 export function queuesPage(render) {
   let filter = "";
@@ -26,14 +28,15 @@ export function queuesPage(render) {
           h("a", { href: `#/topic/${encodeURIComponent(row.name)}` }, formatTopic(row.name)),
         ],
       },
-      { name: "Waiting", ...numericColumn("waiting", formatCount) },
-      { name: "Trend", cell: (row) => sparkline(row.name) },
-      { name: "Oldest", ...numericColumn("oldestAgeSeconds", formatDuration), wideOnly: true, cell: formatOldestAge },
+      { name: "Backlog trend", wideOnly: true, cell: (row) => sparkline(row.name) },
+      { name: "Queued", ...numericColumn("waiting", formatCount) },
       { name: "In flight", ...numericColumn("inFlight", formatCount), wideOnly: true },
-      { name: "In /s", ...numericColumn("inRate", formatRate), wideOnly: true },
-      { name: "Out /s", ...numericColumn("outRate", formatRate), wideOnly: true },
+      { name: "Retrying", ...numericColumn("retrying", formatCount), wideOnly: true },
+      { name: "Dead", ...numericColumn("dead", formatCount) },
+      { name: "Oldest", ...numericColumn("oldestAgeSeconds", formatDuration), cell: formatOldestAge },
+      { name: "In/s", ...numericColumn("inRate", formatRate), wideOnly: true },
+      { name: "Out/s", ...numericColumn("outRate", formatRate), wideOnly: true },
       { name: "Consumers", ...numericColumn("consumers", formatCount), wideOnly: true },
-      { name: "Dead letters", ...numericColumn("dead", formatCount) },
     ],
     "Topic",
   );
@@ -49,26 +52,26 @@ export function queuesPage(render) {
         h(
           "p.subtitle",
           null,
-          h("label", { for: "filter" }, "Show "),
+          h("label", { for: "filter" }, "Filter "),
           h("input", {
             id: "filter",
             type: "search",
-            placeholder: "all topics",
+            placeholder: "Topic name",
             value: filter,
             oninput: (event) => ((filter = event.target.value.trim().toLowerCase()), render()),
           }),
-          ` ${matches.length} of ${topics.length}. The trends cover the last ${formatDuration(timeSpanMs() / 1000)}.`,
+          ` ${matches.length} of ${pluralize(topics.length, "topic")}`,
+          h("span.wide-only", null, `. The trends cover the last ${formatDuration(timeSpanMs() / 1000)}.`),
         ),
-        topics.length
-          ? drawTable(matches)
-          : h(
-              "p.empty",
-              null,
-              live.state.mesh.mesh.broker.publishing ? "There are no queues yet." : "The broker is unavailable.",
-            ),
+        matches.length ? drawTable(matches) : h("p.empty", null, explainEmptyTable(topics, filter)),
       ];
     },
   };
+}
+
+function explainEmptyTable(topics, filter) {
+  if (topics.length) return `No topic matches "${filter}".`;
+  return live.state.mesh.mesh.broker.publishing ? "There are no queues yet." : "The broker is unavailable.";
 }
 
 // Other kinds of queues, such as results queues, are listed only while they hold messages.

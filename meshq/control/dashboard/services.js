@@ -1,4 +1,4 @@
-// The list of services, and the page of one service with its versions, instances, route policy and scaling decisions.
+// The list of services, and the page of one service with its metrics, instances, route policy and scaling decisions.
 import { getJson, request } from "./api.js";
 import { lineChart } from "./chart.js";
 import { openDialog } from "./dialog.js";
@@ -6,62 +6,72 @@ import { h } from "./dom.js";
 import { getRecords, live } from "./live.js";
 import { policyEditor } from "./policy.js";
 import { getHealth, getProblems, healthIcon, problemList } from "./problems.js";
+import { ALL_METRIC_COLUMNS, METRICS_NOTE, RATE_COLUMNS, getVersionRows, percentileColumns } from "./stats.js";
 import { createTable } from "./table.js";
 import {
   formatAge,
   formatCount,
   formatDuration,
+  formatEstimate,
   formatOrUnknown,
-  formatPercent,
   formatRate,
   formatTimestamp,
   formatTopic,
   notApplicable,
-  sumField,
 } from "./format.js";
 
+// A caller may not be a registered service, for example the CLI.
+export const serviceLink = (name) => (name in live.state.services ? h("a", { href: `#/service/${name}` }, name) : name);
+
+const VERSION_COLUMN = {
+  name: "Version",
+  sortKey: ({ version }) => version,
+  cell: ({ version }) => version ?? h("span.muted", null, "unknown (timed out)"),
+};
+const TOPIC_COLUMN = {
+  name: "Topic",
+  cell: ({ topic }) => (topic ? h("a", { href: `#/topic/${topic}` }, formatTopic(topic)) : notApplicable()),
+};
+const READY_COLUMN = {
+  name: "Ready",
+  numeric: true,
+  sortKey: ({ ready }) => ready,
+  cell: ({ version, ready, instances }) => (version ? `${ready}/${instances}` : notApplicable()),
+};
+
 export function servicesPage(render) {
+  const [p50, p95, p99] = percentileColumns("latencySeconds");
   const drawTable = createTable(
     render,
-    "Services",
+    "Service versions",
     [
       {
         name: "Service",
-        sortKey: ({ name }) => name,
-        cell: ({ name }) => [healthIcon(getHealth(name)), h("a", { href: `#/service/${name}` }, name)],
+        sortKey: ({ service }) => service,
+        cell: ({ service }) => [healthIcon(getHealth(service)), serviceLink(service)],
       },
-      { name: "Versions", cell: ({ versions }) => versions.map(({ version }) => version).join(", ") },
-      {
-        name: "Ready",
-        numeric: true,
-        sortKey: ({ versions }) => sumField(versions, "ready"),
-        cell: ({ versions }) => `${sumField(versions, "ready")} of ${sumField(versions, "instances")}`,
-      },
-      {
-        name: "Messages /s",
-        numeric: true,
-        wideOnly: true,
-        sortKey: getTotalRate,
-        cell: (row) => formatOrUnknown(getTotalRate(row), formatRate),
-      },
+      VERSION_COLUMN,
+      { ...TOPIC_COLUMN, wideOnly: true },
+      { ...READY_COLUMN, wideOnly: true },
+      ...RATE_COLUMNS,
+      { ...p50, wideOnly: true },
+      p95,
+      { ...p99, wideOnly: true },
     ],
     "Service",
   );
   return {
     title: () => "Services",
     draw: () => {
-      const services = getRecords("services").map(([name, record]) => ({ ...record, name, id: `service-${name}` }));
+      const rows = getVersionRows(Object.values(live.state.services));
       return [
         h("h1", null, "Services"),
-        services.length ? drawTable(services) : h("p.empty", null, "No service has registered yet."),
+        rows.length
+          ? [h("p.subtitle", null, `Success rate, request rate and latency. ${METRICS_NOTE}`), drawTable(rows)]
+          : h("p.empty", null, "No service has registered yet."),
       ];
     },
   };
-}
-
-function getTotalRate({ versions }) {
-  const rates = versions.map((version) => version.rate).filter((rate) => rate !== null);
-  return rates.length ? rates.reduce((total, rate) => total + rate, 0) : null;
 }
 
 export function servicePage(render, name) {
@@ -69,28 +79,17 @@ export function servicePage(render, name) {
   const policy = policyEditor(render, name);
   const scaling = scalingSection(render, name);
   const drawVersions = createTable(render, "Versions", [
-    { name: "Version", cell: ({ version }) => version },
-    { name: "Ready", numeric: true, cell: ({ ready, instances }) => `${ready} of ${instances}` },
-    {
-      name: "Queue",
-      cell: ({ topic }) => (topic ? h("a", { href: `#/topic/${topic}` }, formatTopic(topic)) : notApplicable()),
-    },
-    { name: "Messages /s", numeric: true, cell: (row) => formatOrUnknown(row.rate, formatRate) },
-    {
-      name: "Service time",
-      numeric: true,
-      wideOnly: true,
-      cell: (row) => (row.rate === 0 ? notApplicable() : formatOrUnknown(row.seconds, formatDuration)),
-    },
-    {
-      name: "Failed",
-      numeric: true,
-      cell: (row) =>
-        row.rate
-          ? formatOrUnknown(row.failedRate, (failedRate) => formatPercent(failedRate / row.rate))
-          : notApplicable(),
-    },
+    VERSION_COLUMN,
+    TOPIC_COLUMN,
+    READY_COLUMN,
+    ...ALL_METRIC_COLUMNS,
   ]);
+  const drawCallers = createTable(
+    render,
+    "Callers",
+    [{ name: "Caller", sortKey: ({ caller }) => caller, cell: drawCaller }, VERSION_COLUMN, ...ALL_METRIC_COLUMNS],
+    "Caller",
+  );
   return {
     title: () => name,
     draw: () => {
@@ -99,13 +98,19 @@ export function servicePage(render, name) {
       if (!record) return [...header, h("p.empty", null, "This service is not registered.")];
       instances.refresh();
       scaling.refresh();
+      const versions = getVersionRows([record]);
+      const callers = versions.flatMap(({ version, callers }) => callers.map((row) => ({ ...row, version })));
       return [
         ...header,
-        h("p.subtitle", null, drawCallersAndCallees(name)),
+        h("p.subtitle", null, drawDependencies(name)),
         problemList(
           getProblems((problem) => problem.service === name || live.state.topics[problem.topic]?.service === name),
         ),
-        drawVersions(record.versions.map((version) => ({ ...version, id: `version-${version.version}` }))),
+        h("h2", null, "Versions"),
+        h("p.muted", null, `Latency is the queue wait plus the app's processing time. ${METRICS_NOTE}`),
+        drawVersions(versions),
+        h("h2", null, "Callers"),
+        callers.length ? drawCallers(callers) : h("p.empty", null, "No requests were reported in the last minute."),
         instances.draw(),
         policy.draw(record),
         scaling.draw(),
@@ -114,17 +119,28 @@ export function servicePage(render, name) {
   };
 }
 
-function drawCallersAndCallees(name) {
-  const calls = getRecords("calls").map(([, call]) => call);
-  const unique = (names) => [...new Set(names)].filter(Boolean).sort();
-  const callers = unique(calls.filter((call) => live.state.topics[call.to]?.service === name).map(({ from }) => from));
-  const callees = unique(calls.filter((call) => call.from === name).map(({ to }) => live.state.topics[to]?.service));
-  const drawLinks = (services) =>
-    services.map((service, index) => [index > 0 && ", ", h("a", { href: `#/service/${service}` }, service)]);
+const drawCaller = ({ caller, event }) => [
+  caller ? serviceLink(caller) : h("span.muted", null, "unknown"),
+  event && h("span.muted", null, ` event ${formatTopic(event)}`),
+];
+
+function drawDependencies(name) {
+  const calls = getRecords("calls").map(([, { from, to }]) => ({ from, to: live.state.topics[to]?.service }));
+  const callers = calls.filter(({ to }) => to === name).map(({ from }) => from);
+  const callees = calls.filter(({ from }) => from === name).map(({ to }) => to);
+  const getEvents = (role) =>
+    getRecords("events")
+      .filter(([, event]) => event[role].some(({ service }) => service === name))
+      .map(([source]) => source);
+  const drawSentence = (verb, names, draw) => {
+    const items = [...new Set(names)].filter(Boolean).sort();
+    return items.length > 0 && [`${verb} `, items.map((item, index) => [index > 0 && ", ", draw(item)]), ". "];
+  };
   return [
-    callers.length ? ["Called by ", drawLinks(callers)] : "No recent callers",
-    callees.length ? [". Calls ", drawLinks(callees)] : "",
-    ".",
+    drawSentence("Called by", callers, serviceLink) || "No recent callers. ",
+    drawSentence("Calls", callees, serviceLink),
+    drawSentence("Publishes", getEvents("publishers"), formatTopic),
+    drawSentence("Subscribes to", getEvents("subscribers"), formatTopic),
   ];
 }
 
@@ -191,7 +207,7 @@ function instancesSection(render, name) {
         numeric: true,
         wideOnly: true,
         sortKey: ({ inFlight }) => inFlight,
-        cell: ({ inFlight, capacity }) => (capacity ? `${inFlight} of ${capacity}` : formatCount(inFlight)),
+        cell: ({ inFlight, capacity }) => (capacity ? `${inFlight}/${capacity}` : formatCount(inFlight)),
       },
       {
         name: "Last seen",
@@ -281,18 +297,18 @@ function scalingSection(render, name) {
     { name: "Time", cell: ({ at }) => formatTimestamp(at) },
     { name: "Replicas", numeric: true, cell: ({ replicas }) => formatOrUnknown(replicas, formatCount) },
     { name: "Desired", numeric: true, cell: ({ desired }) => formatOrUnknown(desired, formatCount) },
-    { name: "Waiting", numeric: true, cell: ({ ready }) => formatOrUnknown(ready, formatCount) },
+    { name: "Queued", numeric: true, cell: ({ ready }) => formatOrUnknown(ready, formatCount) },
     {
-      name: "Arrivals /s",
+      name: "In/s",
       numeric: true,
       wideOnly: true,
-      cell: ({ arrivalRate }) => formatOrUnknown(arrivalRate, formatRate),
+      cell: ({ arrivalRate }) => formatEstimate(arrivalRate, formatRate),
     },
     {
-      name: "Service time",
+      name: "Processing time",
       numeric: true,
       wideOnly: true,
-      cell: (row) => formatOrUnknown(row.serviceSeconds, formatDuration),
+      cell: (row) => formatEstimate(row.serviceSeconds, formatDuration),
     },
     { name: "Reason", cell: ({ reason }) => reason },
   ]);
@@ -308,14 +324,13 @@ function scalingSection(render, name) {
           "div.charts",
           null,
           versionsWithHistory().map(({ version, past }) =>
-            lineChart(
-              `Replicas of ${version}`,
-              [
-                ["current", toStepSeries(past, "replicas")],
-                ["desired", toStepSeries(past, "desired")],
-              ],
-              formatCount,
-            ),
+            lineChart({
+              title: `Replicas of ${version}`,
+              unit: "Replicas",
+              isCount: true,
+              isStepped: true,
+              series: { Replicas: toStepSeries(past, "replicas"), Desired: toStepSeries(past, "desired") },
+            }),
           ),
         ),
       versionsWithHistory().map(({ version, past }) =>

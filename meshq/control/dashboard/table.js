@@ -1,6 +1,6 @@
 // A sortable table that shows only its first rows until the user expands it.
 import { h } from "./dom.js";
-import { formatCount } from "./format.js";
+import { formatCount, formatOrUnknown } from "./format.js";
 
 const MAX_INITIAL_ROWS = 100;
 
@@ -10,10 +10,20 @@ const MAX_INITIAL_ROWS = 100;
 // - sortKey (optional): returns the value to sort a row by.
 // - numeric (optional): aligns the column to the right, and sorts it in descending order first.
 // - wideOnly (optional): hides the column on narrow screens.
+// - group (optional): a heading that spans adjacent columns. A table with groups cannot have `wideOnly` columns.
 export function createTable(render, caption, columns, sortColumnName, isDescending = false) {
   let sortColumn = columns.find(({ name }) => name === sortColumnName);
   let showAll = false;
-  const drawHeading = (column) => {
+  const startsGroup = (index) => index > 0 && columns[index].group !== columns[index - 1].group;
+  const classes = columns.map(({ numeric, wideOnly, group }, index) =>
+    [numeric ? "numeric" : "text", wideOnly && "wide-only", group && "grouped", startsGroup(index) && "group-start"]
+      .filter(Boolean)
+      .join(" "),
+  );
+  // The first cell is the row's header.
+  const drawCell = (column, index, row) =>
+    h(index ? "td" : "th", { class: classes[index], scope: index ? null : "row" }, column.cell(row));
+  const drawHeading = (column, index) => {
     const isSorted = column === sortColumn;
     const toggleSort = () => {
       isDescending = isSorted ? !isDescending : Boolean(column.numeric);
@@ -24,7 +34,7 @@ export function createTable(render, caption, columns, sortColumnName, isDescendi
       "th",
       {
         scope: "col",
-        class: getColumnClass(column),
+        class: classes[index],
         "aria-sort": isSorted ? (isDescending ? "descending" : "ascending") : null,
       },
       column.sortKey ? h("button", { type: "button", onclick: toggleSort }, column.name) : column.name,
@@ -36,12 +46,12 @@ export function createTable(render, caption, columns, sortColumnName, isDescendi
     const visibleRows = showAll ? rows : rows.slice(0, MAX_INITIAL_ROWS);
     return h(
       "div.scroll",
-      null,
+      { tabindex: "0", role: "group", "aria-label": caption },
       h(
         "table",
         null,
         h("caption.visually-hidden", null, caption),
-        h("thead", null, h("tr", null, columns.map(drawHeading))),
+        h("thead", null, drawGroupHeadings(columns), h("tr", null, columns.map(drawHeading))),
         h(
           "tbody",
           null,
@@ -64,12 +74,20 @@ export function createTable(render, caption, columns, sortColumnName, isDescendi
   };
 }
 
-const getColumnClass = ({ numeric, wideOnly }) =>
-  [numeric && "numeric", wideOnly && "wide-only"].filter(Boolean).join(" ") || null;
+// The options of a sortable column that shows one numeric field of each row.
+export const numericColumn = (field, format) => ({
+  numeric: true,
+  sortKey: (row) => row[field],
+  cell: (row) => formatOrUnknown(row[field], format),
+});
 
-// The first cell is the row's header.
-const drawCell = (column, index, row) =>
-  h(index === 0 ? "th" : "td", { class: getColumnClass(column), scope: index === 0 ? "row" : null }, column.cell(row));
+// Ungrouped columns must come first.
+function drawGroupHeadings(columns) {
+  const groups = [...Map.groupBy(columns, ({ group }) => group)];
+  const drawGroup = ([name, { length }]) =>
+    name ? h("th.group-start", { scope: "colgroup", colspan: length }, name) : h("td", { colspan: length });
+  return groups.length > 1 && h("tr.groups", null, groups.map(drawGroup));
+}
 
 // Unknown values sort before all others.
 function compare(a, b) {

@@ -1,12 +1,13 @@
 // The page of one topic: charts, its queues and their consumers, its callers, and its dead letters.
 import { request } from "./api.js";
-import { lineChart, sumSeries } from "./chart.js";
+import { queueCharts } from "./chart.js";
 import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
 import { h } from "./dom.js";
 import { getRecords, live } from "./live.js";
 import { getProblems, problemList } from "./problems.js";
-import { formatOldestAge, numericColumn } from "./queues.js";
-import { createTable } from "./table.js";
+import { formatOldestAge } from "./queues.js";
+import { serviceLink } from "./services.js";
+import { createTable, numericColumn } from "./table.js";
 import {
   formatCount,
   formatOrUnknown,
@@ -24,7 +25,7 @@ const QUEUE_KIND_LABELS = {
   key: "calls ordered by key",
   event: "subscribed events",
   results: "results of durable calls",
-  delay: "waiting for a retry",
+  delay: "retrying",
   dead: "dead letters",
   lost: "unroutable messages",
   log: "event log, for replay",
@@ -38,11 +39,11 @@ export function topicPage(render, name) {
   const deadLetters = deadLettersSection(render, name);
   const drawQueues = createTable(render, "Queues of this topic", [
     { name: "Queue", cell: (row) => [QUEUE_KIND_LABELS[row.kind] ?? row.kind, h("span.id", null, row.queue)] },
-    { name: "Waiting", ...numericColumn("ready", formatCount), sortKey: null },
+    { name: "Queued", ...numericColumn("ready", formatCount), sortKey: null },
     { name: "Oldest", numeric: true, wideOnly: true, cell: (row) => formatOldestAge({ ...row, waiting: row.ready }) },
     { name: "In flight", ...numericColumn("inFlight", formatCount), sortKey: null, wideOnly: true },
-    { name: "In /s", ...numericColumn("inRate", formatRate), sortKey: null, wideOnly: true },
-    { name: "Out /s", ...numericColumn("outRate", formatRate), sortKey: null, wideOnly: true },
+    { name: "In/s", ...numericColumn("inRate", formatRate), sortKey: null, wideOnly: true },
+    { name: "Out/s", ...numericColumn("outRate", formatRate), sortKey: null, wideOnly: true },
     {
       name: "Consumers",
       numeric: true,
@@ -62,20 +63,11 @@ export function topicPage(render, name) {
       deadLetters.refresh(record.dead);
       return [
         ...header,
-        h("p.subtitle", null, drawSummary(name, record)),
+        h("p.subtitle", null, drawSummary(name, record), record.service && drawCallers(name)),
         problemList(getProblems((problem) => problem.topic === name)),
-        record.queues.some(({ kind }) => kind !== "lost") &&
-          h(
-            "div.charts",
-            null,
-            lineChart("Waiting", [["waiting", sumSeries("waiting", [name])]], formatCount),
-            lineChart("Messages per second", [
-              ["in", sumSeries("inRate", [name])],
-              ["out", sumSeries("outRate", [name])],
-            ]),
-          ),
+        record.queues.some(({ kind }) => kind !== "lost") && queueCharts([name]),
+        h("h2", null, "Queues"),
         record.queues.length ? drawQueues(record.queues) : h("p.empty", null, "No queue statistics are available."),
-        record.service && drawCallers(name),
         deadLetters.draw(record.dead),
       ];
     },
@@ -85,35 +77,29 @@ export function topicPage(render, name) {
 function drawSummary(name, { service, waiting, retrying, failures }) {
   const versions = (live.state.services[service]?.versions ?? []).filter(({ topic }) => topic === name);
   const readiness = `${sumField(versions, "ready")} of ${pluralize(sumField(versions, "instances"), "instance")} ready`;
-  const handledBy = service && ["Handled by ", h("a", { href: `#/service/${service}` }, service), `, ${readiness}. `];
+  const handledBy = service && ["Handled by ", serviceLink(service), `, ${readiness}. `];
   const lastFailure = failures.length > 0 && ` (latest failure: ${failures.join(", ")})`;
-  return [
-    handledBy,
-    formatBacklog(waiting),
-    retrying > 0 && [`, ${formatCount(retrying)} awaiting a retry`, lastFailure],
-    ".",
-  ];
+  return [handledBy, formatBacklog(waiting), retrying > 0 && [`, ${formatCount(retrying)} retrying`, lastFailure], "."];
 }
 
 function formatBacklog(count) {
   if (count === null) return "The backlog is unknown";
-  return count ? `${pluralize(count, "message")} waiting` : "No messages waiting";
+  return count ? `${pluralize(count, "message")} queued` : "No messages queued";
 }
 
 function drawCallers(name) {
   const calls = getRecords("calls")
     .map(([, call]) => call)
     .filter(({ to }) => to === name);
-  return h(
-    "p.subtitle",
-    null,
-    calls.length ? "Called by " : "No callers in the last hour.",
+  return [
+    calls.length ? " Called by " : " No callers in the last hour",
     calls.map((call, index) => [
       index > 0 && ", ",
-      h("a", { href: `#/service/${call.from}` }, call.from),
+      serviceLink(call.from),
       call.rate === null ? "" : ` (${formatRate(call.rate)}/s)`,
     ]),
-  );
+    ".",
+  ];
 }
 
 // --- Dead letters ---
@@ -159,14 +145,8 @@ function deadLettersSection(render, name) {
   const drawTable = createTable(render, "Dead letters", [
     { name: "Message", cell: ({ id, path }) => h("a", { href: `#/message/${encodeURIComponent(id)}` }, path ?? id) },
     { name: "Reason", sortKey: ({ reason }) => reason, cell: ({ reason }) => REASON_LABELS[reason] ?? reason },
-    { name: "Status", numeric: true, sortKey: ({ status }) => status, cell: ({ status }) => status ?? notApplicable() },
-    {
-      name: "Attempts",
-      numeric: true,
-      wideOnly: true,
-      sortKey: ({ attempts }) => attempts,
-      cell: ({ attempts }) => formatOrUnknown(attempts, formatCount),
-    },
+    { name: "Status", ...numericColumn("status", String), cell: ({ status }) => status ?? notApplicable() },
+    { name: "Attempts", ...numericColumn("attempts", formatCount), wideOnly: true },
     { name: "Time", sortKey: ({ at }) => at, cell: ({ at }) => formatTimestamp(at) },
     {
       name: "Instance",

@@ -1,18 +1,25 @@
-"""The dashboard in a real browser: replaying a dead letter by keyboard, editing a route policy, and outages."""
+"""The dashboard in a real browser: metrics, charts, the service graph, accessibility, operator actions and outages."""
 
 import re
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import pytest
 
 from tests.fault.proxy import proxies
-from tests.support.browser import browser_page
+from tests.support.browser import browser_page, find_accessibility_violations
 from tests.support.processes.cli import until
-from tests.support.processes.dev_mesh import echo_app, free_port_block, http_request, running_dev, write_mesh
+from tests.support.processes.dev_mesh import (
+    DevProcess,
+    echo_app,
+    free_port_block,
+    http_request,
+    running_dev,
+    write_mesh,
+)
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 
@@ -23,6 +30,8 @@ pytestmark = pytest.mark.browser
 
 MAX_TAB_PRESSES = 80
 """More than the number of focusable elements on any page."""
+WIDE_VIEWPORT: Any = {"width": 1280, "height": 800}
+NARROW_VIEWPORT: Any = {"width": 390, "height": 800}
 
 BODY = '{"id": 12345678901234567890, "of": [{"a": "b, {c: \\"d\\""}, { }], "note":""}'
 INDENTED = r"""{
@@ -57,6 +66,110 @@ def tab_to(page: "Page", selector: str) -> None:
         if page.evaluate("selector => document.activeElement.matches(selector)", selector):
             return
     raise AssertionError(f"Tab never leads to {selector}")
+
+
+@pytest.fixture(scope="module")
+def busy_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DevProcess, str]]:
+    """A mesh in which `orders` has one dead letter and two subscriptions. Yields it and the sidecar URL of `web`."""
+    folder, port = tmp_path_factory.mktemp("mesh"), free_port_block()
+    subscriptions = [{"events": "payments.*", "path": "/paid"}, {"event": "stock.low", "path": "/low"}]
+    write_mesh(
+        folder,
+        echo_app("web", port),
+        echo_app("orders", port + 10, subscribe=subscriptions),
+        echo_app("mail", port + 20),
+    )
+    with running_dev(folder, "--control-port", "0") as dev:
+        dev.wait_for("all 3 apps are ready")
+        web_url = f"http://{LOOPBACK}:{port}"
+        assert http_request(web_url, "POST", "/v1/call/orders/missing", "{}", Prefer="respond-async").status == 202
+        yield dev, web_url
+
+
+def read_row(page: "Page", table: str, text: str) -> dict[str, str]:
+    """Wait for the table's row that contains `text`. Return its cells by heading, such as "RPS" or "Latency P50"."""
+    row = page.get_by_role("table", name=table).locator("tbody tr", has_text=text)
+    cells: dict[str, str] = row.evaluate(
+        """row => {
+            const headings = [...row.closest("table").tHead.rows].map((headingRow) =>
+                [...headingRow.cells].flatMap((cell) => Array(cell.colSpan).fill(cell.textContent)));
+            return Object.fromEntries([...row.cells].map((cell, index) =>
+                [headings.map((names) => names[index]).join(" ").trim(), cell.textContent]));
+        }"""
+    )
+    return cells
+
+
+def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+    dev, web_url = busy_mesh
+    for path in ("a", "b", "c", "broken"):
+        http_request(web_url, "GET", f"/v1/call/mail/{path}")
+
+    page.goto(f"{dev.control_url}/#/services")
+    listed = read_row(page, "Service versions", "75.0%")
+    page.click("a:text-is('mail')")
+    version, caller = read_row(page, "Versions", "75.0%"), read_row(page, "Callers", "75.0%")
+
+    assert (listed["Service"], listed["Version"], version["Ready"], caller["Caller"]) == ("mail", "1.0.0", "1/1", "web")
+    durations = [listed[percentile] for percentile in ("P50", "P95", "P99")]
+    for row in (version, caller):
+        assert float(row["RPS"]) > 0
+        durations += [row[f"{group} P99"] for group in ("Latency", "Queue wait", "Processing time")]
+    assert all(re.search(r"\d m?s$", duration) for duration in durations), durations
+
+
+def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+    dev, web_url = busy_mesh
+    page.goto(dev.control_url)
+    page.wait_for_selector('.edge.idle[id^="edge-event:stock.low.v1>orders>"]')
+
+    http_request(web_url, "POST", "/v1/publish/payments.settled", "{}")
+
+    page.wait_for_selector('.edge:not(.idle)[id^="edge-web>event:payments.*.v1>"]')
+    page.wait_for_selector('.edge:not(.idle)[id^="edge-event:payments.*.v1>orders>"]')
+    page.set_viewport_size(NARROW_VIEWPORT)
+    assert "from web" in page.locator(".card.event", has_text="payments.*").inner_text()
+
+
+def test_chart_shows_the_values_under_the_pointer(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+    page.goto(f"{busy_mesh[0].control_url}/#/topic/orders.v1")
+    chart = page.get_by_role("figure", name="Backlog")
+    time, queued = chart.locator(".u-value").nth(0), chart.locator(".u-value").nth(1)
+    first_time = time.inner_text()
+    time.filter(has_not_text=first_time).wait_for()  # without a pointer, the legend follows the latest sample
+    latest_time = time.inner_text()
+
+    chart.locator(".u-over").hover(position={"x": 1, "y": 10})
+
+    time.filter(has_not_text=latest_time).wait_for()
+    assert time.inner_text() <= first_time
+    assert queued.inner_text().isdigit()
+
+
+@pytest.mark.parametrize(
+    ("color_scheme", "viewport"), [("light", WIDE_VIEWPORT), ("dark", WIDE_VIEWPORT), ("light", NARROW_VIEWPORT)]
+)
+def test_every_page_is_accessible_and_fits_the_screen(
+    page: "Page", busy_mesh: tuple[DevProcess, str], color_scheme: Any, viewport: Any
+) -> None:
+    dev, web_url = busy_mesh
+    http_request(web_url, "GET", "/v1/call/orders/a")
+    (dead_letter,) = until(lambda: http_request(dev.control_url, "GET", "/v1/dead/orders.v1").body)
+    page.emulate_media(color_scheme=color_scheme)
+    page.set_viewport_size(viewport)
+    last_content_by_page = {
+        "": ".problems",
+        "queues": "text=Dead",
+        "topic/orders.v1": 'a[href^="#/message/"]',
+        f"message/{dead_letter['id']}": "pre",
+        "services": "text=RPS",
+        "service/orders": '[aria-label="Callers"]',
+    }
+    for address, selector in last_content_by_page.items():
+        page.goto(f"{dev.control_url}/#/{address}")
+        page.wait_for_selector(selector)
+        assert find_accessibility_violations(page) == [], address
+        assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"], address
 
 
 def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page", tmp_path: Path) -> None:
@@ -100,7 +213,7 @@ def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_pat
             page.wait_for_selector(f"ins:text-is('{major}: 100')")
             page.click("#save")
             page.wait_for_selector("text=Saved.")
-            page.wait_for_selector(f"text=Unversioned calls: 100 % to v{major}.")
+            page.wait_for_selector(f"text=Unversioned calls: 100% to v{major}.")
             until(partial(_is_served_by, dev.control_url, f"orders/{major}.0.0/"))
 
 

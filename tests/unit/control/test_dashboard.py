@@ -1,5 +1,6 @@
 """The dashboard's files as the control API serves them. tests/e2e/cli/test_dashboard.py uses them in a browser."""
 
+import hashlib
 import re
 
 from meshq.control.dashboard import STATIC_DIR
@@ -18,9 +19,17 @@ async def test_dashboard_files_have_csp_and_etag_and_no_external_urls(harness: H
         response = await harness.control(f"GET /{path}")
         assert response.status == 200, path
         assert "default-src 'none'" in response.headers.get("Content-Security-Policy", "")
-        assert not re.search(rb"https?://(?!www\.w3\.org/2000/svg)", response.body), path
+        code = re.sub(rb"^/\*!.*?\*/", b"", response.body)  # a library's banner names its home page
+        assert not re.search(rb"https?://(?!www\.w3\.org/2000/svg)", code), path
     revalidated = await harness.control("GET /", headers={"If-None-Match": start.headers.get("ETag", "")})
     assert (revalidated.status, revalidated.body) == (304, b"")
+
+
+def test_vendored_files_match_their_recorded_checksums() -> None:
+    folder = STATIC_DIR / "vendor"
+    recorded = re.findall(r"^([0-9a-f]{64})  (\S+)$", (folder / "README.md").read_text(), re.MULTILINE)
+    files = (file for file in folder.iterdir() if file.name != "README.md")
+    assert {(hashlib.sha256(file.read_bytes()).hexdigest(), file.name) for file in files} == set(recorded)
 
 
 async def test_paths_other_than_dashboard_assets_are_not_served(harness: Harness) -> None:

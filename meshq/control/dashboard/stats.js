@@ -1,0 +1,49 @@
+// The golden metrics: success rate, requests per second and latency percentiles, as in `meshq stat`.
+import { formatLatency, formatOrUnknown, formatRate, formatSuccessRate } from "./format.js";
+import { getRecords } from "./live.js";
+import { numericColumn } from "./table.js";
+
+export const METRICS_NOTE = "Metrics cover about the last minute. Percentiles are estimated from histograms.";
+
+export const RATE_COLUMNS = [
+  { name: "Success", ...numericColumn("successRate", formatSuccessRate) },
+  { name: "RPS", ...numericColumn("requestsPerSecond", formatRate) },
+];
+
+// `field` is "latencySeconds", "queueWaitSeconds" or "processingSeconds".
+export const percentileColumns = (field, group) =>
+  ["p50", "p95", "p99"].map((percentile) => ({
+    name: percentile.toUpperCase(),
+    group,
+    numeric: true,
+    sortKey: (row) => row[field]?.[percentile],
+    cell: (row) => formatOrUnknown(row[field]?.[percentile], formatLatency),
+  }));
+
+export const ALL_METRIC_COLUMNS = [
+  ...RATE_COLUMNS,
+  ...percentileColumns("latencySeconds", "Latency"),
+  ...percentileColumns("queueWaitSeconds", "Queue wait"),
+  ...percentileColumns("processingSeconds", "Processing time"),
+];
+
+// Returns a row for each version of the given service records, with its instance counts and, if known, its metrics.
+// A version that serves several topics has a row for each. `version` is null in a row of calls that timed out and cannot
+// be attributed to one version.
+export function getVersionRows(services) {
+  const statsByService = Map.groupBy(
+    getRecords("stats").map(([, stats]) => stats),
+    ({ service }) => service,
+  );
+  return services.flatMap(({ name, versions }) => {
+    const allStats = statsByService.get(name) ?? [];
+    const rows = versions.flatMap((record) => {
+      const matches = allStats.filter(({ version }) => version === record.version);
+      return (matches.length ? matches : [{}]).map((stats) => ({ service: name, callers: [], ...record, ...stats }));
+    });
+    return [...rows, ...allStats.filter(({ version }) => version === null)].map((row) => ({
+      ...row,
+      id: `version-${name}-${row.topic}-${row.version}`,
+    }));
+  });
+}
