@@ -255,7 +255,7 @@ def queues_table(body: list[dict[str, Any]]) -> Table:
 
 
 _TRAFFIC_COLUMNS: Columns = {
-    ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
+    ">OLDEST": lambda row: format_estimate(row["oldestAgeSeconds"], format_duration),
     ">IN/S": lambda row: format_rate(row["inRate"]),
     ">OUT/S": lambda row: format_rate(row["outRate"]),
 }
@@ -364,6 +364,11 @@ def _states_cell(states: dict[str, int]) -> Cell:
 
 def format_value(value: Any) -> str:
     return UNKNOWN_PLACEHOLDER if value is None else str(value)
+
+
+def format_estimate(value: float | None, formatter: Callable[[float | None], str]) -> str:
+    """Format an estimated value with the prefix `~`, unless it is 0 or unknown."""
+    return f"{'~' if value else ''}{formatter(value)}"
 
 
 def format_rate(value: float | None) -> str:

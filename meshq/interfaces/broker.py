@@ -161,6 +161,7 @@ class QueueStats(NamedTuple):
     """The number of delivered but unacknowledged messages."""
     consumers: int | None = None
     oldest_age_seconds: float | None = None
+    """An estimate: RabbitMQ's value has a resolution of 1 s and is sampled every few seconds."""
     in_rate: float | None = None
     """Incoming messages per second."""
     out_rate: float | None = None

@@ -11,7 +11,7 @@ from meshq.cli.commands.check import print_findings
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, as_yaml, poll, show
-from meshq.cli.tables import Columns, Table, build_table, format_rate
+from meshq.cli.tables import Columns, Table, build_table, format_estimate, format_rate
 from meshq.core.diagnostics.findings import CheckStatus, suggest_name
 
 app = typer.Typer(no_args_is_help=True, help="Migrate an existing RabbitMQ consumer to a sidecar.")
@@ -106,6 +106,6 @@ def _consumer_shares_table(rows: list[dict[str, Any]]) -> Table:
         ">CONSUMERS": "consumers",
         ">OUT/S": lambda row: format_rate(row["rate"]),
         ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
-        ">FAILED/S": lambda row: format_rate(row["failedRate"]),
+        ">FAILED/S": lambda row: format_estimate(row["failedRate"], format_rate),
     }
     return build_table(rows, "", columns)

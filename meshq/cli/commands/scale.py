@@ -34,6 +34,7 @@ from meshq.cli.tables import (
     Table,
     build_table,
     format_duration,
+    format_estimate,
     format_rate,
     format_value,
     sanitize_line,
@@ -118,7 +119,7 @@ _SCALING_TERM_DESCRIPTIONS = {
     "serviceSeconds": "mean service time per message, in seconds",
     "variation": "squared coefficient of variation of the service time",
     "oldestAgeSeconds": "age of the oldest queued message, in seconds",
-    "leadSeconds": "startup time of a replica, in seconds",
+    "leadSeconds": "measured or assumed startup time of a replica, in seconds",
     "ratePerReplica": "messages per second that one replica can handle",
     "slots": "concurrent messages per replica",
     "waiting": "queued messages",
@@ -131,6 +132,7 @@ _SCALING_TERM_DESCRIPTIONS = {
     "replicasForInFlight": "replicas occupied by long-running messages",
     "failing": "fraction of messages that fail",
 }
+_ESTIMATED_TERMS = ("arrivalRate", "serviceSeconds", "variation", "oldestAgeSeconds", "leadSeconds", "ratePerReplica")
 _POLICY_DESCRIPTIONS = {
     "wait": "target queueing time",
     "quantile": "fraction of messages that must meet the target",
@@ -157,9 +159,9 @@ def status_table(body: list[dict[str, Any]]) -> Table:
         ),
         ">QUEUED": "ready",
         ">IN FLIGHT": "inFlight",
-        ">IN/S": lambda row: format_rate(row["arrivalRate"]),
-        ">SERVICE TIME": lambda row: _format_service_time(row["serviceSeconds"]),
-        ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
+        ">IN/S": lambda row: format_estimate(row["arrivalRate"], format_rate),
+        ">SERVICE TIME": lambda row: format_estimate(row["serviceSeconds"], _format_service_time),
+        ">OLDEST": lambda row: format_estimate(row["oldestAgeSeconds"], format_duration),
         "REASON": lambda row: Cell(
             f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
         ),
@@ -181,7 +183,8 @@ def _build_explanation_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
     if row["stale"]:
         yield Cell("stale"), Cell("yes", "red"), Cell("metrics are missing or outdated, so scale-down is suspended")
     for name, value in row["terms"].items():
-        yield Cell(name), Cell(_format_number(value)), Cell(_SCALING_TERM_DESCRIPTIONS.get(name, ""))
+        text = format_estimate(value, _format_number) if name in _ESTIMATED_TERMS else _format_number(value)
+        yield Cell(name), Cell(text), Cell(_SCALING_TERM_DESCRIPTIONS.get(name, ""))
     for name, value in row["policy"].items():
         yield Cell(f"policy.{name}"), Cell(format_value(value)), Cell(_POLICY_DESCRIPTIONS.get(name, ""))
     for name, description in _TIMESTAMP_DESCRIPTIONS.items():

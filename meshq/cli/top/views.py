@@ -162,7 +162,7 @@ def _age_seconds(timestamp: str | None) -> float | None:
 
 _TRAFFIC_COLUMNS = {
     "CONSUMERS": number_column("consumers"),
-    "OLDEST": number_column("oldestAgeSeconds", format_duration),
+    "OLDEST": number_column("oldestAgeSeconds", lambda age: tables.format_estimate(age, format_duration)),
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
 }

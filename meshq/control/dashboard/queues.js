@@ -82,4 +82,4 @@ const shouldList = ({ queues, waiting, dead }) =>
 export const formatOldestAge = (row) =>
   row.oldestAgeSeconds === null && row.waiting === 0
     ? notApplicable()
-    : formatOrUnknown(row.oldestAgeSeconds, formatDuration);
+    : formatOrUnknown(row.oldestAgeSeconds, (seconds) => `~${formatDuration(seconds)}`);
