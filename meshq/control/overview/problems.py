@@ -257,6 +257,7 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
     for name, service in overview["services"].items():
         for version in service["versions"]:
             yield from _find_version_problems(name, version)
+            yield from _find_slow_failures(name, version, overview["topics"].get(version["topic"], {}))
         yield from _find_reported_errors(name, service)
         yield from _find_missed_heartbeats(name, service)
         yield from _find_slow_version(name, service)
@@ -303,6 +304,22 @@ def _find_version_problems(service_name: str, version: Mapping[str, Any]) -> Ite
             CRITICAL if failure_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
             f"{label} is failing {_format_percent(failure_ratio)} of its messages.",
             _describe_failures(version.get("failures", ())),
+            _failure_remedy(service_name),
+            topic=version["topic"],
+        )
+
+
+def _find_slow_failures(
+    service_name: str, version: Mapping[str, Any], topic: Mapping[str, Any]
+) -> Iterator[MeshProblem]:
+    """Yield a problem for a busy version whose jobs are too slow to have a failure rate, if its last one failed."""
+    if version.get("lastAttemptFailures") and not version["rate"] and (topic.get("inFlight") or topic.get("waiting")):
+        label = f"{service_name} {version['version']}"
+        yield MeshProblem(
+            f"failures:{label}",
+            WARNING,
+            f"The last attempt on an instance of {label} failed, and none has finished in the past minute.",
+            _describe_failures(version["lastAttemptFailures"]),
             _failure_remedy(service_name),
             topic=version["topic"],
         )

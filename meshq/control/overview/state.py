@@ -78,6 +78,8 @@ def _service_record(service: ServiceRecord, policy: Policy | None, stats: MeshSt
         version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, 50), 4)
         if attempts.last_failures:
             version["failures"] = sorted(attempts.last_failures)[:MAX_ERRORS_PER_VERSION]
+        if failures := stats.last_attempt_failures.get(VersionKey(version["topic"] or "", version["version"])):
+            version["lastAttemptFailures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
         if reasons := stats.not_ready_reasons.get((service.name, version["version"])):
             version["notReadyReasons"] = sorted(reasons)[:MAX_ERRORS_PER_VERSION]
     if reported_errors := sorted(

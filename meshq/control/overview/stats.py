@@ -84,6 +84,7 @@ class MeshStats:
         calls: The calls from each service to each topic, keyed by (caller, topic). Events are not included.
         pending_calls: The number of request-reply calls that are waiting for a reply, keyed like `calls`.
         not_ready_reasons: Why instances are not ready, keyed by (service, version).
+        last_attempt_failures: The failure of each instance whose most recent attempt failed, however long ago.
     """
 
     def __init__(self, snapshot: Snapshot, reports: Iterable[InstanceReport], now_ms: int) -> None:
@@ -92,6 +93,7 @@ class MeshStats:
         self.calls: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
         self.pending_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
         self.not_ready_reasons: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+        self.last_attempt_failures: defaultdict[VersionKey, set[str]] = defaultdict(set)
         self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
             lambda: defaultdict(Traffic)
         )
@@ -120,6 +122,9 @@ class MeshStats:
             self.not_ready_reasons[instance.service, str(instance.version)].add(report.not_ready_status.reason_line)
         for topic, outbound_stats in report.outbound_stats.items():
             self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
+        for topic, inbound_stats in report.inbound_stats.items():
+            if inbound_stats.last_failure and inbound_stats.handled_at_last_failure == inbound_stats.handled:
+                self.last_attempt_failures[VersionKey(topic, str(instance.version))].add(inbound_stats.last_failure)
         try:
             window = decode_window(report.request_stats)
         except ValueError:  # also for an instance that reports no statistics; its rates remain unknown

@@ -51,6 +51,8 @@ class InboundStats(NamedTuple):
     """
     last_failure: str = ""
     """The most recent failure: the app's HTTP status, or the reason for a missing response, such as `timeout`."""
+    handled_at_last_failure: int = 0
+    """The value of `handled` after the most recent failure. If the two are equal, the most recent message failed."""
 
 
 class OutboundStats(NamedTuple):
@@ -181,7 +183,15 @@ def decode_report(packed_report: bytes) -> LoadReport:
             "w",
             lambda row: InboundStats(
                 *_decode_row(
-                    row, 4, _decode_seconds, _decode_seconds, _decode_count, _decode_count, _decode_count, _decode_text
+                    row,
+                    4,
+                    _decode_seconds,
+                    _decode_seconds,
+                    _decode_count,
+                    _decode_count,
+                    _decode_count,
+                    _decode_text,
+                    _decode_count,
                 )
             ),
         ),

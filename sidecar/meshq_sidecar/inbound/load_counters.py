@@ -20,6 +20,7 @@ class _TopicCounters:
     failed_count: int = 0
     requeued_count: int = 0
     last_failure: str = ""
+    handled_at_last_failure: int = 0
 
 
 class InboundCounters:
@@ -39,6 +40,7 @@ class InboundCounters:
     def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
         if (counters := self._counters_by_topic.get(topic)) is not None:
             counters.failed_count += 1
+            counters.handled_at_last_failure = counters.handled_count
             counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
 
     def record_requeue(self, topic: str) -> None:

@@ -372,7 +372,7 @@ def test_instances_table_shows_why_instance_is_not_ready() -> None:
 def test_queues_table_shows_unknown_values_as_dash() -> None:
     assert render_lines(tables.queues_table(QUEUES)) == [
         "TOPIC      QUEUE                 KIND  QUEUED  IN FLIGHT  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
-        "orders.v1  meshq.orders.v1.call  call      12          0     0          0   1h02m   0.2    0.0",
+        "orders.v1  meshq.orders.v1.call  call      12          0     0          0  ~1h02m   0.2    0.0",
         "-          meshq.lost            lost       1          -     -          -       -     -      -",
     ]
 
@@ -382,7 +382,7 @@ def test_topics_table_adds_up_the_queues_of_a_topic_and_keeps_their_notes() -> N
     more_queues = [{"kind": "work"}, {"kind": "dead", "ready": 3}, {"kind": "delay", "ready": 2, "failures": ["503"]}]
     assert render_lines(tables.topics_table([call, *(call | queue for queue in more_queues)]), 80) == [
         "TOPIC      QUEUED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
-        "orders.v1      24          0         2     3          0   1h02m   0.5    0.0",
+        "orders.v1      24          0         2     3          0  ~1h02m   0.5    0.0",
         "  └ messages await a retry; the last attempt failed with 503",
     ]
 

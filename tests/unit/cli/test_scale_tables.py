@@ -24,10 +24,10 @@ def test_status_table_has_one_row_per_topic() -> None:
             ]
         )
     ) == [
-        "TOPIC       VERSION  REPLICAS  DESIRED  QUEUED  IN FLIGHT  IN/S  SERVICE TIME  OLDEST  REASON",
-        "billing.v1  1.1.0           4        4       7          3     -         1m35s       -  12.5 messages a second come",
-        "orders.v2   2.1.0           2        3       7          3  12.5          50ms    1.5s  12.5 messages a second come",
-        f"shop.v3     3.1.0           2        -       -          -     -             -       -  stale: {NO_STATISTICS_REASON}",
+        "TOPIC       VERSION  REPLICAS  DESIRED  QUEUED  IN FLIGHT   IN/S  SERVICE TIME  OLDEST  REASON",
+        "billing.v1  1.1.0           4        4       7          3      -        ~1m35s       -  12.5 messages a second come",
+        "orders.v2   2.1.0           2        3       7          3  ~12.5         ~50ms   ~1.5s  12.5 messages a second come",
+        f"shop.v3     3.1.0           2        -       -          -      -             -       -  stale: {NO_STATISTICS_REASON}",
     ]
 
 
@@ -52,8 +52,8 @@ def test_explain_table_has_one_row_per_scaling_formula_term() -> None:
         "topic                              orders.v2  version 2.1.0",
         "desired                                    3  12.5 messages a second come",
         "limitedBy                      stabilization  the rule that limited the replica count",
-        "ratePerReplica                         16000  messages per second that one replica can handle",
-        "serviceSeconds                       0.00062  mean service time per message, in seconds",
+        "ratePerReplica                        ~16000  messages per second that one replica can handle",
+        "serviceSeconds                      ~0.00062  mean service time per message, in seconds",
         "replicasForBacklog                         2  replicas needed to clear the backlog",
         "arrivalRate                                -  expected messages per second",
         "policy.wait                              10s  target queueing time",

@@ -20,6 +20,7 @@ from meshq.core.diagnostics.findings import CheckStatus, Finding, is_renewal_ove
 from meshq.core.protocol.declarations import service_topology, shared_topology
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.request_stats import StatsWindow, encode_window
 from tests.support.control import (
     declare,
     publish,
@@ -208,8 +209,9 @@ async def test_mesh_check_warns_until_the_failure_rate_of_a_service_is_known(har
     assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
     mesh_record = (await harness.control("GET /v1/overview")).json()["overview"]["mesh"]["mesh"]
     assert mesh_record["missingData"] == ["the failure rate of billing 1.0.0"], "for `meshq top` and the dashboard"
+    report = LoadReport(request_stats=encode_window(StatsWindow(5.0, {})))
     while await get_findings() == [warning]:
-        await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), LoadReport())
+        await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), report)
         await asyncio.sleep(1)
     assert await get_findings() == [Finding(CheckStatus.OK, "no problems detected in 1 service in 1 instance")]
 
@@ -229,3 +231,23 @@ async def test_mesh_check_reports_queued_messages_that_have_no_consumer(harness:
     result = await harness.cli("check")
     assert (result.code, result.err) == (1, "")
     assert "× 1 message is waiting for orders v1, which has no consumer" in result.out.splitlines()
+
+
+async def test_mesh_check_reports_failures_that_are_too_rare_for_a_rate_until_an_attempt_succeeds(
+    harness: Harness,
+) -> None:
+    ocr = await harness.start("ocr", MESHQ_RETRY="3:1s", MESHQ_APP_TIMEOUT="10m")
+    await (await harness.start_client("shop")).send("ocr", "POST /scan")
+
+    async def get_messages_after_two_minutes() -> list[str]:
+        await asyncio.sleep(120)
+        overview = (await harness.control("GET /v1/overview")).json()["overview"]
+        return [finding.message for finding in failed_checks(check_mesh(overview))]
+
+    (await ocr.app.next_request()).respond(500)
+    retry = await ocr.app.next_request()
+    assert await get_messages_after_two_minutes() == [
+        "The last attempt on an instance of ocr 1.0.0 failed, and none has finished in the past minute"
+    ]
+    retry.respond(200)
+    assert await get_messages_after_two_minutes() == []

@@ -36,7 +36,7 @@ reports = st.builds(
     LoadReport,
     st.dictionaries(
         topics,
-        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5)),
+        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts),
         max_size=20,
     ),
     st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds), max_size=20),
@@ -82,7 +82,7 @@ def test_unknown_report_fields_are_ignored() -> None:
         {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
     )
     assert decode_report(packed) == LoadReport(
-        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503")}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
+        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
     )
     assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).inbound_stats["orders.v1"].requeued == 0
     assert decode_report(msgpack.packb({})) == LoadReport()
@@ -155,8 +155,8 @@ def test_inbound_stats_are_summed_by_topic() -> None:
     done.record_failure("orders.v9", HttpResponse(503, []))
     done.record_requeue("orders.v2")
     assert done.get_stats_by_topic() == {
-        "orders.v1": InboundStats(4.0, 10.0, 2, 1, 0, "503"),
-        "orders.v2": InboundStats(0.5, 0.25, 1, 1, 1, "timeout"),
+        "orders.v1": InboundStats(4.0, 10.0, 2, 1, 0, "503", 2),
+        "orders.v2": InboundStats(0.5, 0.25, 1, 1, 1, "timeout", 1),
     }
 
 
@@ -215,7 +215,9 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
     await web.publish("payments.settled")
     await asyncio.sleep(3)
 
-    work = InboundStats(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422")
+    work = InboundStats(
+        pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", handled_at_last_failure=5
+    )
     assert (await next_report(harness, orders)).inbound_stats == {"orders.v2": work}
     assert await next_report(harness, web) == LoadReport(outbound_stats={"orders.v2": OutboundStats(sent=4)})
 
