@@ -133,9 +133,9 @@ class TopApp(App[None]):
 
     ENABLE_COMMAND_PALETTE = False
     CSS = """
-    Screen, Rows, Static, Input, Footer { background: ansi_default; color: ansi_default; }
+    Screen, RowsWidget, Static, Input, Footer { background: ansi_default; color: ansi_default; }
     #head { height: 2; }
-    Rows { height: 1fr; }
+    RowsWidget { height: 1fr; }
     #detail { height: auto; max-height: 7; }
     Input { height: 1; border: none; padding: 0; display: none; }
     Input.shown { display: block; }

@@ -92,6 +92,7 @@ def test_top_opens_service_and_pauses_instance_after_confirmation() -> None:
             ["billing", "1.0.0"],
             ["orders", "2.1.0"],
         ]
+        assert pilot.app.screen.max_scroll_y == 0  # or the header would scroll out of view
         await pilot.press("down", "enter")
         await until(pilot, lambda: "host-a" in screen_text(pilot) and "host-b" not in screen_text(pilot))
         await pilot.press("p")
