@@ -31,6 +31,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.selectors import Address
 from meshq.interfaces import Broker, Clock, Metrics, Publication, QueueStats, Registry, Tracer
 from meshq.messaging.activator import Activator
@@ -158,6 +159,12 @@ class ControlledMesh:
                 lambda: self.clock.monotonic() - self._reports_read_at >= max_age_seconds
             )
         return self._reports
+
+    def get_own_stats(self) -> StatsWindow:
+        """Return the statistics of the unanswered calls that this process sent, for example for `meshq bench`."""
+        if self._sender is None:
+            return StatsWindow(0.0, {})
+        return self._sender.stats_recorder.get_window(self.clock.monotonic())
 
     async def _read_reports(self) -> None:
         self._reports = await self.registry_cache.registry.get_reports()

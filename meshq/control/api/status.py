@@ -31,7 +31,7 @@ async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) 
     """List the success rate, request rate and latency percentiles of each service version over the last minute."""
     await mesh.registry_cache.fetch()
     reports = await mesh.get_reports(STATS_CACHE_SECONDS)
-    rows = MeshStats(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms()).build_rows()
+    rows = MeshStats(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats()).build_rows()
     return paging.paginate([row for row in rows if service in (None, row["service"])], "topic", "version")
 
 

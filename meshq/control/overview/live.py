@@ -209,7 +209,7 @@ class LiveOverview:
         }
         callers = (caller for service_callers in self._callers_by_service.values() for caller in service_callers)
         snapshot = mesh.registry_cache.snapshot
-        stats = MeshStats(snapshot, reports, mesh.clock.mesh_ms())
+        stats = MeshStats(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
         overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
         mesh_info["missingData"] = problems.find_missing_data(overview)
         overview["events"] = self._event_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())

@@ -8,10 +8,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from meshq.control.mesh import SERVICE
 from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.registry.load_reports import InstanceReport
-from meshq.core.registry.request_stats import Histogram, RequestStats, decode_window, estimate_percentile
+from meshq.core.registry.request_stats import Histogram, RequestStats, StatsWindow, decode_window, estimate_percentile
 from meshq.core.registry.views import NOT_READY_STATES
 from meshq.core.units import round_finite
 
@@ -77,6 +78,7 @@ class MeshStats:
         snapshot: The registry snapshot.
         reports: The latest load report of each instance.
         now_ms: The current mesh time, in Unix milliseconds.
+        own_window: The control API's own calls that got no reply, which appear in no load report.
 
     Attributes:
         by_version: All requests to each version, including the calls that got no reply.
@@ -87,7 +89,9 @@ class MeshStats:
         last_attempt_failures: The failure of each instance whose most recent attempt failed, however long ago.
     """
 
-    def __init__(self, snapshot: Snapshot, reports: Iterable[InstanceReport], now_ms: int) -> None:
+    def __init__(
+        self, snapshot: Snapshot, reports: Iterable[InstanceReport], now_ms: int, own_window: StatsWindow
+    ) -> None:
         self.by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
         self.attempts_by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
         self.calls: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
@@ -115,6 +119,7 @@ class MeshStats:
             reporter = instances.get((report.service, report.instance))
             if reporter is not None and now_ms - report.at_ms <= MAX_REPORT_AGE_MS:
                 self._add_report(reporter, report)
+        self._add_window(SERVICE, "", own_window)
 
     def _add_report(self, instance: Instance, instance_report: InstanceReport) -> None:
         report = instance_report.report
@@ -129,19 +134,22 @@ class MeshStats:
             window = decode_window(report.request_stats)
         except ValueError:  # also for an instance that reports no statistics; its rates remain unknown
             return
+        for key in _get_version_keys(instance):  # the rates are now known, even if they are 0
+            self.by_version[key].add(RequestStats(), MIN_WINDOW_SECONDS)
+            self.attempts_by_version[key].add(RequestStats(), MIN_WINDOW_SECONDS)
+        self._add_window(instance.service, str(instance.version), window)
+
+    def _add_window(self, service: str, version: str, window: StatsWindow) -> None:
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)
-        for key in _get_version_keys(instance):
-            self.by_version[key].add(RequestStats(), seconds)
-            self.attempts_by_version[key].add(RequestStats(), seconds)
         for series, stats in window.series.items():
             versions = self._versions_by_topic.get(series.topic)
             if versions is None:
                 continue
             if series.is_outbound:
                 key = VersionKey(series.topic, next(iter(versions)) if len(versions) == 1 else "")
-                caller = instance.service
-            elif series.topic.rpartition(".v")[0] == instance.service:
-                key, caller = VersionKey(series.topic, str(instance.version)), series.caller
+                caller = service
+            elif series.topic.rpartition(".v")[0] == service:
+                key, caller = VersionKey(series.topic, version), series.caller
                 self.attempts_by_version[key].add(stats, seconds)
             else:  # an instance cannot report the work of another service
                 continue

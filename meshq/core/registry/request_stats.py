@@ -152,6 +152,8 @@ def encode_window(window: StatsWindow) -> bytes:
 
 _ROW_TYPES = (str, str, str, bool, int, int, int, str, dict, dict, dict)
 _MAX_DECODED_ROWS = 1000
+_MAX_ENCODED_BYTES = 256 * 1024
+"""Several times the size of a full window. Decoding a larger one would stall the control API on every read."""
 _MAX_TEXT_LENGTH = 200
 
 
@@ -159,8 +161,10 @@ def decode_window(packed_window: bytes) -> StatsWindow:
     """Decode a window, which any service may have forged.
 
     Raises:
-        ValueError: The window is malformed.
+        ValueError: The window is malformed or too large.
     """
+    if len(packed_window) > _MAX_ENCODED_BYTES:
+        raise ValueError(f"the request statistics have {len(packed_window)} bytes; the limit is {_MAX_ENCODED_BYTES}")
     try:
         seconds, rows = msgpack.unpackb(packed_window, strict_map_key=False)
         if isfinite(seconds) and seconds >= 0:

@@ -8,6 +8,7 @@ from meshq.core.delivery.decisions import (
     Republish,
     RepublishReason,
     Requeue,
+    RetryAfterDelay,
     SendToDeadLetters,
 )
 from meshq.core.diagnostics.journal import get_sent_ms
@@ -38,8 +39,10 @@ def record_request(
     result = decision.response if isinstance(decision, Completion) else decision
     if isinstance(result, HttpResponse):
         failure = str(result.status) if result.status >= _SERVER_ERROR else ""
-    elif isinstance(result, Requeue | DropRequest) or (
-        isinstance(result, Republish) and result.reason is not RepublishReason.RETRY
+    elif (
+        isinstance(result, Requeue | DropRequest)
+        or (isinstance(result, Republish) and result.reason is not RepublishReason.RETRY)
+        or (isinstance(result, RetryAfterDelay) and outcome is None)  # its selector excludes this version
     ):
         return  # the app did not get the message: another instance will, or the caller counts a timeout
     else:

@@ -15,6 +15,7 @@ from meshq.core.names import Version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
 from meshq.core.registry.load_reports import LoadReport, NotReadyStatus
+from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.registry.views import format_unix_ms
 from tests.support.control import (
     register,
@@ -147,7 +148,12 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     gateway = Instance("gateway", "g-1", Version(1, 0, 0), (), InstanceState.READY, metadata=metadata)
     snapshot = Snapshot(1, {"gateway": ServiceRecord("gateway", {}, (gateway,))})
     found = problems.find_problems(
-        {**_overview([]), "services": build_overview({}, snapshot, [], MeshStats(snapshot, [], 0), [])["services"]}
+        {
+            **_overview([]),
+            "services": build_overview({}, snapshot, [], MeshStats(snapshot, [], 0, StatsWindow(0, {})), [])[
+                "services"
+            ],
+        }
     )
     assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
 

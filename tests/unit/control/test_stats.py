@@ -57,6 +57,31 @@ async def test_timed_out_call_counts_as_one_failure_whether_it_was_running_or_qu
     assert call["timeoutRate"] == call["rate"] > 0
 
 
+async def test_timed_out_call_of_the_control_api_counts_as_a_failure(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, after=3)
+    await harness.cli("call", "orders", "/", "-H", "Meshq-Timeout: 2s")
+
+    (row,) = await get_stats(harness, "orders")
+
+    assert [(each["caller"], each["requests"], each["successRate"]) for each in row["callers"]] == [
+        ("meshq-control", 1, 0)
+    ]
+
+
+async def test_durable_call_for_another_version_is_not_a_failure(harness: Harness) -> None:
+    orders, web = await harness.start("orders", "2.1.0"), await harness.start_client("web")
+    orders.app.respond_with(200)
+    for _ in range(4):
+        await web.send("orders@^2.1", headers={"Meshq-Delay": "8s"})
+    await harness.start("orders", "2.0.0")
+    await asyncio.sleep(20)
+
+    rows = await get_stats(harness, "orders")
+
+    assert [(row["version"], row["requests"]) for row in rows] == [("2.0.0", 0), ("2.1.0", 4)]
+
+
 async def test_requested_delays_and_retry_backoff_are_not_queue_wait(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_RETRY="2:5s", MESHQ_SUBSCRIBE="paid:payments.settled@1=/paid")
     web = await harness.start_client("web")
@@ -105,6 +130,7 @@ def _window(*row: Any) -> bytes:
         _window("shop.v1", "web", "", False, 1, 2, 0, "", {}, {}, {}),
         _window("shop.v1", "web", "", False, 1, 0, 0, "", {10**6: 1}, {}, {}),
         _window("shop.v1", "web", "", False, 1, 0, 0, "", {"a": 1}, {}, {}),
+        pytest.param(_window("shop.v1", "web", "", False, 1, 0, 0, "x" * 300_000, {}, {}, {}), id="too-large"),
     ],
 )
 async def test_rate_is_unknown_without_readable_statistics(harness: Harness, request_stats: bytes) -> None:
