@@ -128,7 +128,7 @@ def format_sparkline(values: Sequence[int | None]) -> str:
 def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
-            stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", {})
+            stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", Record())
             backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
             yield Record({**stats, **version}, key=f"{name} {version['version']}", of=name, waiting=backlog)
 

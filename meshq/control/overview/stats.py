@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from meshq.control.mesh import SERVICE
+from meshq.control import SERVICE
 from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.registry.load_reports import InstanceReport
