@@ -128,7 +128,7 @@ def format_sparkline(values: Sequence[int | None]) -> str:
 def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
-            stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", {})
+            stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", Record())
             backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
             yield Record({**stats, **version}, key=f"{name} {version['version']}", of=name, waiting=backlog)
 
@@ -162,7 +162,7 @@ def _age_seconds(timestamp: str | None) -> float | None:
 
 _TRAFFIC_COLUMNS = {
     "CONSUMERS": number_column("consumers"),
-    "OLDEST": number_column("oldestAgeSeconds", format_duration),
+    "OLDEST": number_column("oldestAgeSeconds", lambda age: tables.format_estimate(age, format_duration)),
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
 }
