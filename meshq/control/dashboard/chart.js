@@ -68,9 +68,9 @@ export const queueCharts = (topics) =>
 // - isStepped (optional): each value holds until the next sample.
 export const lineChart = (model) =>
   h(
-    "figure.chart",
-    { id: `chart-${model.title.replaceAll(" ", "-")}` },
-    h("figcaption", null, model.title),
+    "div.chart",
+    { id: `chart-${model.title.replaceAll(" ", "-")}`, role: "group", "aria-label": model.title },
+    h("p", null, model.title),
     h("line-chart", { model }),
   );
 

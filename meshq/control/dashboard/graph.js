@@ -246,12 +246,13 @@ function layOutGraph(nodes, edges) {
   return { positions, width, height, edgePoints, labelPositions: placeLabels(edgePoints) };
 }
 
-// Places each label in the middle of its edge, or of its last straight segment, where no other edge crosses it. A label
-// is moved down if it would overlap another one.
+// Places each label where edges rarely cross: in the middle of its last straight segment, or else near its arrowhead. A
+// label is moved down if it would overlap another one.
 function placeLabels(edgePoints) {
   const labels = edgePoints.map((points) => {
     const [a, b] = points.slice(-3);
-    return { x: (a.x + b.x) / 2, y: (a.y + b.y) / 2 - 4 };
+    const [alongX, alongY] = points.length > 2 ? [0.5, 0] : [0.7, 0.85];
+    return { x: a.x + (b.x - a.x) * alongX, y: a.y + (b.y - a.y) * alongY - 4 };
   });
   const lastYByX = new Map();
   for (const label of [...labels].sort((a, b) => a.y - b.y)) {

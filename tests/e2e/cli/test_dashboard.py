@@ -133,7 +133,7 @@ def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tupl
 
 def test_chart_shows_the_values_under_the_pointer(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
     page.goto(f"{busy_mesh[0].control_url}/#/topic/orders.v1")
-    chart = page.get_by_role("figure", name="Backlog")
+    chart = page.get_by_role("group", name="Backlog")
     time, queued = chart.locator(".u-value").nth(0), chart.locator(".u-value").nth(1)
     first_time = time.inner_text()
     time.filter(has_not_text=first_time).wait_for()  # without a pointer, the legend follows the latest sample
