@@ -1,11 +1,18 @@
 """Reports missing optional dependencies.
 
-`pip install meshq` installs only the SDK. The dependencies of the sidecar, servers and CLI are in extras.
+`pip install .` installs only the SDK. The dependencies of the sidecar, servers and CLI are in extras.
 """
 
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+
+def describe_missing_package(error: ImportError, extra: str) -> str:
+    """Return a message that names the missing package, and the command that installs it with `extra`."""
+    package = str(error.name).partition(".")[0]
+    # meshq is not on a package index, so `pip install 'meshq[...]'` would fail or fetch an unrelated package.
+    return f"{package} is not installed: run `pip install '.[{extra}]'` in your clone of the meshq repository"
 
 
 @contextmanager
@@ -19,7 +26,6 @@ def require_extra(extra: str, command: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        package = str(error.name).partition(".")[0]
-        if package in ("meshq", "meshq_sidecar"):
+        if str(error.name).partition(".")[0] in ("meshq", "meshq_sidecar"):
             raise
-        sys.exit(f"{command}: {package} is not installed: pip install 'meshq[{extra}]'")
+        sys.exit(f"{command}: {describe_missing_package(error, extra)}")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
+from meshq.extras import describe_missing_package
 from meshq.interfaces import Broker, Clock, Registry, Spool, Store, Tracer
 
 logger = logging.getLogger(__name__)
@@ -140,7 +141,7 @@ def create_tracer(
     try:
         from meshq.adapters.tracing import OtelTracer
     except ModuleNotFoundError as error:
-        logger.warning("no traces are sent, because %s is not installed: pip install 'meshq[tracing]'", error.name)
+        logger.warning("no traces are sent, because %s", describe_missing_package(error, "tracing"))
         return None
     return OtelTracer(resource_attributes, clock, messaging_system)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header, has_control_chars, problem_response
 from meshq.core.ip import get_client_id
+from meshq.extras import describe_missing_package
 from meshq.gateway.api_keys import read_api_keys
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.forwarded_headers import build_network_matcher
@@ -233,9 +234,7 @@ class AccessGuardFactory:
         try:
             from meshq.gateway.jwt_auth import JwksKeySet  # an optional extra
         except ImportError as error:
-            raise ValueError(
-                f"access.tokens requires the package {error.name}: pip install 'meshq[gateway]'"
-            ) from error
+            raise ValueError(f"access.tokens: {describe_missing_package(error, 'gateway')}") from error
         key_set = self._key_sets.get((jwks_source, config_dir)) or JwksKeySet(jwks_source, config_dir, self._clock)
         if not key_set.is_remote:
             key_set.load()

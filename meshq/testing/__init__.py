@@ -1,4 +1,4 @@
-"""An in-memory mesh for tests, with a clock that the test controls. Requires `pip install 'meshq[testing]'`.
+"""An in-memory mesh for tests, with a clock that the test controls. Requires the `testing` extra.
 
 Example::
 
@@ -13,6 +13,8 @@ The exported names are imported lazily, so that loading this package's pytest pl
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from meshq.extras import describe_missing_package
 
 if TYPE_CHECKING:
     from meshq.testing.mesh import TestMesh as TestMesh
@@ -45,7 +47,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
             if error.name is not None and error.name.partition(".")[0] == "meshq":
                 raise
             raise ImportError(
-                f"meshq.testing runs the real sidecar, which needs {error.name!r}: pip install 'meshq[testing]'"
+                f"meshq.testing runs the real sidecar, but {describe_missing_package(error, 'testing')}"
             ) from error
         value = globals()[name] = getattr(module, name)
         return value

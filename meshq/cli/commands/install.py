@@ -15,6 +15,7 @@ import typer
 
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.cli.options import listen_option, port_option, read_document, read_file
+from meshq.extras import describe_missing_package
 
 if TYPE_CHECKING:
     from meshq.kube.inject import InjectionResult
@@ -133,9 +134,7 @@ def webhook(
         with exit_on_invalid_settings():
             webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic), files)
     except ModuleNotFoundError as error:
-        exit_with_error(
-            EXIT_INVALID_SETTINGS, f"{str(error.name).partition('.')[0]} is not installed: pip install 'meshq[webhook]'"
-        )
+        exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error, "webhook"))
 
 
 def inject(file: FileArgument, image: ImageOption = None, classic: ClassicOption = False) -> None:

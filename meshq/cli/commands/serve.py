@@ -21,7 +21,7 @@ from meshq.cli.options import duration_option, listen_option, port_option, rejec
 from meshq.control import PORT
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
-from meshq.extras import require_extra
+from meshq.extras import describe_missing_package, require_extra
 from meshq.gateway import DEFAULT_SERVICE_NAME
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 
@@ -170,8 +170,7 @@ def signals(
         with exit_on_invalid_settings():
             clean_exit = run(listen, SignalsPorts(grpc_port, http_port, https_port))
     except ImportError as error:  # the Kubernetes client is imported only when it is needed
-        package = str(error.name).partition(".")[0]
-        exit_with_error(EXIT_INVALID_SETTINGS, f"{package} is not installed: pip install 'meshq[signals]'")
+        exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error, "signals"))
     if not clean_exit:
         exit_with_error(
             EXIT_FAILURE,
@@ -236,7 +235,7 @@ def _load_service_account() -> "ServiceAccount":
     try:
         from meshq.adapters.kubernetes import load_service_account
     except ImportError as error:
-        raise KubernetesApiError(f"{error.name} is not installed: pip install 'meshq[gateway]'") from error
+        raise KubernetesApiError(describe_missing_package(error, "gateway")) from error
     return load_service_account(os.environ)
 
 

@@ -324,7 +324,9 @@ def test_startup_error_message_names_the_missing_dependency(replicas: SignalsRep
             replicas, tmp_path, "--grpc-port=0", "--http-port=0", prelude=hide_module_script(missing), **settings
         )
         assert result.returncode == 64
-        assert result.stderr.splitlines()[-1] == f"meshq: {missing} is not installed: pip install 'meshq[signals]'"
+        assert result.stderr.splitlines()[-1].startswith(
+            f"meshq: {missing} is not installed: run `pip install '.[signals]'`"
+        )
 
 
 def test_signals_server_exits_with_1_when_reading_queue_statistics_raises_unexpectedly(

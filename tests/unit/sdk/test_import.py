@@ -100,4 +100,4 @@ def test_entry_point_names_the_pip_extra_to_install_when_a_dependency_is_missing
         [sys.executable, "-c", script], env=SETTINGS, capture_output=True, text=True, check=False, timeout=60
     )
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == f"{program}: {missing} is not installed: pip install 'meshq[{extra}]'\n"
+    assert done.stderr.startswith(f"{program}: {missing} is not installed: run `pip install '.[{extra}]'` in ")

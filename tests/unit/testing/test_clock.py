@@ -290,7 +290,7 @@ def test_import_without_testing_extra_names_package_to_install() -> None:
         "try:\n"
         "    from meshq.testing import TestMesh\n"
         "except ImportError as error:\n"
-        "    assert \"pip install 'meshq[testing]'\" in str(error), error\n"
+        "    assert \"pip install '.[testing]'\" in str(error), error\n"
         "    assert 'prometheus_client' in str(error), error\n"
         "else:\n"
         "    raise SystemExit('it was imported')\n"
