@@ -257,18 +257,20 @@ def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
 
 
 def print_row(cells: Sequence[Cell], output: OutputFormat) -> None:
-    """Print one row of a streaming table. If it does not fit the terminal, omit the last cell and wrap the rest."""
+    """Print one row of a streaming table. If it does not fit the terminal, omit the last cell and wrap between cells."""
     from rich.text import Text
 
-    console, width = _create_console(), get_table_width(output)
-    parts = [Text(cell.text, cell.style) for cell in cells if cell.text]
-    line = Text(COLUMN_GAP).join(parts)
-    if width is not None and len(line) > width:
-        indent = " " * len(CONTINUATION_PREFIX)
-        line = Text(COLUMN_GAP).join(parts[:-1])
-        if len(line) > width:
-            line = Text(f"\n{indent}").join(line.wrap(console, width - len(indent), overflow="ellipsis"))
-    console.print(line)
+    width = get_table_width(output) or sys.maxsize
+    first_part, *parts = (Text(cell.text, cell.style) for cell in cells if cell.text)
+    if len(Text(COLUMN_GAP).join([first_part, *parts])) > width:
+        parts.pop()
+    lines = [first_part]
+    for part in parts:
+        if len(lines[-1]) + len(COLUMN_GAP) + len(part) <= width:
+            lines[-1] = Text.assemble(lines[-1], COLUMN_GAP, part)
+        else:
+            lines.append(Text.assemble(CONTINUATION_PREFIX, part))
+    _create_console().print(Text("\n").join(lines))
 
 
 def fit_text(text: str, prefix: str = "") -> str:

@@ -1,5 +1,6 @@
 """Converts control API responses to tables, and formats their values. Does no I/O."""
 
+import json
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -164,8 +165,8 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
         "WEIGHT": lambda row: (
             ", ".join(f"v{major} {share}" for major, share in _format_shares(row.get("weights", {})).items()) or None
         ),
-        "OPTIONS": lambda row: ", ".join(
-            _format_policy_option(*part) for part in row.items() if part[0] not in _POLICY_COLUMN_KEYS
+        "OPTIONS": lambda row: "; ".join(
+            f"{key}: {format_policy_value(value)}" for key, value in row.items() if key not in _POLICY_COLUMN_KEYS
         ),
     }
     return build_table(body, "no route policies: unversioned calls go to the current major version", columns)
@@ -212,8 +213,11 @@ def _subscription_note_cell(row: dict[str, Any]) -> Cell:
 
 
 def topics_table(body: list[dict[str, Any]]) -> Table:
-    """Return one row per topic, which adds up the topic's queues as the dashboard and `meshq top` do."""
-    from meshq.control.overview.state import build_topic_records
+    """Return one row per topic, which adds up the topic's queues as the dashboard and `meshq top` do.
+
+    A row without a queue for calls or events, such as that of a results queue, is omitted while it has no messages.
+    """
+    from meshq.control.overview.state import WORK_QUEUE_KINDS, build_topic_records
     from meshq.core.registry.instances import EMPTY_SNAPSHOT
 
     notes_by_topic: defaultdict[str, dict[str, None]] = defaultdict(dict)
@@ -221,7 +225,11 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
     for queue in body:
         if note := _format_queue_note(queue, consumed_topics):
             notes_by_topic[queue["topic"] or queue["queue"]][note] = None
-    topics = [{**record, "topic": name} for name, record in build_topic_records(EMPTY_SNAPSHOT, body).items()]
+    topics = [
+        {**record, "topic": name}
+        for name, record in build_topic_records(EMPTY_SNAPSHOT, body).items()
+        if any(row["kind"] in WORK_QUEUE_KINDS or row["ready"] != 0 or row["inFlight"] for row in record["queues"])
+    ]
     columns: Columns = {
         "TOPIC": "topic",
         ">QUEUED": "waiting",
@@ -234,7 +242,7 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         **_TRAFFIC_COLUMNS,
         "NOTE": lambda row: Cell("; ".join(notes_by_topic[row["topic"]]), "red"),
     }
-    return build_table(topics, "no queues", columns, drop_order=("OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST"))
+    return build_table(topics, "no topics", columns, drop_order=("OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST"))
 
 
 def queues_table(body: list[dict[str, Any]]) -> Table:
@@ -294,11 +302,11 @@ def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table
 _POLICY_COLUMN_KEYS = ("service", "weights")
 
 
-def _format_policy_option(name: str, value: Any) -> str:
-    """Format one key of a route policy and its value, briefly enough for a table cell."""
-    if isinstance(value, dict):
-        return f"{name} {'/'.join(format_value(part) for part in value)}"
-    return f"{name} {'/'.join(map(format_value, value)) if isinstance(value, list) else value}"
+def format_policy_value(value: Any) -> str:
+    """Format a value of a route policy on one line, in the style of YAML."""
+    if value is None:
+        return "not set"
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False).replace('"', "")
 
 
 def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) -> str:

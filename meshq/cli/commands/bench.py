@@ -104,6 +104,6 @@ def _results_table(body: dict[str, Any]) -> Table:
         ">SUCCESS": lambda row: format_success_rate(1 - row["failed"] / row["calls"] if row["calls"] else None),
         ">RPS": lambda row: f"{row['rate']:,.1f}",
         **{f">{name.upper()}": name for name in latencies},
-        "STATUS CODES": lambda row: ", ".join(f"{code} {count:,}" for code, count in row["codes"].items()),
+        "STATUS CODES": lambda row: ", ".join(f"{code}: {count:,}" for code, count in row["codes"].items()),
     }
     return build_table([{**body, **latencies}], "", columns)

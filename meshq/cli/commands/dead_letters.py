@@ -362,7 +362,7 @@ def _print_action_result(result: dict[str, Any], action: str, output: OutputForm
     """
     rows = [row for row in result["deadLetters"] if result["dryRun"] or row["outcome"] == "skipped" or row["detail"]]
     if rows:
-        write_output(rows, outcomes_table, output)
+        write_output(rows, lambda body: outcomes_table(body, dry_run=result["dryRun"]), output)
     verb = {"drop": "dropped", "replay": "replayed", "return": "returned"}[action]
     if queues := sorted({sanitize_line(row["queue"]) for row in result["deadLetters"] if row["outcome"] == "returned"}):
         verb += f" to {', '.join(queues)}"
@@ -377,7 +377,9 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     if result["missing"]:
         errors.append(_format_not_found(topic, result["missing"], result["remaining"]))
     if result["skipped"] and not result["dryRun"]:
-        errors.append(f"{pluralize(result['skipped'], 'dead letter')} skipped: see `detail` for the reason")
+        errors.append(
+            f"{pluralize(result['skipped'], 'dead letter')} skipped: the NOTE column (`detail` in JSON) gives the reason"
+        )
     if result["error"]:
         errors.append(f"some dead letters were not processed: {result['error']}")
     return errors
@@ -403,13 +405,15 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
     return build_table(body, "no dead letters", columns, drop_order=("SIZE", "ATTEMPTS", "PATH", "STATUS"))
 
 
-def outcomes_table(body: list[dict[str, Any]]) -> Table:
+def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
     from meshq.control.dead_letters.views import shorten_id
 
     columns: Columns = {
         "ID": lambda row: shorten_id(row["id"]),
         "REASON": lambda row: sanitize_line(row["reason"]),
-        "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "skipped" else ""),
+        "OUTCOME": lambda row: Cell(
+            "would be " * dry_run + row["outcome"], "red" if row["outcome"] == "skipped" else ""
+        ),
         "QUEUE": "queue",
         "NOTE": lambda row: sanitize_line(row["detail"]),
     }

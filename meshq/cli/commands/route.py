@@ -3,7 +3,6 @@
 Only the syntax of the options is checked here. The control API validates the resulting policy.
 """
 
-import json
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -243,16 +242,10 @@ def _read_policy(file: str) -> dict[str, Any]:
 def format_changes(old_policy: dict[str, Any], new_policy: dict[str, Any]) -> list[str]:
     """Return one `key: old -> new` line for each policy key that changed."""
     return [
-        f"{key}: {_format_value(old_policy.get(key))} -> {_format_value(new_policy.get(key))}"
+        f"{key}: {tables.format_policy_value(old_policy.get(key))} -> {tables.format_policy_value(new_policy.get(key))}"
         for key in POLICY_KEYS
         if old_policy.get(key) != new_policy.get(key)
     ]
-
-
-def _format_value(value: Any) -> str:
-    if value is None:
-        return "not set"
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False).replace('"', "")
 
 
 def _fetch_policy(mesh_client: client.MeshClient, path: str, service: str) -> dict[str, Any]:

@@ -62,7 +62,10 @@ def status(
     signals: SignalsUrlOption = None,
     control: ControlOption = None,
 ) -> None:
-    """Show the desired replica count of every version."""
+    """Show the desired replica count of every version.
+
+    The note gives the reason for each decision. Values that start with ~ are estimates.
+    """
     with open_signals_client(signals, control) as client:
         bodies = poll(client, lambda: _fetch_decisions(client), POLL_INTERVAL_SECONDS)
         show_matching(bodies, service, partial(_describe_unknown, client), status_table, output, watch)
@@ -162,7 +165,7 @@ def status_table(body: list[dict[str, Any]]) -> Table:
         ">IN/S": lambda row: format_estimate(row["arrivalRate"], format_rate),
         ">SERVICE TIME": lambda row: format_estimate(row["serviceSeconds"], _format_service_time),
         ">OLDEST": lambda row: format_estimate(row["oldestAgeSeconds"], format_duration),
-        "REASON": lambda row: Cell(
+        "NOTE": lambda row: Cell(
             f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
         ),
     }

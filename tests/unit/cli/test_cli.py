@@ -410,7 +410,7 @@ def test_queues_table_highlights_only_backlog_without_consumers() -> None:
     [
         (tables.services_table, "no services"),
         (tables.instances_table, "no instances"),
-        (tables.queues_table, "no queues"),
+        (tables.topics_table, "no topics"),
     ],
 )
 def test_empty_table_prints_message_to_stderr(

@@ -126,7 +126,7 @@ async def test_dead_replay_skips_messages_at_replay_limit_unless_forced(harness:
     assert (result.code, result.out.splitlines()[-1], result.err) == (
         1,
         "1 replayed, 1 skipped",
-        "meshq: 1 dead letter skipped: see `detail` for the reason\n",
+        "meshq: 1 dead letter skipped: the NOTE column (`detail` in JSON) gives the reason\n",
     )
     assert "use --force to replay it again (loop)" in result.out
     result = await harness.cli("dead", "replay", "orders.v2", f"{2:032x}", "--force", "--to", "billing@1", "-o", "json")

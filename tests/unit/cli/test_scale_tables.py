@@ -24,7 +24,7 @@ def test_status_table_has_one_row_per_topic() -> None:
             ]
         )
     ) == [
-        "TOPIC       VERSION  REPLICAS  DESIRED  QUEUED  IN FLIGHT   IN/S  SERVICE TIME  OLDEST  REASON",
+        "TOPIC       VERSION  REPLICAS  DESIRED  QUEUED  IN FLIGHT   IN/S  SERVICE TIME  OLDEST  NOTE",
         "billing.v1  1.1.0           4        4       7          3      -        ~1m35s       -  12.5 messages a second come",
         "orders.v2   2.1.0           2        3       7          3  ~12.5         ~50ms   ~1.5s  12.5 messages a second come",
         f"shop.v3     3.1.0           2        -       -          -      -             -       -  stale: {NO_STATISTICS_REASON}",
