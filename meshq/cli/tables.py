@@ -213,11 +213,8 @@ def _subscription_note_cell(row: dict[str, Any]) -> Cell:
 
 
 def topics_table(body: list[dict[str, Any]]) -> Table:
-    """Return one row per topic, which adds up the topic's queues as the dashboard and `meshq top` do.
-
-    A row without a queue for calls or events, such as that of a results queue, is omitted while it has no messages.
-    """
-    from meshq.control.overview.state import WORK_QUEUE_KINDS, build_topic_records
+    """Return one row per topic, which adds up the topic's queues as the dashboard and `meshq top` do."""
+    from meshq.control.overview.state import build_topic_records
     from meshq.core.registry.instances import EMPTY_SNAPSHOT
 
     notes_by_topic: defaultdict[str, dict[str, None]] = defaultdict(dict)
@@ -228,7 +225,7 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
     topics = [
         {**record, "topic": name}
         for name, record in build_topic_records(EMPTY_SNAPSHOT, body).items()
-        if any(row["kind"] in WORK_QUEUE_KINDS or row["ready"] != 0 or row["inFlight"] for row in record["queues"])
+        if not is_idle_internal_topic(record["queues"])
     ]
     columns: Columns = {
         "TOPIC": "topic",
@@ -243,6 +240,15 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         "NOTE": lambda row: Cell("; ".join(notes_by_topic[row["topic"]]), "red"),
     }
     return build_table(topics, "no topics", columns, drop_order=("OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST"))
+
+
+def is_idle_internal_topic(queues: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a topic's row can be omitted: its queues are empty, and none of them is for calls or events."""
+    from meshq.control.overview.state import WORK_QUEUE_KINDS
+
+    return bool(queues) and all(
+        queue["kind"] not in WORK_QUEUE_KINDS and queue["ready"] == 0 and not queue["inFlight"] for queue in queues
+    )
 
 
 def queues_table(body: list[dict[str, Any]]) -> Table:

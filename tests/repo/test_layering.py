@@ -99,7 +99,7 @@ ALLOWED_IMPORTS = {
     "meshq.link": BASE_LAYER,
     "meshq.messaging": BASE_LAYER,
     "meshq.adapters.amqp": BASE_LAYER,
-    "meshq.adapters.factory": (*BASE_LAYER, "meshq.adapters"),
+    "meshq.adapters.factory": (*BASE_LAYER, "meshq.adapters", "meshq.extras"),
     "meshq.adapters.embedded": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),
     "meshq.adapters.keda_grpc": (*BASE_LAYER, "meshq.adapters.keda_proto", "meshq.adapters.tls"),
     "meshq.adapters.spool": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),

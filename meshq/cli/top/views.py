@@ -141,7 +141,8 @@ def _caller_rows(overview: Overview) -> Iterable[Record]:
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
     for name, topic in overview.get_records("topics").items():
-        yield Record(topic, key=name, of=name, spark=format_sparkline(overview.backlog_history.get(name, ())))
+        if not tables.is_idle_internal_topic(to_records(topic["queues"])):
+            yield Record(topic, key=name, of=name, spark=format_sparkline(overview.backlog_history.get(name, ())))
 
 
 def _queue_rows(overview: Overview) -> Iterable[Record]:
