@@ -111,7 +111,7 @@ def drain(
     if not wait:
         reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
-        status = _send_command(mesh_client, instance, "drain", service and service.service, {})
+        status = _send_command(mesh_client, instance, "drain", service.service if service else None, {})
         outcome = "will drain"
         if wait:
             outcome = _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
@@ -131,7 +131,7 @@ def _run_on_instances(
     with open_client(control) as mesh_client:
         instances = [] if service else request_json(mesh_client, build_request("GET", "/v1/instances"))
         if service or any(row["id"] == name for row in instances):
-            status = _send_command(mesh_client, name, command, service and service.service, body)
+            status = _send_command(mesh_client, name, command, service.service if service else None, body)
             write_summary(status, format_result(status), output)
             return
         statuses = [

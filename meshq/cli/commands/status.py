@@ -21,7 +21,7 @@ def services(
     READY counts the ready instances out of all instances. WEIGHT is the major version's share of the calls that name no
     version.
     """
-    table_builder = partial(tables.services_table, major=service and service.major)
+    table_builder = partial(tables.services_table, major=service.major if service else None)
     show_resource(control, "/v1/services", {}, table_builder, output, watch, target=service)
 
 
@@ -32,7 +32,7 @@ def instances(
     control: ControlOption = None,
 ) -> None:
     """List instances and their states."""
-    query = {"service": service and service.service}
+    query = {"service": service.service if service else None}
     show_resource(control, "/v1/instances", query, tables.instances_table, output, watch, target=service)
 
 
@@ -53,7 +53,7 @@ def stat(
     and PROC is the app's processing time. Percentiles are estimates, accurate to about 9 %.
     """
     table_builder = stats_table.versions_table if service is None else stats_table.callers_table
-    query = {"service": service and service.service}
+    query = {"service": service.service if service else None}
     show_resource(control, "/v1/stats", query, table_builder, output, watch, target=service)
 
 
@@ -73,5 +73,5 @@ def queues(
     YAML output always has one record per queue.
     """
     table_builder = tables.queues_table if include_all else tables.topics_table
-    query = {"service": service and service.service, "all": include_all}
+    query = {"service": service.service if service else None, "all": include_all}
     show_resource(control, "/v1/queues", query, table_builder, output, watch, target=service)
