@@ -53,7 +53,7 @@ def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) ->
         }
         enclosing_apps = [spec for spec in default_apps if _is_watched_under(spec.directory, file)]
         if enclosing_apps and file.suffix in SOURCE_SUFFIXES and not file.name.startswith("."):
-            if imports_by_app is None:  # read them only when needed, and anew for each change
+            if imports_by_app is None:  # read them only when needed, and again for each change
                 imports_by_app = {spec.app_index: _find_imported_files(spec) for spec in apps}
             importers = {index for index, imported_files in imports_by_app.items() if file in imported_files}
             indexes |= importers & {spec.app_index for spec in default_apps}

@@ -67,7 +67,7 @@ class EmbeddedQueue(BaseQueue):
             self._schedule_dispatch()
 
     def restore(self, entry: QueuedMessage) -> None:
-        """Put back a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
+        """Reinsert a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
         if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
             self._dead_letter(entry, REASON_DELIVERY_LIMIT)
         else:

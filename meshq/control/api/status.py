@@ -13,7 +13,7 @@ from meshq.control.api.parameters import Paging, ServiceFilter
 from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
-from meshq.control.overview.stats import MeshStats
+from meshq.control.overview.stats import GoldenMetrics
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
 
 EVENT_STREAM_CONTENT_TYPE = "text/event-stream"
@@ -31,7 +31,7 @@ async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) 
     """List the success rate, request rate and latency percentiles of each service version over the last minute."""
     await mesh.registry_cache.fetch()
     reports = await mesh.get_reports(STATS_CACHE_SECONDS)
-    rows = MeshStats(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats()).build_rows()
+    rows = GoldenMetrics(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats()).build_rows()
     return paging.paginate([row for row in rows if service in (None, row["service"])], "topic", "version")
 
 

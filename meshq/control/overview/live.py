@@ -21,7 +21,7 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
 from meshq.control.overview.events import EventTracker
 from meshq.control.overview.state import Overview, Records
-from meshq.control.overview.stats import MeshStats
+from meshq.control.overview.stats import GoldenMetrics
 from meshq.control.registry_cache import translate_registry_errors
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
@@ -209,7 +209,7 @@ class LiveOverview:
         }
         callers = (caller for service_callers in self._callers_by_service.values() for caller in service_callers)
         snapshot = mesh.registry_cache.snapshot
-        stats = MeshStats(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
+        stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
         overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
         mesh_info["missingData"] = problems.find_missing_data(overview)
         overview["events"] = self._event_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from meshq.control.overview.stats import MeshStats, Traffic, VersionKey
+from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey
 from meshq.core import names
 from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
@@ -31,7 +31,7 @@ def build_overview(
     mesh_info: dict[str, Any],
     snapshot: Snapshot,
     queue_rows: Iterable[dict[str, Any]],
-    stats: MeshStats,
+    stats: GoldenMetrics,
     callers: Iterable[str],
 ) -> Overview:
     """Build the overview, except for its `events` and `problems`.
@@ -69,7 +69,7 @@ def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, 
     return changes
 
 
-def _service_record(service: ServiceRecord, policy: Policy | None, stats: MeshStats) -> dict[str, Any]:
+def _service_record(service: ServiceRecord, policy: Policy | None, stats: GoldenMetrics) -> dict[str, Any]:
     service_json = views.service_as_json(service, policy)
     for version in service_json["versions"]:
         attempts = stats.attempts_by_version.get(VersionKey(version["topic"] or "", version["version"]), Traffic())
@@ -141,7 +141,7 @@ def sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
     return round(sum(values), 3) if values else None
 
 
-def build_call_records(stats: MeshStats, callers: Iterable[str]) -> Records:
+def build_call_records(stats: GoldenMetrics, callers: Iterable[str]) -> Records:
     """Return a JSON record for each pair of calling service and called topic, keyed by `caller>topic`.
 
     The rates are None if no call between the two has finished in the last minute.
@@ -150,7 +150,7 @@ def build_call_records(stats: MeshStats, callers: Iterable[str]) -> Records:
     return {name: _call_record(name, stats) for name in sorted({*pairs, *callers})}
 
 
-def _call_record(name: str, stats: MeshStats) -> dict[str, Any]:
+def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
     caller, _, topic = name.partition(">")
     traffic = stats.calls.get((caller, topic), Traffic())
     return {

@@ -71,7 +71,7 @@ class VersionKey(NamedTuple):
     """Empty for calls that got no reply while the topic had no instance, or instances of several versions."""
 
 
-class MeshStats:
+class GoldenMetrics:
     """The statistics of a whole mesh at one moment.
 
     Args:

@@ -10,7 +10,7 @@ from meshq.control.app import build_mesh
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.overview import live, problems
 from meshq.control.overview.state import build_overview, build_topic_records, diff_overviews
-from meshq.control.overview.stats import MeshStats
+from meshq.control.overview.stats import GoldenMetrics
 from meshq.core.names import Version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
@@ -150,7 +150,7 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     found = problems.find_problems(
         {
             **_overview([]),
-            "services": build_overview({}, snapshot, [], MeshStats(snapshot, [], 0, StatsWindow(0, {})), [])[
+            "services": build_overview({}, snapshot, [], GoldenMetrics(snapshot, [], 0, StatsWindow(0, {})), [])[
                 "services"
             ],
         }
