@@ -96,7 +96,7 @@ is usually the largest consumer.
 {setup}
 
 Each value is the median of the rounds. The range after a ratio gives the lowest and the highest round. CPU time is per
-message, summed over the sidecars or the gateway. Memory is the peak resident size of the largest of them.
+message, summed over the sidecars and the gateway. Memory is the peak resident size of the largest of them.
 
 {sections}
 
