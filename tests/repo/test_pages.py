@@ -98,7 +98,7 @@ def test_docs_pages_and_headings_cited_in_source_exist() -> None:
     sources = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in suffixes]
     broken = []
     for source in (*sources, ROOT / "Makefile", ROOT / "pyproject.toml"):
-        for path, heading in re.findall(r'\b(docs/[\w/-]+\.md)(?:, "([^"\n]+)")?', source.read_text()):
+        for path, heading in re.findall(r'(?<![a-z]/)\b(docs/[\w/-]+\.md)(?:, "([^"\n]+)")?', source.read_text()):
             page = ROOT / path
             headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE) if page.exists() else []
             if not page.exists() or (heading and heading not in headings):

@@ -221,7 +221,7 @@ async def test_route_set_accepts_the_output_of_route_show(harness: Harness, tmp_
     result = await harness.cli("route", "set", "orders", "--file", "-", "--weight", "2=1", stdin="timeout: 5s")
     assert "whenAbsent: fail -> not set" in result.out.splitlines(), "nothing of the present one stays"
     table = await harness.cli("route", "show")
-    assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "1"]
+    assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "100%"]
     assert (await harness.cli("route", "clear", "orders")).out == "the route policy of orders was removed\n"
     gone = await harness.cli("route", "show", "orders")
     assert (gone.code, gone.out) == (1, "")

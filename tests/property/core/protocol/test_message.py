@@ -40,10 +40,22 @@ natives = st.none() | st.builds(NativeMessage, printable, bodies, texts, st.none
 non_durable_fields = (st.none(), printable, empty_string, st.just(b""), empty_string, st.just(0))
 durable_fields = (numbers, printable, short_tokens, st.just(b"") | paths, short_tokens, numbers)
 request_reply_requests = st.builds(
-    Request, *common_fields, *non_durable_fields, *trailing_fields, retry_state=empty_string, native=natives
+    Request,
+    *common_fields,
+    *non_durable_fields,
+    *trailing_fields,
+    retry_state=empty_string,
+    native=natives,
+    delay_seconds=st.just(0),
 )
 durable_requests = st.builds(
-    Request, *common_fields, *durable_fields, *trailing_fields, retry_state=tokens, native=natives
+    Request,
+    *common_fields,
+    *durable_fields,
+    *trailing_fields,
+    retry_state=tokens,
+    native=natives,
+    delay_seconds=numbers,
 )
 result_fields = (tokens, st.just(b"") | paths, tokens, tokens, tokens)
 responses = st.builds(

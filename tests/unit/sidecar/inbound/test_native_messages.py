@@ -13,6 +13,7 @@ from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, T
 from meshq.core.protocol.message import NativeMessage, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
 from meshq.core.protocol.topology import subscription_queue
+from meshq.core.registry.request_stats import decode_window
 from meshq.interfaces import Publication, PublishOutcome
 from meshq_sidecar.inbound.message_parser import get_stable_message_id, native_message_to_request
 from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays
@@ -58,10 +59,11 @@ def native_publications(pod: Pod) -> list[Any]:
 
 
 async def reported_failures(harness: Harness) -> tuple[int, int]:
-    """Return the counts in the next scaling report: failed attempts, and 5xx responses that a client received."""
+    """Return the failure counts in the next load report: for the autoscaler, and for the golden metrics."""
     await asyncio.sleep(10)
-    (work,) = (await harness.registry.get_reports())[0].report.inbound_stats.values()
-    return work.failed, work.errors
+    report = (await harness.registry.get_reports())[0].report
+    (work,), (stats,) = report.inbound_stats.values(), decode_window(report.request_stats).series.values()
+    return work.failed, stats.failures
 
 
 # --- delivery ---------------------------------------------------------------------------------------------------------
@@ -444,7 +446,7 @@ async def test_message_is_retried_if_its_error_response_reaches_no_client(harnes
 
     assert (retry.attempt, await harness.depth("invoices")) == (2, (0, 0))
     assert (await harness.depth(RETRY_QUEUE), await harness.dead_letters("orders.v1")) == ((0, 0), [])
-    assert await reported_failures(harness) == (1, 0)
+    assert await reported_failures(harness) == (1, 1)
 
 
 async def test_waiting_client_gets_502_if_its_message_is_dead_lettered(harness: Harness) -> None:
