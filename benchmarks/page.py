@@ -95,8 +95,10 @@ is usually the largest consumer.
 
 {setup}
 
-Each value is the median of the rounds. The range after a ratio gives the lowest and the highest round. CPU time is per
-message, summed over the sidecars and the gateway. Memory is the peak resident size of the largest of them.
+Each value is the median of the rounds. A ratio is computed within each round, so it can differ from the ratio of two
+medians. The range after it gives the lowest and the highest round.
+
+CPU time is per message, summed over the sidecars and the gateway. Memory is the peak resident size of the largest of them.
 
 {sections}
 
