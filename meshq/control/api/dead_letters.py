@@ -170,7 +170,7 @@ async def _list_dead_letters(
 
 
 @operator_router.get(
-    "/v1/dead/{topic}/{letter:dead_letter_id}", response_model=models.DeadLetter, responses=error_responses(404)
+    "/v1/dead/{topic}/{letter:dead_letter_id}", response_model=models.DeadLetter, responses=error_responses(404, 405)
 )
 async def get_dead_letter(
     topic: Topic,

@@ -19,6 +19,7 @@ _ERROR_DESCRIPTIONS = {
     400: "The request is invalid.",
     403: "The request lacks a token or the CSRF header, or comes from another website.",
     404: "The object does not exist.",
+    405: "The path names an action, which needs another method.",
     409: "The current state of the mesh prevents the request.",
     413: "The body is too large.",
     421: "The Host header does not name this server.",
