@@ -223,6 +223,7 @@ async def test_route_set_accepts_the_output_of_route_show(harness: Harness, tmp_
     table = await harness.cli("route", "show")
     assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "100%"]
     assert (await harness.cli("route", "clear", "orders")).out == "the route policy of orders was removed\n"
+    await register(harness, "orders", "orders-1")  # an unregistered service would be reported as such instead
     gone = await harness.cli("route", "show", "orders")
     assert (gone.code, gone.out) == (1, "")
     assert gone.err.startswith("meshq: orders has no route policy")
