@@ -5,6 +5,10 @@ PYTHON ?= python3
 ARGS ?=
 # Duration of the demo: make demo FOR=20s. By default it runs until Ctrl-C.
 FOR ?=
+# Base image of the container images: make image BASE_IMAGE=python:3.13-slim
+BASE_IMAGE ?= $(shell cat sidecar/base.lock)
+# Extra options for `docker build`: make image BUILD="--network host"
+BUILD ?=
 
 bin := .venv/bin
 ready := .venv/.installed
@@ -191,9 +195,9 @@ pin:  ## Update the pinned digests of third-party images
 		rm -f $(addsuffix .old,$(pinned)); echo "$$name@$$digest"; \
 	done
 
-image:  ## Build the container images on the base image in sidecar/base.lock
+image:  ## Build the container images on BASE_IMAGE (default: sidecar/base.lock)
 	@version=$$(sed -n 's/^__version__ = "\(.*\)"/\1/p' meshq/__init__.py); \
-	build="docker build $(BUILD) -f sidecar/Dockerfile --build-arg PYTHON=$$(cat sidecar/base.lock)"; \
+	build="docker build $(BUILD) -f sidecar/Dockerfile --build-arg PYTHON=$(BASE_IMAGE)"; \
 	$$build -t meshq-sidecar:$$version . && $$build --build-arg LOCK=meshq.lock --target meshq -t meshq:$$version .
 
 release: $(ready)  ## Build reproducible release artifacts and SBOMs in dist/
