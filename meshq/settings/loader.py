@@ -223,6 +223,7 @@ SETTING_RULES = {
     "instance": SettingRule("text", lambda value: names.sanitize_instance_id(_parse_text(value))),
     "workload": _pattern_rule(r"[A-Za-z0-9._/-]{0,253}", "the name of a Deployment"),
     "wait_for": SettingRule("list of services", _parse_addresses),
+    "wait_for_config": _FLAG_RULE,
     "log_events": SettingRule(
         "list of events", _list_parser(parse_event, "events such as payments.settled,orders.placed@2")
     ),

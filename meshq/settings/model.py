@@ -165,6 +165,11 @@ class Settings:
     """Services that the app needs in order to start. The sidecar is not ready until each has a ready instance. Two
     services that wait for each other never become ready.
     """
+    wait_for_config: bool = False
+    """Whether the sidecar waits for the file in `MESHQ_CONFIG` instead of exiting if it has no broker and registry URL.
+    While it waits, it passes the pod's probes and responds to calls with 503. The webhook sets it for a pod that is
+    injected only because of its namespace's label.
+    """
     log_events: tuple[EventAddress, ...] = ()
     """Events that the broker retains in a stream, so that subscriptions can replay them. Each event's stream holds the
     last 7 days, up to 1 GiB.

@@ -113,6 +113,7 @@ VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("LOG_LEVEL", "debug", "debug"),
     ("LOG_FORMAT", "json", "json"),
     ("ACCESS_LOG", "1", True),
+    ("WAIT_FOR_CONFIG", "true", True),
     (
         "SUBSCRIBE",
         "settled:payments.settled@1=/on/settled, all:payments.*@2=/all:8:broadcast",
