@@ -8,7 +8,8 @@ from itertools import count
 from typing import Any
 
 from meshq.adapters.kubernetes import KubernetesClient
-from meshq.gateway.kube.objects import Kind, NamespacedName, get_namespaced_name
+from meshq.gateway.kube.objects import Kind
+from meshq.kube.watch import NamespacedName, get_namespaced_name
 from tests.support.servers.processes import LOOPBACK
 
 Endpoint = tuple[str, int]

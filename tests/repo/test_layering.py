@@ -109,7 +109,7 @@ ALLOWED_IMPORTS = {
     "meshq.web": ("meshq.core",),
     "meshq.scaling": (*SHARED_LAYER, "meshq.formats", "meshq.web"),
     "meshq.control": (*SHARED_LAYER, "meshq.formats", "meshq.scaling", "meshq.web"),
-    "meshq.gateway": (*SHARED_LAYER, "meshq.formats"),
+    "meshq.gateway": (*SHARED_LAYER, "meshq.formats", "meshq.kube.watch"),
     "meshq.kube": ("meshq.core", "meshq.formats", "meshq.settings"),
     "meshq_sidecar.membership": SHARED_LAYER,
     "meshq_sidecar.outbound": SHARED_LAYER,

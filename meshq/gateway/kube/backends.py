@@ -12,11 +12,11 @@ from meshq.gateway.kube.objects import (
     GATEWAY_API_GROUP,
     Condition,
     Kind,
-    KubeObject,
     ObjectSnapshot,
     get_annotations,
     unresolved_condition,
 )
+from meshq.kube.watch import KubeObject
 
 MESH_API_GROUP = "meshq.io"
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 from base64 import b64decode
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
@@ -18,17 +18,18 @@ from typing import NamedTuple, Protocol
 
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.config.model import Certificate, GatewayFile, LoadedConfig
-from meshq.gateway.kube.objects import (
-    IngressWarning,
-    Kind,
-    KubeObject,
-    NamespacedName,
-    ObjectSnapshot,
-    get_namespaced_name,
-)
+from meshq.gateway.kube.objects import IngressWarning, Kind, ObjectSnapshot
 from meshq.gateway.kube.services import DIGEST_ANNOTATION
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.interfaces import Clock
+from meshq.kube.watch import (
+    RETRY_DELAY_SECONDS,
+    KubeObject,
+    NamespacedName,
+    ObjectCache,
+    ObjectSource,
+    get_namespaced_name,
+)
 from meshq.settings import InvalidSettingsError
 from meshq.tasks import BackgroundTasks, wait_for_event
 
@@ -38,26 +39,16 @@ MESH_POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for a change in `ReplicaState`, such as a newly registered service."""
 DEBOUNCE_SECONDS = 0.1
 """Time to wait for further changes before reconciling."""
-RETRY_DELAY_SECONDS = 1.0
-"""Delay before a retry after a Kubernetes API error."""
 MAX_BACKOFF_SECONDS = 60.0
 """Maximum delay before retrying a failed write to the Kubernetes API."""
-MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
-"""Interval at which the controller checks whether a missing CRD has been installed."""
 EVENT_REFRESH_INTERVAL_SECONDS = 600.0
 """Interval at which warning Events are recreated, because Kubernetes deletes them after an hour."""
 TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """In-memory directory for private keys; None selects the default temporary directory."""
 
 
-class KubernetesApi(Protocol):
+class KubernetesApi(ObjectSource, Protocol):
     """The Kubernetes API operations that the controller uses. Every method may raise KubernetesApiError."""
-
-    async def list_objects(self, path: str) -> tuple[Sequence[KubeObject], str]:
-        """Return the objects at `path` and the list's resource version, which is empty if the CRD is not installed."""
-
-    def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, KubeObject]]:
-        """Yield (event type, object) pairs: `ADDED`, `MODIFIED` or `DELETED`. The watch ends after a few minutes."""
 
     async def apply(self, path: str, manifest: KubeObject) -> None:
         """Create or update the object at `path`."""
@@ -121,7 +112,7 @@ class KubernetesController:
         self._base_config = base_config
         self._apply_config = apply_config
         self._is_valid_key_pair = is_valid_key_pair
-        self._object_cache: dict[Kind, dict[NamespacedName, KubeObject]] = {}
+        self._caches = {kind: ObjectCache(cluster, kind.value, partial(self._mark_changed, kind)) for kind in Kind}
         self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: tuple[GatewayFile, frozenset[tuple[int, str]]] | None = None
@@ -145,7 +136,7 @@ class KubernetesController:
             KubernetesApiError: The objects cannot be listed, or the resulting configuration is invalid.
         """
         # The CRD affects only the GatewayClass status, so startup does not require permission to read it.
-        await asyncio.gather(*(self._list_objects(kind) for kind in Kind if kind is not Kind.DEFINITION))
+        await asyncio.gather(*(self._caches[kind].refresh() for kind in Kind if kind is not Kind.DEFINITION))
         try:
             await self._reconcile(ReplicaState(frozenset(), {}, is_leader=False))
         except InvalidSettingsError as error:
@@ -154,7 +145,7 @@ class KubernetesController:
     def start(self, get_replica_state: Callable[[], ReplicaState]) -> None:
         """Start the background tasks that watch objects, reconcile them and write statuses."""
         for kind in Kind:
-            self._tasks.start(self._watch(kind), f"watch Kubernetes objects: {kind.name}")
+            self._tasks.start(self._caches[kind].run(), f"watch Kubernetes objects: {kind.name}")
         self._tasks.start(self._reconcile_loop(get_replica_state), "reconcile Kubernetes objects")
         self._tasks.start(self._write_loop(), "write statuses to Kubernetes")
         self._tasks.start(self._refresh_events(), "recreate expired Kubernetes Events")
@@ -173,45 +164,6 @@ class KubernetesController:
         applied_objects = self._applied_objects
         if any(applied_objects is None or applied_objects.is_dependency(kind, name) for name in names):
             self._reconcile_needed.set()
-
-    async def _list_objects(self, kind: Kind) -> str:
-        items, version = await self._kubernetes_api.list_objects(kind.value)
-        previous_objects, objects = self._object_cache.get(kind, {}), {get_namespaced_name(obj): obj for obj in items}
-        if version:
-            self._object_cache[kind] = objects
-        else:
-            self._object_cache.pop(kind, None)
-        self._mark_changed(
-            kind,
-            [
-                name
-                for name in previous_objects.keys() | objects.keys()
-                if previous_objects.get(name) != objects.get(name)
-            ],
-        )
-        return version
-
-    async def _watch(self, kind: Kind) -> None:
-        """Watch the objects of one kind and update the cache. Relist when the watch ends, to catch missed changes."""
-        last_error = ""
-        while True:
-            try:
-                version = await self._list_objects(kind)
-                if not version:
-                    await asyncio.sleep(MISSING_KIND_POLL_INTERVAL_SECONDS)
-                    continue
-                async for event_type, obj in self._kubernetes_api.watch(kind.value, version):
-                    if event_type == "DELETED":
-                        self._object_cache[kind].pop(get_namespaced_name(obj), None)
-                    else:
-                        self._object_cache[kind][get_namespaced_name(obj)] = obj
-                    self._mark_changed(kind, [get_namespaced_name(obj)])
-                last_error = ""
-            except KubernetesApiError as error:
-                if str(error) != last_error:
-                    logger.warning("Kubernetes watch failed: %s; keeping the current routes and retrying", error)
-                last_error = str(error)
-                await asyncio.sleep(RETRY_DELAY_SECONDS)
 
     # --- Reconciling --------------------------------------------------------------------------------------------------
 
@@ -247,7 +199,7 @@ class KubernetesController:
         base_config, settings = self._base_config, self._base_config.config.kubernetes
         assert settings is not None
         self._applied_objects = None
-        objects = ObjectSnapshot({kind: dict(config_updates) for kind, config_updates in self._object_cache.items()})
+        objects = ObjectSnapshot({kind: dict(cache.objects) for kind, cache in self._caches.items() if cache.is_listed})
         now = datetime.fromtimestamp(self._clock.mesh_ms() // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         with TemporaryDirectory(prefix="meshq-", dir=TMPFS_DIR) as temp_dir:
             store_certificate = partial(_store_certificate, Path(temp_dir), self._is_valid_key_pair)

@@ -3,11 +3,8 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from meshq.gateway.kube.objects import (
-    Condition,
-    KubeObject,
-    rejected_condition,
-)
+from meshq.gateway.kube.objects import Condition, rejected_condition
+from meshq.kube.watch import KubeObject
 
 
 class FrontendService(NamedTuple):

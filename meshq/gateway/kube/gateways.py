@@ -18,18 +18,16 @@ from meshq.gateway.kube.objects import (
     RESOLVED_REFS_CONDITION,
     Condition,
     Kind,
-    KubeObject,
-    NamespacedName,
     ObjectSnapshot,
     StatusUpdate,
     check_unknown_fields,
     get_annotations,
-    get_namespaced_name,
     matches_selector,
     rejected_condition,
     serialize_conditions,
     unresolved_condition,
 )
+from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 CertificateWriter = Callable[[KubeObject], Certificate | None]
 """Stores a Secret's certificate where a listener can load it. Returns None if the certificate is invalid."""

@@ -22,19 +22,17 @@ from meshq.gateway.kube.objects import (
     RESOLVED_REFS_CONDITION,
     Condition,
     Kind,
-    KubeObject,
-    NamespacedName,
     ObjectSnapshot,
     StatusUpdate,
     check_unknown_fields,
     get_annotations,
-    get_namespaced_name,
     is_set,
     rejected_condition,
     serialize_conditions,
     unresolved_condition,
 )
 from meshq.gateway.matching import MatchConditions, RegexMatch, normalize_path
+from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 REGEX_MATCH_TYPE = "RegularExpression"
 UNRESOLVED_BACKEND_PLACEHOLDER = "nowhere"

@@ -20,13 +20,12 @@ from meshq.gateway.kube.objects import (
     INGRESS_CLASS_NAME,
     IngressWarning,
     Kind,
-    KubeObject,
     ObjectSnapshot,
     StatusUpdate,
     check_unknown_fields,
     get_annotations,
-    get_namespaced_name,
 )
+from meshq.kube.watch import KubeObject, get_namespaced_name
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 INGRESS_OWNER = "ingress"

@@ -2,11 +2,9 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-KubeObject = Mapping[str, Any]
-NamespacedName = tuple[str, str]
-"""(namespace, name). The namespace is empty for a cluster-scoped object."""
+from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 CONTROLLER_NAME = "meshq.io/gateway"
 """The `controllerName` of the GatewayClasses that meshq manages."""
@@ -40,11 +38,6 @@ class Kind(Enum):
         group_path, _, plural = self.value.partition("?")[0].rpartition("/")
         namespace = f"/namespaces/{name[0]}" if name[0] else ""
         return f"{group_path}{namespace}/{plural}/{name[1]}"
-
-
-def get_namespaced_name(obj: KubeObject) -> NamespacedName:
-    metadata = obj["metadata"]
-    return metadata.get("namespace", ""), metadata["name"]
 
 
 def get_annotations(obj: KubeObject) -> Mapping[str, str]:

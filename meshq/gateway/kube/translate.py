@@ -11,18 +11,9 @@ from meshq.gateway.kube import gateways, httproutes, ingresses
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.frontend import FrontendService, PortOwners, build_frontend
 from meshq.gateway.kube.gateways import CertificateWriter, GatewayListener
-from meshq.gateway.kube.objects import (
-    Condition,
-    IngressWarning,
-    Kind,
-    KubeObject,
-    NamespacedName,
-    ObjectSnapshot,
-    StatusUpdate,
-    creation_order_key,
-    get_namespaced_name,
-)
+from meshq.gateway.kube.objects import Condition, IngressWarning, Kind, ObjectSnapshot, StatusUpdate, creation_order_key
 from meshq.gateway.kube.services import ServiceProvisioner
+from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 logger = logging.getLogger(__name__)
 

@@ -17,10 +17,11 @@ from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import Certificate, GatewayFile, KubernetesSettings, Listener, LoadedConfig
 from meshq.gateway.config.routes import HttpRoute
 from meshq.gateway.kube.controller import KubernetesController, ReplicaState
-from meshq.gateway.kube.objects import Kind, ObjectSnapshot, get_namespaced_name, matches_selector
+from meshq.gateway.kube.objects import Kind, ObjectSnapshot, matches_selector
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rules import compile_config
+from meshq.kube.watch import get_namespaced_name
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.virtual_time import pass_time, run
 
