@@ -19,7 +19,8 @@ import trustme
 import uvloop
 
 from meshq.kube.pod import SidecarDefaults
-from meshq.kube.webhook import CertificateFiles, Webhook
+from meshq.kube.serving_certificate import CertificateFiles
+from meshq.kube.webhook import Webhook
 
 CONTAINER = {
     "name": "orders",

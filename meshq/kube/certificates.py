@@ -1,6 +1,6 @@
-"""The webhook's self-managed TLS certificates, which are signed by a CA that all replicas share.
+"""Self-managed TLS certificates, which are signed by a CA that all replicas of a server share.
 
-The API server trusts the CAs in the webhook configuration's `caBundle`. A new CA is added well before it signs
+The API server trusts the CAs in the `caBundle` that registers the server. A new CA is added well before it signs
 anything, and an old one stays until it expires, so a replica never presents an untrusted certificate.
 """
 
@@ -55,7 +55,7 @@ def rotate_authorities(authorities: Sequence[IssuedCertificate], now: datetime) 
     """Return the unexpired CAs, oldest first, plus a new CA if none is left or the newest is due for renewal."""
     unexpired_authorities = [authority for authority in authorities if authority.cert.not_valid_after_utc > now]
     if not unexpired_authorities or unexpired_authorities[-1].is_due_for_renewal(now):
-        unexpired_authorities.append(_issue_certificate(f"meshq webhook {now:%Y-%m-%d}", now, CA_LIFETIME))
+        unexpired_authorities.append(_issue_certificate(f"meshq {now:%Y-%m-%d}", now, CA_LIFETIME))
     return unexpired_authorities
 
 

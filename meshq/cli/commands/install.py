@@ -128,9 +128,9 @@ def webhook(
     if (tls_cert is None) != (tls_key is None):
         raise typer.BadParameter("pass both --tls-cert and --tls-key, or neither", param_hint="--tls-cert")
     try:
-        from meshq.kube import webhook
+        from meshq.kube import serving_certificate, webhook
 
-        files = None if tls_cert is None or tls_key is None else webhook.CertificateFiles(tls_cert, tls_key)
+        files = None if tls_cert is None or tls_key is None else serving_certificate.CertificateFiles(tls_cert, tls_key)
         with exit_on_invalid_settings():
             webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic), files)
     except ModuleNotFoundError as error:

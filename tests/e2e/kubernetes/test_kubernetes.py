@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,7 +34,8 @@ from meshq.interfaces import Clock
 from meshq.kube.inject import inject
 from meshq.kube.install import CHART_DIR, render_manifests
 from meshq.kube.pod import SidecarDefaults
-from meshq.kube.webhook import SelfManagedCertificate, Webhook
+from meshq.kube.serving_certificate import SelfManagedCertificate
+from meshq.kube.webhook import WEBHOOK_NAME, Webhook
 from meshq.settings import InvalidSettingsError
 from tests.e2e.kubernetes.nodes import DockerNode, ProcessNode
 from tests.support import ROOT
@@ -178,7 +180,7 @@ class Replica(NamedTuple):
 
     def _try_reload(self) -> bool:
         try:
-            asyncio.run_coroutine_threadsafe(self.webhook.reload_certificate(), self.loop).result(TIMEOUT_SECONDS)
+            asyncio.run_coroutine_threadsafe(self.webhook.certificate.reload(), self.loop).result(TIMEOUT_SECONDS)
         except KubernetesApiError:  # the other replica rotated the CA concurrently
             return False
         return True
@@ -191,7 +193,10 @@ def replica(account: ServiceAccount, clock: Clock, image: str) -> Iterator[Repli
 
     async def serve() -> None:
         cluster = KubernetesClient(account)
-        webhook = Webhook(SelfManagedCertificate(cluster, "meshq", clock), SidecarDefaults(image))
+        publish = partial(cluster.set_webhook_ca_bundle, WEBHOOK_NAME)
+        webhook = Webhook(
+            SelfManagedCertificate(cluster, "meshq", WEBHOOK_NAME, publish, clock), SidecarDefaults(image)
+        )
         try:
             port = await webhook.start(LOOPBACK, 0)
             started.set_result(Replica(webhook, asyncio.get_running_loop(), port, image))
@@ -344,7 +349,7 @@ def test_webhook_admits_every_pod_during_certificate_rotation(
     After each step, the API server is switched between the replicas, so that it must verify their current certificates.
     """
     monkeypatch.setattr(
-        "meshq.kube.webhook.CERTIFICATE_POLL_INTERVAL_SECONDS", DAY
+        "meshq.kube.serving_certificate.CERTIFICATE_POLL_INTERVAL_SECONDS", DAY
     )  # the test triggers each reload, because it skips hours at a time
     make_namespace(kube, "busy", "enabled")
     kube.kubectl("patch", "secret", "meshq-webhook", "--namespace=meshq", "--type=merge", "-p", '{"data": null}')

@@ -20,8 +20,9 @@ from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
 from meshq.kube.pod import SidecarDefaults
+from meshq.kube.serving_certificate import CertificateFiles
 from meshq.kube.sidecar_config import Workload
-from meshq.kube.webhook import CertificateFiles, Webhook, create_app
+from meshq.kube.webhook import Webhook, create_app
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
 
@@ -135,7 +136,7 @@ def test_webhook_reloads_renewed_certificate_and_ignores_mismatched_key_pair(tmp
             ):
                 write(*new)
                 with suppress(OSError):
-                    await webhook.reload_certificate()
+                    await webhook.certificate.reload()
                 pem = await asyncio.to_thread(ssl.get_server_certificate, (LOOPBACK, port))
                 found.append(
                     ssl.PEM_cert_to_DER_cert(pem)
