@@ -1,21 +1,51 @@
 """Handles admission reviews for new pods, with a patch that adds the same sidecar as `meshq inject`."""
 
+import asyncio
 import json
 import re
 from base64 import b64encode
-from collections.abc import Iterator
-from typing import Any, Literal
+from collections.abc import Iterator, Sequence
+from typing import Any, Literal, Protocol
+from urllib.parse import quote
 
 from pydantic import BaseModel, Field, field_validator
 
-from meshq.kube.pod import SidecarDefaults, inject, is_disabled, is_injected
-from meshq.kube.sidecar_config import ANNOTATION_PREFIX, InjectionError, Workload
+from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.kube.detect import JOB_KINDS, ROLLOUT_HASH_LABEL, DetectionContext, PreviousInjection, Workload
+from meshq.kube.pod import InjectedPod, SidecarDefaults, get_previous_injection, inject, is_disabled, is_injected
+from meshq.kube.sidecar_config import (
+    SERVICE_METADATA_KEY,
+    SKIPPED_ANNOTATION,
+    WARNINGS_ANNOTATION,
+    InjectionError,
+    asks_for_mesh,
+    get_mapping,
+)
+
+REPLICA_SET_OWNERS = {"pod-template-hash": "Deployment", ROLLOUT_HASH_LABEL: "Rollout"}
+"""Maps the revision label of a ReplicaSet's pods to the kind that owns the ReplicaSet."""
+REVISION_LABELS = (*REPLICA_SET_OWNERS, "controller-revision-hash")
+"""The labels that identify a revision of a pod template. StatefulSets and DaemonSets use the last one."""
+MAX_SIBLING_PODS = 5
+"""The number of pods to fetch in search of one with the same owner. Revision hashes of other owners rarely collide."""
+LOOKUP_TIMEOUT_SECONDS = 3.0
+"""Timeout for one lookup. It is below the chart's `webhook.timeoutSeconds`, so that the error reaches the user."""
+SERVICE_POLL_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8)
+"""Delays between lookups of a missing Service. `kubectl apply` often creates it just after the workload."""
+
+
+class ObjectLister(Protocol):
+    """The part of the Kubernetes API client that admission uses."""
+
+    async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
+        """Return the objects at an API path, and the list's `resourceVersion`. Raises KubernetesApiError."""
 
 
 class AdmissionRequest(BaseModel):
     """The `request` field of an AdmissionReview."""
 
     uid: str
+    namespace: str = "default"
     pod: dict[str, Any] = Field(alias="object")
     """The pod to admit. It is a plain dict, so that the patch preserves fields that are unknown to meshq."""
 
@@ -60,52 +90,95 @@ class ReviewResponse(BaseModel):
     response: AdmissionResponse
 
 
-def admit(request: AdmissionRequest, defaults: SidecarDefaults) -> AdmissionResponse:
-    """Return a patch that adds a sidecar to the pod.
+async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> AdmissionResponse:
+    """Return a patch that adds a sidecar to the pod, and records any warnings in an annotation.
 
-    If injection fails, a pod with meshq labels or annotations is rejected. Any other pod is admitted with a warning.
+    If injection fails, a pod with meshq labels or annotations is rejected. Any other pod is admitted without a sidecar.
+
+    Args:
+        request: The pod to admit.
+        defaults: Injection options for all pods.
+        api: The Kubernetes API, or None outside a cluster, where only the pod itself is considered.
+
+    Raises:
+        KubernetesApiError: The lookup of the pod's Services failed. A guessed name could split the workload in two.
     """
     uid, pod = request.uid, request.pod
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
+    is_requested = asks_for_mesh(pod)
     try:
-        injected_pod = inject(pod, get_workload(pod), defaults)
+        injected_pod = await _inject(request, defaults._replace(requires_secret=is_requested), api)
     except InjectionError as error:
-        if _has_mesh_metadata(pod["metadata"]):
+        if is_requested:
             status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
-        return AdmissionResponse(uid=uid, warnings=[f"meshq: sidecar not injected: {error}"])
-    patch = json.dumps(list(build_json_patch(pod, injected_pod.template))).encode()
-    warnings = [f"meshq: {warning}" for warning in injected_pod.warnings]
+        new_pod, record, warnings = pod, {SKIPPED_ANNOTATION: str(error)}, [f"sidecar not injected: {error}"]
+    else:
+        new_pod, warnings = injected_pod.template, injected_pod.warnings
+        record = {WARNINGS_ANNOTATION: "\n".join(warnings)} if warnings else {}
+    metadata = {**new_pod["metadata"], "annotations": get_mapping(new_pod["metadata"], "annotations") | record}
+    patch = json.dumps(list(build_json_patch(pod, {**new_pod, "metadata": metadata}))).encode()
+    warnings = [f"meshq: {warning}" for warning in warnings]
     return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
 
 
-def _has_mesh_metadata(metadata: dict[str, Any]) -> bool:
-    """Return whether the pod has meshq labels or annotations, and so depends on a sidecar.
+async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> InjectedPod:
+    """Inject a sidecar, using the current state of the namespace. A cache could miss a Service that was just created."""
+    pod, workload = request.pod, get_workload(request.pod)
+    if api is None or workload.kind in JOB_KINDS:
+        return inject(pod, workload, defaults)
+    namespace_path = f"/api/v1/namespaces/{quote(request.namespace, safe='')}"
+    delays = iter(SERVICE_POLL_DELAYS_SECONDS)
+    while True:
+        try:
+            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+                services, _ = await api.list_objects(f"{namespace_path}/services")
+                previous = await _find_sibling_injection(pod, namespace_path, api)
+        except (KubernetesApiError, TimeoutError) as error:
+            inject(pod, workload, defaults)  # raises for a pod that gets no sidecar, such as a database
+            raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
+        injected_pod = inject(pod, workload, defaults, DetectionContext(services, previous))
+        if previous or not injected_pod.lacks_service or (delay := next(delays, None)) is None:
+            return injected_pod
+        await asyncio.sleep(delay)
 
-    Other pods may merely share a namespace that has injection enabled.
-    """
-    return any(
-        key.startswith(ANNOTATION_PREFIX) for field in ("labels", "annotations") for key in metadata.get(field) or ()
+
+async def _find_sibling_injection(
+    pod: dict[str, Any], namespace_path: str, api: ObjectLister
+) -> PreviousInjection | None:
+    """Return the service name and port of an existing pod with the same owner and the same revision of its template."""
+    labels, owner = get_mapping(pod["metadata"], "labels"), _get_owner(pod)
+    revision = [f"{label}={labels[label]}" for label in REVISION_LABELS if label in labels]
+    if not owner or not revision:
+        return None
+    selector = quote(",".join([SERVICE_METADATA_KEY, *revision]))
+    pods, _ = await api.list_objects(f"{namespace_path}/pods?labelSelector={selector}&limit={MAX_SIBLING_PODS}")
+    return next(
+        (get_previous_injection(other) for other in pods if _get_owner(other).get("uid") == owner.get("uid")), None
     )
+
+
+def _get_owner(pod: dict[str, Any]) -> dict[str, Any]:
+    """Return the reference to the pod's controller; empty if it has none."""
+    references = pod["metadata"].get("ownerReferences") or ()
+    return next((reference for reference in references if reference.get("controller")), {})
 
 
 def get_workload(pod: dict[str, Any]) -> Workload:
     """Return the workload that owns the pod.
 
-    The pods of a Deployment are owned by a ReplicaSet, and those of a CronJob by a Job. The workload's name is that
+    The pods of a Deployment or an Argo Rollout are owned by a ReplicaSet, and those of a CronJob by a Job. The workload's name is that
     owner's name without its generated suffix.
     """
-    metadata = pod["metadata"]
-    owner = next(
-        (reference for reference in metadata.get("ownerReferences") or () if reference.get("controller")), None
-    )
-    if owner is None:
+    metadata, owner = pod["metadata"], _get_owner(pod)
+    if not owner:
         return Workload("Pod", str(metadata.get("name", "")))
     kind, name = str(owner["kind"]), str(owner["name"])
-    template_hash = (metadata.get("labels") or {}).get("pod-template-hash")
-    if kind == "ReplicaSet" and template_hash and name.endswith(f"-{template_hash}"):
-        return Workload("Deployment", name.removesuffix(f"-{template_hash}"))
+    for label, owner_kind in REPLICA_SET_OWNERS.items():
+        template_hash = get_mapping(metadata, "labels").get(label)
+        if kind == "ReplicaSet" and template_hash and name.endswith(f"-{template_hash}"):
+            return Workload(owner_kind, name.removesuffix(f"-{template_hash}"))
     cron_job_match = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the suffix is minutes since 1970
     return Workload("CronJob", cron_job_match[1]) if cron_job_match else Workload(kind, name)
 

@@ -1,17 +1,56 @@
-"""Detects an app's service name, version, port and health check path from its pod template."""
+"""Detects an app's service name, port and version from its pod template and the Services that select it."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshq.core.names import InvalidNameError, parse_version, validate_service_name
+from meshq.kube.ports import Port, list_container_ports, list_target_ports, select_app_ports
 
 SERVICE_LABELS = ("app.kubernetes.io/name", "app", "k8s-app")
+COMPONENT_LABELS = ("app.kubernetes.io/component", "component")
 VERSION_LABELS = ("app.kubernetes.io/version", "version")
 DEFAULT_VERSION = "1.0.0"
+JOB_KINDS = ("Job", "CronJob")
+ROLLOUT_HASH_LABEL = "rollouts-pod-template-hash"
+"""The revision label of an Argo Rollout's pods. Argo also writes it into the selectors of the Rollout's Services."""
+PER_POD_LABELS = frozenset(["statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"])
+"""Labels that differ between the pods of a workload. A Service that selects by them cannot name the workload."""
 
-_VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?([+-].*)?", re.ASCII)
+_VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?(-[^+]*)?(\+.*)?", re.ASCII)
 _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
+_PRE_RELEASE = re.compile(
+    r"-(?:(?:alpha|beta|rc|pre|preview|dev|snapshot|canary|nightly|next)(?:[.-]?\d+)*|m\d\d?)(?:\.[^-]+)?(?=-|$)",
+    re.ASCII | re.IGNORECASE,
+)
+"""Matches the pre-release part of a version suffix. Other parts name an image variant or a build, such as `-alpine`."""
+
+
+class Workload(NamedTuple):
+    """The resource that owns a pod, such as a Deployment."""
+
+    kind: str
+    name: str
+    """The workload's name; empty if Kubernetes generates it."""
+
+
+class PreviousInjection(NamedTuple):
+    """The service name and app port that an earlier injection gave the same pod template."""
+
+    service: str
+    port: int | None
+
+
+class DetectionContext(NamedTuple):
+    """The inputs of detection that are not in the pod template."""
+
+    services: Sequence[Mapping[str, Any]] = ()
+    """The Kubernetes Services in the pod's namespace."""
+    previous: PreviousInjection | None = None
+    """Takes precedence over the Services and labels, so that a workload's pods all belong to one service."""
+
+
+NO_CONTEXT = DetectionContext()
 
 
 class DetectedValue(NamedTuple):
@@ -26,37 +65,143 @@ class DetectedValue(NamedTuple):
         return f"{self.value} ({self.source})" if self.source else self.value
 
 
-class ContainerPort(NamedTuple):
-    """A TCP port that a container declares."""
+class SelectingService(NamedTuple):
+    """A Kubernetes Service that forwards to the pod."""
 
-    number: int
     name: str
-    container: dict[str, Any]
+    is_headless: bool
+    ports: list[Port]
 
 
-def detect_service(labels: Mapping[str, Any], workload_name: str) -> DetectedValue:
-    """Detect the service name from the pod's labels, falling back to the workload's name.
+class DetectedApp(NamedTuple):
+    """The result of `detect_app`."""
 
-    The value is empty if none of them is a valid service name.
+    service: DetectedValue
+    service_warning: str
+    """Why the service name may be wrong; empty if there is no doubt."""
+    app_ports: list[Port]
+    """The ports that are equally likely to be the app's HTTP port. The sidecar uses the first."""
+    ports: list[Port]
+    """All ports that the containers declare or that a Service forwards to."""
+    has_service: bool
+    """Whether a Service forwards to one of the pod's HTTP ports."""
+
+
+def detect_app(template: Mapping[str, Any], workload: Workload, context: DetectionContext) -> DetectedApp:
+    """Detect the service name and port from the Service that selects the pod, or else from its labels and containers.
+
+    The pod's meshq annotations are not considered.
     """
-    for label in SERVICE_LABELS:
-        if _is_service_name(str(labels.get(label, ""))):
-            return DetectedValue(str(labels[label]), f"label {label}")
-    return DetectedValue(workload_name, "workload name") if _is_service_name(workload_name) else DetectedValue("", "")
+    labels, containers = (template.get("metadata") or {}).get("labels") or {}, template["spec"]["containers"]
+    # A chart's Jobs often carry the labels of its Deployment, but they do not serve its calls.
+    services = [] if workload.kind in JOB_KINDS else _find_selecting_services(labels, containers, context.services)
+    target_ports = [port for service in services for port in service.ports]
+    targeted_numbers = {port.number for port in target_ports}
+    ports = target_ports + [port for port in list_container_ports(containers) if port.number not in targeted_numbers]
+    candidates = _select_main_services(services)
+    name, warning = _choose_name(_detect_name_from_labels(labels, workload.name), workload.name, candidates)
+    named_ports = [port for service in candidates if service.name == name.value for port in service.ports]
+    app_ports = select_app_ports(named_ports) or select_app_ports(target_ports) or select_app_ports(ports)
+    if previous := context.previous:
+        if previous.service != name.value:
+            if candidates and not warning:
+                warning = (
+                    f"Service {name.value} selects the pod, but the workload's other pods are service "
+                    f"{previous.service}: restart the workload to rename them all, or keep the name"
+                )
+            name = DetectedValue(previous.service, "previous injection")
+        if previous.port and not ports:
+            app_ports = [Port(previous.port, "", "", is_monitoring=False)]
+        app_ports = [port for port in ports if port.number == previous.port and not candidates][:1] or app_ports
+    return DetectedApp(name, warning, app_ports, list(dict.fromkeys(ports)), bool(candidates))
 
 
-def _is_service_name(text: str) -> bool:
+def _find_selecting_services(
+    labels: Mapping[str, Any], containers: Sequence[Mapping[str, Any]], services: Sequence[Mapping[str, Any]]
+) -> list[SelectingService]:
+    """Return the Services whose selector matches the labels, sorted by name."""
+    matches = []
+    for service in services:
+        spec, metadata = service.get("spec"), service.get("metadata")
+        if not (isinstance(spec, dict) and isinstance(metadata, dict) and isinstance(spec.get("selector"), dict)):
+            continue
+        selector = {key: value for key, value in spec["selector"].items() if key != ROLLOUT_HASH_LABEL}
+        if (
+            selector
+            and selector.items() <= labels.items()
+            and PER_POD_LABELS.isdisjoint(selector)
+            and spec.get("type") != "ExternalName"
+        ):
+            ports = list_target_ports(service, containers)
+            matches.append(SelectingService(str(metadata.get("name")), spec.get("clusterIP") == "None", ports))
+    return sorted(matches)
+
+
+def _select_main_services(services: Sequence[SelectingService]) -> list[SelectingService]:
+    """Return the Services that callers most likely use, without those that charts and Argo Rollouts add beside them."""
+
+    def rank(service: SelectingService) -> tuple[bool, ...]:
+        return (
+            service.name.endswith(("-canary", "-preview")),
+            service.is_headless,
+            service.name.endswith(("-stable", "-active")),
+        )
+
+    http_services = [
+        service
+        for service in services
+        if select_app_ports(service.ports) and not service.name.endswith(("-metrics", "-monitoring"))
+    ]
+    best_rank = min(map(rank, http_services), default=None)
+    return [service for service in http_services if rank(service) == best_rank]
+
+
+def _choose_name(
+    label_name: DetectedValue, workload_name: str, services: Sequence[SelectingService]
+) -> tuple[DetectedValue, str]:
+    """Return the service name, and a warning if the Services do not determine it."""
+    names = [service.name for service in services]
+    if not names:
+        return label_name, ""
+    if len(names) == 1:
+        if problem := _find_name_problem(names[0]):
+            return label_name, f"a Service selects the pod, but {problem}. Choose another name"
+        return DetectedValue(names[0], "Service"), ""
+    preferred = [name for name in (label_name.value, workload_name) if name in names and not _find_name_problem(name)]
+    name = DetectedValue(preferred[0], "Service") if preferred else label_name
+    return name, f"the Services {', '.join(names)} all select the pod, which is service {name.value}: confirm the name"
+
+
+def _detect_name_from_labels(labels: Mapping[str, Any], workload_name: str) -> DetectedValue:
+    """Return `<name>-<component>` from the pod's labels, or else the workload's name, or else an empty value."""
+    component_label = next((label for label in COMPONENT_LABELS if labels.get(label)), "")
+    component = str(labels.get(component_label, ""))
+    candidates = []
+    for label in filter(labels.get, SERVICE_LABELS):
+        name = str(labels[label])
+        if not component or f"-{name}".endswith(f"-{component}"):
+            candidates.append(DetectedValue(name, f"label {label}"))
+        else:
+            full_name = f"{name}-{component.removeprefix(f'{name}-')}"
+            candidates.append(DetectedValue(full_name, f"labels {label} and {component_label}"))
+    candidates.append(DetectedValue(workload_name, "workload name"))
+    return next((name for name in candidates if not _find_name_problem(name.value)), DetectedValue("", ""))
+
+
+def _find_name_problem(text: str) -> str:
+    """Return why the text is not a valid service name, or an empty string if it is."""
     try:
         validate_service_name(text)
-    except InvalidNameError:
-        return False
-    return True
+    except InvalidNameError as error:
+        return str(error)
+    return ""
 
 
 def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) -> DetectedValue:
     """Detect the version from the pod's labels or the first container's image tag, defaulting to 1.0.0.
 
-    A short version in a label, such as `v2`, is expanded to a full SemVer version.
+    A short version in a label, such as `v2`, is expanded to a full SemVer version. A suffix such as `-alpine` is
+    dropped, also from a label, because charts use one value for both the label and the tag.
     """
     for label in VERSION_LABELS:
         if text := _to_semver(str(labels.get(label, ""))):
@@ -72,30 +217,8 @@ def _to_semver(text: str) -> str:
     if match is None:
         return ""
     numbers = ".".join(str(int(number or 0)) for number in match.groups()[:3])
+    pre_release = _PRE_RELEASE.search(match[4] or "")
     try:
-        return str(parse_version(numbers + (match[4] or "")))
+        return str(parse_version(numbers + (pre_release[0] if pre_release else "") + (match[5] or "")))
     except InvalidNameError:
         return ""
-
-
-def detect_port(containers: list[dict[str, Any]]) -> ContainerPort | None:
-    """Return the first TCP port named `http*` (but not `https*`) or `web*`, or else the first TCP port."""
-    ports = list(_iter_tcp_ports(containers))
-    http_ports = [port for port in ports if re.match(r"http(?!s)|web", port.name)]
-    return next(iter([*http_ports, *ports]), None)
-
-
-def _iter_tcp_ports(containers: list[dict[str, Any]]) -> Iterator[ContainerPort]:
-    for container in containers:
-        for entry in container.get("ports") or ():
-            number = entry.get("containerPort")
-            if isinstance(number, int) and entry.get("protocol", "TCP") == "TCP":
-                yield ContainerPort(number, str(entry.get("name") or ""), container)
-
-
-def detect_health_path(app_port: ContainerPort) -> str:
-    """Return the readiness probe's path if it probes the app's port over plain HTTP, or an empty string."""
-    probe = (app_port.container.get("readinessProbe") or {}).get("httpGet") or {}
-    if probe.get("port") in (app_port.number, app_port.name or None) and probe.get("scheme", "HTTP") == "HTTP":
-        return str(probe.get("path") or "/")
-    return ""

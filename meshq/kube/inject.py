@@ -3,11 +3,18 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from meshq.kube.detect import DetectionContext, Workload
 from meshq.kube.manifest import AliasedValueError, Manifest, Resource
-from meshq.kube.pod import SidecarDefaults, is_disabled, is_injected
+from meshq.kube.pod import InjectedPod, SidecarDefaults, get_previous_injection, is_disabled, is_injected
 from meshq.kube.pod import inject as inject_pod
 from meshq.kube.pod import uninject as uninject_pod
-from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, InjectionError, Workload
+from meshq.kube.sidecar_config import (
+    ANNOTATION_PREFIX,
+    INJECT_METADATA_KEY,
+    InjectionError,
+    UnsuitablePodError,
+    get_mapping,
+)
 
 _TEMPLATE_PATH = ("spec", "template")
 POD_TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
@@ -17,11 +24,12 @@ POD_TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
     "DaemonSet": _TEMPLATE_PATH,
     "ReplicaSet": _TEMPLATE_PATH,
     "ReplicationController": _TEMPLATE_PATH,
+    "Rollout": _TEMPLATE_PATH,
     "Job": _TEMPLATE_PATH,
     "CronJob": ("spec", "jobTemplate", *_TEMPLATE_PATH),
 }
 """Maps each workload kind to the path of its pod template."""
-WORKLOAD_API_GROUPS = frozenset(["", "apps", "batch", "extensions"])
+WORKLOAD_API_GROUPS = frozenset(["", "apps", "batch", "extensions", "argoproj.io"])
 """The API groups of the workload kinds in `POD_TEMPLATE_PATHS`. Kinds of the same name in other groups are skipped."""
 
 
@@ -52,17 +60,39 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
     manifest = Manifest(text)
     reports: list[WorkloadReport] = []
     workloads_by_service: dict[tuple[str, int], str] = {}
+    services = [resource for resource in manifest.resources(["Service"]) if not _get_api_group(resource)]
+    rollout_names = {}
+    for rollout in manifest.resources(["Rollout"]):
+        if reference := _get_workload_ref(rollout):
+            target = (reference.get("kind"), reference.get("name"))
+            rollout_names[_get_metadata(rollout, "namespace"), *target] = _get_metadata(rollout, "name")
+            message = f"skipped: its pods get the sidecar of {str(target[0]).lower()}/{target[1]} (workloadRef)"
+            reports.append(WorkloadReport(_format_resource_name(rollout), message))
     for resource, template in _iter_pod_templates(manifest):
         document, name = resource.value, _format_resource_name(resource)
         if is_disabled(template):
             reports.append(WorkloadReport(name, f"skipped: disabled by annotation {INJECT_METADATA_KEY}"))
             continue
-        workload = Workload(resource.kind, str((document.get("metadata") or {}).get("name", "")))
+        namespace, workload = (
+            _get_metadata(resource, "namespace"),
+            Workload(resource.kind, _get_metadata(resource, "name")),
+        )
+        if rollout_name := rollout_names.get((namespace, *workload)):
+            workload = Workload("Rollout", rollout_name)
+        # An object without a namespace may be applied to any namespace.
+        local_services = [
+            service.value
+            for service in services
+            if not namespace or _get_metadata(service, "namespace") in ("", namespace)
+        ]
         try:
-            injected_pod = inject_pod(uninject_pod(template) if is_injected(template) else template, workload, defaults)
+            injected_pod = _inject_or_update(template, workload, defaults, local_services)
             manifest.update(
                 resource, _replace_template(document, POD_TEMPLATE_PATHS[resource.kind], injected_pod.template)
             )
+        except UnsuitablePodError as error:
+            reports.append(WorkloadReport(name, f"skipped: {error}"))
+            continue
         except (InjectionError, AliasedValueError) as error:
             reports.append(WorkloadReport(name, f"NOT injected: {error}", failed=True))
             continue
@@ -81,6 +111,20 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
             )
         reports += [WorkloadReport(name, f"warning: {warning}") for warning in injected_pod.warnings]
     return InjectionResult(manifest.render(), reports)
+
+
+def _inject_or_update(
+    template: dict[str, Any], workload: Workload, defaults: SidecarDefaults, services: list[dict[str, Any]]
+) -> InjectedPod:
+    """Inject a sidecar, or replace the pod's sidecar.
+
+    Without Services in the input, as in the output of `kubectl get deployment`, a replaced sidecar keeps its name and
+    port, because they may have come from a Service.
+    """
+    if not is_injected(template):
+        return inject_pod(template, workload, defaults, DetectionContext(services))
+    context = DetectionContext(services, None if services else get_previous_injection(template))
+    return inject_pod(uninject_pod(template), workload, defaults, context)
 
 
 def uninject(text: str) -> InjectionResult:
@@ -110,9 +154,25 @@ def _iter_pod_templates(manifest: Manifest) -> Iterator[tuple[Resource, dict[str
         template: Any = resource.value
         for name in POD_TEMPLATE_PATHS[resource.kind]:
             template = template.get(name) if isinstance(template, dict) else None
-        group, slash, _ = str(resource.value.get("apiVersion", "")).partition("/")
-        if isinstance(template, dict) and (group if slash else "") in WORKLOAD_API_GROUPS:
+        if (
+            isinstance(template, dict)
+            and _get_api_group(resource) in WORKLOAD_API_GROUPS
+            and not _get_workload_ref(resource)
+        ):
             yield resource, template
+
+
+def _get_api_group(resource: Resource) -> str:
+    return str(resource.value.get("apiVersion", "")).rpartition("/")[0]
+
+
+def _get_metadata(resource: Resource, field: str) -> str:
+    return str(get_mapping(resource.value, "metadata").get(field) or "")
+
+
+def _get_workload_ref(resource: Resource) -> dict[str, Any]:
+    """Return the reference to the workload from which an Argo Rollout takes its pod template; empty if there is none."""
+    return get_mapping(get_mapping(resource.value, "spec"), "workloadRef") if resource.kind == "Rollout" else {}
 
 
 def _replace_template(document: dict[str, Any], path: tuple[str, ...], template: dict[str, Any]) -> dict[str, Any]:

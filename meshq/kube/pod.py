@@ -4,19 +4,21 @@
 in the original (mostly empty fields), so that `uninject` restores the original manifest exactly.
 """
 
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
 from meshq import __version__
+from meshq.kube.detect import JOB_KINDS, NO_CONTEXT, DetectionContext, PreviousInjection, Workload
 from meshq.kube.sidecar_config import (
     EXIT_MARGIN_SECONDS,
     INJECT_METADATA_KEY,
     INJECTED_ANNOTATION,
     PRESERVED_ANNOTATION,
     SERVICE_METADATA_KEY,
+    WARNINGS_ANNOTATION,
     InjectionError,
     SidecarConfig,
-    Workload,
     env_var_name,
     find_ignored_config,
     get_mapping,
@@ -37,6 +39,7 @@ DRAINED_PATH_PREFIX = "/drained?timeout="
 DEFAULT_GRACE_PERIOD_SECONDS = 30
 """The default `terminationGracePeriodSeconds`."""
 SIDECAR_UID = 65532
+"""The user and group of the sidecar's image."""
 DEFAULT_RESOURCES = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sidecar-memory-limit": "256Mi"}
 
 
@@ -46,6 +49,8 @@ class SidecarDefaults(NamedTuple):
     image: str = f"meshq-sidecar:{__version__}"
     native: bool = True
     """Whether the sidecar is a restartable init container, which needs Kubernetes 1.29 or later."""
+    requires_secret: bool = True
+    """Whether the pod waits for the sidecar's Secret. If not, the app starts and only the sidecar waits."""
 
 
 class InjectedPod(NamedTuple):
@@ -56,6 +61,8 @@ class InjectedPod(NamedTuple):
     major_version: int
     summary: str
     warnings: list[str]
+    lacks_service: bool
+    """Whether the app has a port and takes its name from its labels, because no Kubernetes Service selects it."""
 
 
 def is_injected(template: dict[str, Any]) -> bool:
@@ -71,13 +78,54 @@ def is_disabled(template: dict[str, Any]) -> bool:
     )
 
 
+def get_previous_injection(template: dict[str, Any]) -> PreviousInjection | None:
+    """Return the service name and app port of the pod's sidecar, or None if it has no sidecar."""
+    spec = get_mapping(template, "spec")
+    for container in (*(spec.get("initContainers") or ()), *(spec.get("containers") or ())):
+        env = {entry.get("name"): str(entry.get("value")) for entry in container.get("env") or ()}
+        if container.get("name") == SIDECAR_CONTAINER and "MESHQ_SERVICE" in env:
+            port = env.get("MESHQ_APP_PORT", "")
+            return PreviousInjection(env["MESHQ_SERVICE"], int(port) if port.isdecimal() else None)
+    return None
+
+
+def identify_service(
+    workload: Workload, template: dict[str, Any], services: Sequence[Mapping[str, Any]]
+) -> tuple[str, int] | None:
+    """Return the service name and major version that the workload's next pod gets, even if it has no pods now.
+
+    The caller must check that injection is enabled for the pod or its namespace, unless `is_injected(template)`.
+
+    Args:
+        workload: The workload's kind and name.
+        template: Its pod template, with or without a sidecar from `meshq inject`.
+        services: The Kubernetes Services in its namespace.
+
+    Returns:
+        The name and the major version, or None if the pod would get no sidecar.
+    """
+    context = DetectionContext(services)
+    if is_injected(template):
+        context, template = DetectionContext(previous=get_previous_injection(template)), uninject(template)
+    elif is_disabled(template):
+        return None
+    try:
+        injected_pod = inject(template, workload, SidecarDefaults(), context)
+    except InjectionError:
+        return None
+    return injected_pod.service, injected_pod.major_version
+
+
 # --- Injection --------------------------------------------------------------------------------------------------------
 
 
-def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaults) -> InjectedPod:
+def inject(
+    template: dict[str, Any], workload: Workload, defaults: SidecarDefaults, context: DetectionContext = NO_CONTEXT
+) -> InjectedPod:
     """Return a copy of a pod template with a sidecar added. The template must not have one already.
 
     Raises:
+        UnsuitablePodError: The pod did not ask for a sidecar, and is unlikely to have a use for one.
         InjectionError: The pod cannot have a sidecar, or its meshq annotations are invalid.
     """
     _validate_structure(template)
@@ -85,9 +133,9 @@ def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaul
     grace_seconds = template["spec"].get("terminationGracePeriodSeconds")
     if not isinstance(grace_seconds, int):
         grace_seconds = DEFAULT_GRACE_PERIOD_SECONDS
-    sidecar_config = resolve_sidecar_config(template, workload, grace_seconds)
+    sidecar_config = resolve_sidecar_config(template, workload, grace_seconds, context)
     new_template, warnings = _with_sidecar(template, sidecar_config, defaults)
-    warnings += find_ignored_config(template, sidecar_config)
+    warnings += [*sidecar_config.warnings, *find_ignored_config(template, sidecar_config)]
     if grace_seconds <= EXIT_MARGIN_SECONDS:
         warnings.append(f"terminationGracePeriodSeconds of {grace_seconds} leaves in-flight requests no time to finish")
     summary = (
@@ -95,7 +143,12 @@ def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaul
         f"settings from Secret {sidecar_config.secret_name}"
     )
     return InjectedPod(
-        new_template, sidecar_config.service.value, sidecar_config.settings.service_version.major, summary, warnings
+        new_template,
+        sidecar_config.service.value,
+        sidecar_config.settings.service_version.major,
+        summary,
+        warnings,
+        sidecar_config.lacks_service,
     )
 
 
@@ -116,7 +169,13 @@ def _with_sidecar(
     warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved_fields)
     _allow_privileged_ports(spec, settings, preserved_fields)
     container = _build_sidecar_container(sidecar_config, defaults)
-    volumes = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret_name}}]
+    volumes: list[dict[str, Any]] = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret_name}}]
+    if not defaults.requires_secret:
+        volumes[0]["secret"]["optional"] = True
+        container["env"].append({"name": env_var_name("wait_for_config"), "value": "true"})
+    # Otherwise the sidecar runs as the pod's user, the user that OpenShift assigns, or the image's user.
+    if get_mapping(spec, "securityContext").get("runAsUser") == 0:
+        container["securityContext"] |= {"runAsUser": SIDECAR_UID, "runAsGroup": SIDECAR_UID}
     if settings.spool_dir is not None:
         spool_volume_name = SPOOL_VOLUME
         if SPOOL_VOLUME not in {volume.get("name") for volume in spec.get("volumes") or ()}:
@@ -143,7 +202,7 @@ def _validate_structure(template: dict[str, Any]) -> None:
     for parent, names, expected_type in (
         (template, ("metadata", "spec"), dict),
         (metadata, ("labels", "annotations"), dict),
-        (spec, ("securityContext", "dnsConfig"), dict),
+        (spec, ("securityContext", "dnsConfig", "os", "nodeSelector"), dict),
         (spec, ("containers", "initContainers", "volumes"), list),
     ):
         for name in names:
@@ -163,6 +222,10 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
             "the pod uses hostNetwork, so other pods on the node could use its sidecar and their ports would collide: "
             f"remove hostNetwork, or exclude the pod from the mesh with the annotation {INJECT_METADATA_KEY}: disabled"
         )
+    if "windows" in (get_mapping(spec, "os").get("name"), get_mapping(spec, "nodeSelector").get("kubernetes.io/os")):
+        raise InjectionError(
+            f"the sidecar does not run on Windows: exclude the pod with the annotation {INJECT_METADATA_KEY}: disabled"
+        )
     existing_names = {
         (kind, str(item.get("name")))
         for field, kind in (("initContainers", "container"), ("containers", "container"), ("volumes", "volume"))
@@ -173,7 +236,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         & {("container", SIDECAR_CONTAINER), ("volume", SETTINGS_VOLUME), ("volume", EPHEMERAL_SPOOL_VOLUME)}
     ):
         raise InjectionError(f"the pod has a {kind} named {name} that `meshq inject` did not add: remove it")
-    if not defaults.native and workload.kind in ("Job", "CronJob"):
+    if not defaults.native and workload.kind in JOB_KINDS:
         raise InjectionError("a Job with a classic sidecar never completes: use Kubernetes 1.29+ without --classic")
 
 
@@ -247,8 +310,6 @@ def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDef
         "lifecycle": lifecycle,
         "securityContext": {
             "runAsNonRoot": True,
-            "runAsUser": SIDECAR_UID,
-            "runAsGroup": SIDECAR_UID,
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
             "capabilities": {"drop": ["ALL"]},
@@ -274,6 +335,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
     preserved_fields = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
     preserved_fields += [name for parent, name in fields if name in parent and not parent[name]]
     del annotations[INJECTED_ANNOTATION]
+    annotations.pop(WARNINGS_ANNOTATION, None)
     if SERVICE_METADATA_KEY not in preserved_fields:
         get_mapping(metadata, "labels").pop(SERVICE_METADATA_KEY, None)
     if (

@@ -6,7 +6,8 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from meshq.core.units import parse_size
-from meshq.kube import detect
+from meshq.kube import detect, ports
+from meshq.kube.detect import DetectionContext, Workload
 from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
 from meshq.settings.loader import SETTING_RULES
@@ -15,11 +16,17 @@ ANNOTATION_PREFIX = "meshq.io/"
 INJECT_METADATA_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_METADATA_KEY = (
     ANNOTATION_PREFIX + name for name in ("inject", "injected", "kept", "service")
 )
+SKIPPED_ANNOTATION, WARNINGS_ANNOTATION = ANNOTATION_PREFIX + "skipped", ANNOTATION_PREFIX + "warnings"
+"""Annotations in which the webhook records why a pod has no sidecar, and its warnings (one per line).
+
+Kubernetes shows a webhook's warnings only to the client that creates the pod, which is usually a controller.
+"""
+ACME_SOLVER_LABEL = "acme.cert-manager.io/http01-solver"
 EXIT_MARGIN_SECONDS = 5
 """Seconds of the pod's termination grace period reserved for the app and the sidecar to exit after draining."""
 
 OPTION_ANNOTATIONS = {
-    "inject": "Set it to `disabled` to skip injection for this pod.",
+    "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a gRPC server.",
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
     "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
     "sidecar-cpu-request": "The sidecar's CPU request. Default: `50m`.",
@@ -34,12 +41,11 @@ class InjectionError(ValueError):
     """A sidecar cannot be injected into the pod. The message gives the cause and the fix."""
 
 
-class Workload(NamedTuple):
-    """The resource that owns a pod, such as a Deployment."""
+class UnsuitablePodError(InjectionError):
+    """The pod did not ask for a sidecar, and is unlikely to have a use for one."""
 
-    kind: str
-    name: str
-    """The workload's name; empty if Kubernetes generates it."""
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"{reason}; to inject it anyway, label the pod {INJECT_METADATA_KEY}=enabled")
 
 
 class SidecarConfig(NamedTuple):
@@ -54,26 +60,49 @@ class SidecarConfig(NamedTuple):
     settings: Settings
     injection_options: dict[str, str]
     """The values of the annotations in `OPTION_ANNOTATIONS`."""
+    warnings: list[str]
+    """Doubts about the detected service name and port."""
+    lacks_service: bool
+    """Whether a Kubernetes Service that selected the pod would determine its name, but there is none."""
 
     @property
     def secret_name(self) -> str:
         return self.injection_options.get("secret", f"meshq-{self.service.value}")
 
 
-def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_seconds: int) -> SidecarConfig:
+def asks_for_mesh(template: dict[str, Any]) -> bool:
+    """Return whether the pod has meshq labels or annotations, and so depends on a sidecar.
+
+    Other pods may merely share a namespace or a manifest file with mesh services.
+    """
+    metadata = get_mapping(template, "metadata")
+    return any(
+        key.startswith(ANNOTATION_PREFIX) and key not in (SKIPPED_ANNOTATION, WARNINGS_ANNOTATION)
+        for field in ("labels", "annotations")
+        for key in get_mapping(metadata, field)
+    )
+
+
+def resolve_sidecar_config(
+    template: dict[str, Any], workload: Workload, grace_seconds: int, context: DetectionContext
+) -> SidecarConfig:
     """Combine the pod's annotations with the detected values, and validate them.
 
     Raises:
+        UnsuitablePodError: The pod did not ask for a sidecar, and is unlikely to have a use for one.
         InjectionError: An annotation is invalid, or the service name cannot be detected.
     """
     metadata, spec = get_mapping(template, "metadata"), template["spec"]
     labels = get_mapping(metadata, "labels")
     annotated_settings, options = _parse_annotations(get_mapping(metadata, "annotations"))
-    service = (
-        detect.DetectedValue(annotated_settings["service"], "")
-        if "service" in annotated_settings
-        else detect.detect_service(labels, workload.name)
-    )
+    app = detect.detect_app(template, workload, context)
+    if not asks_for_mesh(template) and context.previous is None:
+        _check_suitable(labels, app)
+    service, warnings = app.service, []
+    if "service" in annotated_settings:
+        service = detect.DetectedValue(annotated_settings["service"], "")
+    elif app.service_warning:
+        warnings.append(f"{app.service_warning} with the annotation {SERVICE_METADATA_KEY}")
     if labels.get(SERVICE_METADATA_KEY, service.value) != service.value:
         raise InjectionError(
             f"label {SERVICE_METADATA_KEY} is {labels[SERVICE_METADATA_KEY]}, but the service is {service.value}: remove the label"
@@ -83,15 +112,14 @@ def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_s
     version = detect.detect_version(labels, spec["containers"])
     if "service_version" in annotated_settings:
         version = detect.DetectedValue(annotated_settings["service_version"], "")
-    port = None if "app_port" in annotated_settings else detect.detect_port(spec["containers"])
+    port, port_warnings = _resolve_app_port(app, spec["containers"], annotated_settings.get("app_port"))
 
     values = {"service": service.value, "service_version": version.value}
     if workload.kind != "Pod" and workload.name:
         values["workload"] = workload.name
     if port is not None:
         values["app_port"] = str(port.number)
-        if health_path := detect.detect_health_path(port):
-            values["app_health"] = health_path
+        values |= _copy_readiness_probe(spec["containers"], port)
     values["drain_timeout"] = f"{max(1, grace_seconds - EXIT_MARGIN_SECONDS)}s"
     if "sidecar-memory-limit" in options:
         values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
@@ -104,11 +132,65 @@ def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_s
             f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
             f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
         )
-    if port is not None:
-        port_description = f"port {port.number}" + (f" ({port.name})" if port.name else "")
-    else:
-        port_description = "no port (outbound calls only)" if settings.app_port is None else f"port {settings.app_port}"
-    return SidecarConfig(service, version, port_description, values, settings, options)
+    _check_port_conflicts(app, settings)
+    port_description = str(port or "no port (outbound calls only)")
+    lacks_service = bool(port and service.source) and not app.has_service and workload.kind not in detect.JOB_KINDS
+    return SidecarConfig(
+        service, version, port_description, values, settings, options, warnings + port_warnings, lacks_service
+    )
+
+
+def _check_suitable(labels: dict[str, Any], app: detect.DetectedApp) -> None:
+    if ACME_SOLVER_LABEL in labels:
+        raise UnsuitablePodError("the pod is a temporary ACME challenge solver")
+    unsupported_port = next((port for port in app.ports if port.is_unsupported), None)
+    if unsupported_port and not app.app_ports:
+        raise UnsuitablePodError(f"the pod has no HTTP port, and {_describe_unsupported_port(unsupported_port)}")
+
+
+def _resolve_app_port(
+    app: detect.DetectedApp, containers: list[dict[str, Any]], annotation: str | None
+) -> tuple[ports.Port | None, list[str]]:
+    """Return the app's port and any warnings. An annotation settles all doubts about the pod's other ports."""
+    if annotation is not None:
+        number = _validate_settings({"service": "app", "service_version": "1.0.0", "app_port": annotation}).app_port
+        assert number is not None
+        port = next((port for port in app.ports if port.number == number), ports.describe_port(containers, number, {}))
+        return port, [f"{_describe_unsupported_port(port)}: calls to it will fail"] if port.is_unsupported else []
+    unsupported_ports = {port.number: port for port in app.ports if port.is_unsupported and not port.is_monitoring}
+    warnings = [
+        f"{_describe_unsupported_port(port)}: its clients must connect directly" for port in unsupported_ports.values()
+    ]
+    if len(app.app_ports) > 1:
+        warnings.append(
+            f"calls go to {app.app_ports[0]}, not to {' or '.join(map(str, app.app_ports[1:]))}: "
+            f"confirm the port with the annotation {_annotation_key('app_port')}"
+        )
+    return next(iter(app.app_ports), None), warnings
+
+
+def _describe_unsupported_port(port: ports.Port) -> str:
+    return f"{port} uses {port.protocol}, which meshq cannot carry"
+
+
+def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port) -> dict[str, str]:
+    """Return the settings that make the sidecar send the same request as the pod's readiness probe."""
+    request = ports.find_readiness_probe(containers, port.number)
+    if request is None:
+        return {}
+    values = {"app_health": "/" + str(request.get("path") or "").removeprefix("/")}
+    if headers := request.get("httpHeaders"):
+        values["app_health_headers"] = "\n".join(f"{item.get('name')}: {item.get('value') or ''}" for item in headers)
+    return values
+
+
+def _check_port_conflicts(app: detect.DetectedApp, settings: Settings) -> None:
+    for name in ("port", "admin_port"):
+        if getattr(settings, name) in (port.number for port in app.ports):
+            raise InjectionError(
+                f"the pod uses port {getattr(settings, name)}, which the sidecar needs: "
+                f"move the sidecar's port with the annotation {_annotation_key(name)}"
+            )
 
 
 def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig) -> Iterator[str]:
@@ -156,7 +238,7 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
     annotated_settings: dict[str, str] = {}
     options: dict[str, str] = {}
     for key, value in annotations.items():
-        if not key.startswith(ANNOTATION_PREFIX):
+        if not key.startswith(ANNOTATION_PREFIX) or key in (SKIPPED_ANNOTATION, WARNINGS_ANNOTATION):
             continue
         name = key.removeprefix(ANNOTATION_PREFIX)
         if not isinstance(value, str):

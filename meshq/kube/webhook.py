@@ -15,7 +15,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.asgi import AsgiServer, Limits
 from meshq.core.http import problem_response
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.kube.admission import ReviewRequest, ReviewResponse, admit
+from meshq.kube.admission import ObjectLister, ReviewRequest, ReviewResponse, admit
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.serving_certificate import (
     CertificateFiles,
@@ -45,10 +45,11 @@ INVALID_REVIEW_MESSAGE = (
 )
 
 
-def create_app(defaults: SidecarDefaults) -> FastAPI:
+def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> FastAPI:
     """Create the application. It has no OpenAPI document, because Kubernetes defines the API and is its only client."""
     app = web.create_app("meshq webhook", dependencies=[Depends(web.deny_by_default)])
-    # The API server sends no credentials by default. A review changes nothing and reveals no secrets.
+    # The API server sends no credentials by default. A review changes nothing, and reveals only the names and
+    # ports of Services, as cluster DNS does.
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
 
     # GET is routed so that a manual check gets INVALID_REVIEW_MESSAGE.
@@ -61,7 +62,12 @@ def create_app(defaults: SidecarDefaults) -> FastAPI:
             review = ReviewRequest.model_validate_json(await request.body())
         except ValidationError:
             return web.to_response(problem_response(400, "Bad request", INVALID_REVIEW_MESSAGE))
-        return ReviewResponse(response=admit(review.request, defaults))
+        try:
+            return ReviewResponse(response=await admit(review.request, defaults, api))
+        except KubernetesApiError as error:
+            logger.warning("failed to look up the Services in namespace %s: %s", review.request.namespace, error)
+            # The API server applies the webhook's failurePolicy, and quotes a plain-text body in its own error.
+            return PlainTextResponse(f"meshq cannot look up the pod's Services: {error}", 500)
 
     @router.get("/livez", response_class=PlainTextResponse)
     @router.get("/readyz", response_class=PlainTextResponse)
@@ -75,9 +81,9 @@ def create_app(defaults: SidecarDefaults) -> FastAPI:
 class Webhook:
     """One replica of the injection webhook. It reloads renewed certificates without closing open connections."""
 
-    def __init__(self, source: CertificateSource, defaults: SidecarDefaults) -> None:
+    def __init__(self, source: CertificateSource, defaults: SidecarDefaults, api: ObjectLister | None = None) -> None:
         self.certificate = ServingCertificate(source)
-        self._app = create_app(defaults)
+        self._app = create_app(defaults, api)
         self._server = AsgiServer(Limits(idle_timeout=IDLE_TIMEOUT_SECONDS))
         self._tasks = BackgroundTasks()
 

@@ -177,6 +177,20 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
     return intercepts
 
 
+def _parse_headers(value: Any) -> tuple[tuple[str, str], ...]:
+    """Parse lines or a list of `Name: value` into pairs. The separator is not a comma, which values may contain."""
+
+    def parse_header(line: str) -> tuple[str, str]:
+        # The message does not quote the line, which may hold a token. RFC 9110, section 5, defines the syntax.
+        match = re.fullmatch(r"([\w!#$%&'*+.^`|~-]+):[ \t]*([^\x00-\x08\x0a-\x1f\x7f]*)", line, re.ASCII)
+        if match is None:
+            raise ValueError("expected one header per line, such as `Host: shop.example`")
+        return match[1], match[2]
+
+    lines = value.split("\n") if isinstance(value, str) else value
+    return _list_parser(parse_header, "headers such as `Host: shop.example`")(lines)
+
+
 def _parse_host(text: str) -> str:
     """Return the host in lower case and without brackets, for comparison with the hosts of URLs."""
     ipv6_pattern = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
@@ -198,6 +212,7 @@ SETTING_RULES = {
     "serves": SettingRule("list of numbers", _parse_majors),
     "app_port": SettingRule("port", _parse_port),
     "app_health": _pattern_rule(r'/[!"$-~]*', "a path such as /healthz"),
+    "app_health_headers": SettingRule("list of headers", _parse_headers),
     "app_host": _pattern_rule(r"[A-Za-z0-9._\[\]:-]{0,255}", "a host such as shop.example or shop.example:8000"),
     "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(1, 10_000)),
     "app_timeout": _duration_rule(MAX_APP_TIMEOUT_SECONDS),
@@ -250,7 +265,7 @@ def variable_name(name: str) -> str:
 
 FIELD_BY_VARIABLE = {variable_name(name): name for name in SETTING_RULES}
 """Maps each environment variable to its `Settings` field."""
-_SECRET_FIELDS = {"api_token", "app_token", "broker_url", "registry_url"}
+_SECRET_FIELDS = {"api_token", "app_health_headers", "app_token", "broker_url", "registry_url"}
 _SERVICE_LINK_PATTERN = re.compile(
     r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(TCP|UDP|SCTP)|_PORT=(tcp|udp|sctp)://"
 )

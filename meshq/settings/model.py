@@ -78,6 +78,10 @@ class Settings:
     """The path of the app's health probe. Choose a cheap endpoint that reports the app's own health, not that of its
     dependencies. Without a path, the probe is a TCP connect.
     """
+    app_health_headers: tuple[tuple[str, str], ...] = ()
+    """Additional request headers of the health probe, one `Name: value` per line. A `Host` header here takes precedence
+    over `MESHQ_APP_HOST`.
+    """
     app_host: str = ""
     """The `Host` header of requests and probes to the app, for an app that accepts only one host name. By default,
     requests carry the caller's `Host`, and probes `localhost:<port>`.

@@ -622,7 +622,13 @@ class Sidecar:
     async def _probe_port(self, port: int) -> HealthCheckResult:
         settings = self.settings
         result = await probe(
-            port, settings.app_health, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token, self._http_client
+            port,
+            settings.app_health,
+            PROBE_TIMEOUT_SECONDS,
+            settings.app_host,
+            settings.app_token,
+            self._http_client,
+            settings.app_health_headers,
         )
         return (
             HealthCheckResult(overloaded=True)

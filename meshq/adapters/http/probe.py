@@ -1,6 +1,7 @@
 """The app's health probe, and one-off requests over a dedicated connection."""
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -23,7 +24,13 @@ class ProbeResult(NamedTuple):
 
 
 async def probe(
-    port: int, path: str, timeout: float, host: str = "", token: str = "", sibling: Client | None = None
+    port: int,
+    path: str,
+    timeout: float,
+    host: str = "",
+    token: str = "",
+    sibling: Client | None = None,
+    extra_headers: Sequence[tuple[str, str]] = (),
 ) -> ProbeResult:
     """Check the health of the app on localhost.
 
@@ -35,6 +42,7 @@ async def probe(
         host: Value of the Host header; `localhost:<port>` by default.
         token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
         sibling: The app's main client. Its idle connections are closed if they block the probe's connection.
+        extra_headers: Names and values of more headers. They replace the default headers of the same names.
     """
     if not path:
         return await _probe_tcp(port, timeout)
@@ -45,6 +53,9 @@ async def probe(
     ]
     if token:
         headers.append((b"Meshq-App-Token", token.encode()))
+    replaced_names = {name.lower().encode() for name, _ in extra_headers}
+    headers = [header for header in headers if header[0].lower() not in replaced_names]
+    headers += [(name.encode(), value.encode()) for name, value in extra_headers]
     outcome = await send_request(port, HttpRequest(b"GET", path.encode(), headers, None), timeout, sibling)
     if isinstance(outcome, RequestFailure):
         return ProbeResult(False, None, f"GET {path}: {outcome.detail}")

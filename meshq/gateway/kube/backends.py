@@ -79,5 +79,8 @@ class BackendResolver:
         if service in self._mesh_service_names:
             return name, None
         # Keep the address: the first instance may be starting, and requests must then succeed without an object change.
-        message = f"{service} has never registered with the mesh: inject a sidecar into its pods"
+        message = (
+            f"{service} has never registered with the mesh: inject a sidecar into its pods or, if they have one, "
+            "use the name in their label meshq.io/service"
+        )
         return name, unresolved_condition("BackendNotFound", message)

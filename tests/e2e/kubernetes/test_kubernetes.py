@@ -284,7 +284,7 @@ metadata: {name: orders-v2}
 spec:
   selector: {matchLabels: {app: orders}}
   template:
-    metadata: {labels: {app: orders, version: v2}}
+    metadata: {labels: {app: orders, version: v2}, annotations: {meshq.io/inject: enabled}}
     spec:
       containers:
       - name: orders

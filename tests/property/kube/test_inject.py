@@ -8,10 +8,10 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from meshq.kube.detect import Workload
 from meshq.kube.inject import POD_TEMPLATE_PATHS, inject, uninject
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.pod import inject as into_pod
-from meshq.kube.sidecar_config import Workload
 
 SAMPLE_STRINGS = ("a", "orders", "true", "12", "- x", "# no", "a: b", "é 😀", "", "two\nlines\n", "  in\n", "end\n\n\n")
 PORT_SYSCTL = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}
@@ -78,9 +78,13 @@ class ManifestGenerator:
         for name in reversed(POD_TEMPLATE_PATHS[kind]):
             made = {name: made}
         made["metadata"] = {"name": "orders", **made.get("metadata", {})}
-        group = {"Pod": "v1", "ReplicationController": "v1", "Job": "batch/v1", "CronJob": "batch/v1"}.get(
-            kind, "apps/v1"
-        )
+        group = {
+            "Pod": "v1",
+            "ReplicationController": "v1",
+            "Job": "batch/v1",
+            "CronJob": "batch/v1",
+            "Rollout": "argoproj.io/v1alpha1",
+        }.get(kind, "apps/v1")
         return {"apiVersion": group, "kind": kind, **made}
 
     def manifest(self) -> tuple[str, list[dict[str, Any]]]:

@@ -19,9 +19,9 @@ from meshq.adapters.clock import ManualClock
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
+from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.serving_certificate import CertificateFiles
-from meshq.kube.sidecar_config import Workload
 from meshq.kube.webhook import Webhook, create_app
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
@@ -44,6 +44,11 @@ def review(metadata: dict[str, Any], **spec: Any) -> dict[str, Any]:
     return response
 
 
+def read_patch(response: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of the response's patch by path."""
+    return {each["path"]: each.get("value") for each in json.loads(b64decode(response["patch"]))}
+
+
 @pytest.mark.parametrize(
     "metadata",
     [
@@ -59,7 +64,7 @@ def test_webhook_leaves_injected_or_opted_out_pod_unchanged(metadata: dict[str, 
 def test_uninjectable_pod_is_rejected_only_if_it_has_mesh_annotations() -> None:
     response = review({"name": "agent"}, hostNetwork=True)
     assert response["allowed"]
-    assert "patch" not in response
+    assert list(read_patch(response)) == ["/metadata/annotations"]
     assert "sidecar not injected: the pod uses hostNetwork" in response["warnings"][0]
     response = review({"name": "orders", "annotations": {"meshq.io/app-prot": "80"}})
     assert not response["allowed"]

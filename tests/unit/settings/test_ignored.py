@@ -8,8 +8,9 @@ from typer.testing import CliRunner
 from meshq.cli.main import app
 from meshq.gateway.config.loader import parse_config
 from meshq.kube import install
+from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults, inject
-from meshq.kube.sidecar_config import InjectionError, Workload
+from meshq.kube.sidecar_config import InjectionError
 from meshq.settings import InvalidSettingsError, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_unused_variables
 from meshq.testing import TestMesh, run

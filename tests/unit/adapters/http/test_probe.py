@@ -34,13 +34,16 @@ def test_probe_is_healthy_only_for_2xx_and_3xx_status(run, status: int, healthy:
     assert run(scenario()) == ProbeResult(healthy, status, detail)
 
 
-@pytest.mark.parametrize(("host", "expected_host"), [("", "localhost:{}"), ("shop.example", "shop.example")])
-def test_probe_sends_host_and_app_token_headers(run, host: str, expected_host: str) -> None:
+@pytest.mark.parametrize(
+    ("host", "extra_headers", "expected_host"),
+    [("", (), "localhost:{}"), ("shop.example", (), "shop.example"), ("shop.example", [("host", "probe")], "probe")],
+)
+def test_probe_sends_host_and_app_token_headers(run, host: str, extra_headers, expected_host: str) -> None:
     handler = RecordingHandler()
 
     async def scenario() -> int:
         async with running_server(handler) as (_, port):
-            probe_task = asyncio.ensure_future(probe(port, "/healthz", 5.0, host, "secret"))
+            probe_task = asyncio.ensure_future(probe(port, "/healthz", 5.0, host, "secret", None, extra_headers))
             await handler.wait_for_requests(1)
             handler.exchanges[0].respond(HttpResponse(200, []))
             assert (await with_timeout(probe_task)).healthy

@@ -1,0 +1,156 @@
+"""Lists a pod's ports, infers their protocols, and selects the port to which the sidecar delivers calls."""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+HTTP = "HTTP"
+DATA_STORE_PORTS = {
+    1433: "SQL Server",
+    1521: "Oracle",
+    1883: "MQTT",
+    2181: "ZooKeeper",
+    3306: "MySQL",
+    4222: "NATS",
+    5432: "PostgreSQL",
+    5672: "AMQP",
+    6379: "Redis",
+    9042: "Cassandra",
+    9092: "Kafka",
+    11211: "Memcached",
+    26257: "CockroachDB",
+    27017: "MongoDB",
+}
+"""The default ports of databases and message brokers. The chart's webhook configuration lists the same numbers."""
+_PROTOCOL_BY_NUMBER = {
+    **DATA_STORE_PORTS,
+    **dict.fromkeys((80, 8000, 8080), HTTP),
+    **dict.fromkeys((443, 8443), "TLS"),
+    22: "SSH",
+    25: "SMTP",
+    53: "DNS",
+    50051: "gRPC",
+}
+_PROTOCOL_BY_NAME = {
+    "grpc-?web": HTTP,
+    "grpcs?": "gRPC",
+    "https|tls|ssl|websecure": "TLS",
+    "http2|h2c": "HTTP/2",
+    "wss?|websockets?": "WebSocket",
+    r"http[\w.]*|web\w*": HTTP,
+    "postgres|mariadb|mongo|amqps": "a database or broker protocol",
+    **{protocol.lower(): protocol for protocol in DATA_STORE_PORTS.values()},
+}
+"""Maps a pattern for one word of a port name or an `appProtocol` to its protocol. The first match applies."""
+_DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, "gRPC", "TLS", "HTTP/2", "WebSocket"}
+_MONITORING_NAME = re.compile(r"metrics|prom(etheus)?\b|exporter|monitoring|telemetry|stats|jmx|pprof|debug")
+
+
+class Port(NamedTuple):
+    """A port on which a pod listens."""
+
+    number: int
+    name: str
+    protocol: str
+    """`HTTP` for HTTP/1.1 without TLS, another protocol's name for display, or an empty string if it is unknown."""
+    is_monitoring: bool
+    """Whether the port serves only metrics or debugging tools."""
+
+    @property
+    def is_unsupported(self) -> bool:
+        """Whether the port is known to use a protocol that meshq cannot carry."""
+        return self.protocol not in (HTTP, "")
+
+    def __str__(self) -> str:
+        return f"port {self.number}" + (f" ({self.name})" if self.name else "")
+
+
+def list_container_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
+    """Return the ports that the containers declare."""
+    return [
+        describe_port(containers, entry["containerPort"], {"protocol": entry.get("protocol")})
+        for entry in _iter_port_entries(containers)
+    ]
+
+
+def list_target_ports(service: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> list[Port]:
+    """Return the pod's ports to which a Service forwards. As in Kubernetes, only named ports must be declared."""
+    return [
+        describe_port(containers, number, entry)
+        for entry in _iter_mappings(service["spec"].get("ports"))
+        if (number := _resolve_port(entry.get("targetPort") or entry.get("port"), containers))
+    ]
+
+
+def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_port: Mapping[str, Any]) -> Port:
+    """Infer a port's protocol from its `appProtocol`, its probes, its names or its number, in that order.
+
+    Args:
+        containers: The pod's containers.
+        number: The pod's port.
+        service_port: The entry of a Service's `ports` that forwards to the port; empty if there is none.
+    """
+    entries = [entry for entry in _iter_port_entries(containers) if entry["containerPort"] == number]
+    names = [str(entry["name"]) for entry in (*entries, service_port) if entry.get("name")]
+    app_protocol = str(service_port.get("appProtocol") or "")
+    protocols = (
+        service_port.get("protocol") if service_port.get("protocol") != "TCP" else "",
+        _parse_protocol(app_protocol) or app_protocol,
+        *_iter_probe_protocols(containers, number),
+        *map(_parse_protocol, names),
+        _PROTOCOL_BY_NUMBER.get(number),
+    )
+    is_monitoring = bool(names) and all(map(_MONITORING_NAME.search, names))
+    return Port(number, next(iter(names), ""), str(next(filter(None, protocols), "")), is_monitoring)
+
+
+def select_app_ports(ports: Sequence[Port]) -> list[Port]:
+    """Return the ports that are equally likely to be the app's HTTP port, in their original order."""
+    candidates = list({port.number: port for port in ports if not (port.is_unsupported or port.is_monitoring)}.values())
+    http_ports = [port for port in candidates if port.protocol == HTTP]
+    if http_ports or any(port.protocol in _DATA_STORE_PROTOCOLS for port in ports):
+        # A data store's other ports are for replication and clustering.
+        return [port for port in http_ports if port.name == "http"] or http_ports
+    return candidates
+
+
+def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int) -> Mapping[str, Any] | None:
+    """Return the `httpGet` of the readiness probe that uses the port over plain HTTP, if there is one."""
+    for container in containers:
+        request: Mapping[str, Any] = (container.get("readinessProbe") or {}).get("httpGet") or {}
+        if _resolve_port(request.get("port"), [container]) == number and request.get("scheme", HTTP) == HTTP:
+            return request
+    return None
+
+
+def _parse_protocol(name: str) -> str:
+    patterns = _PROTOCOL_BY_NAME.items()
+    return next((protocol for word, protocol in patterns if re.search(rf"\b({word})\b", name, re.IGNORECASE)), "")
+
+
+def _iter_probe_protocols(containers: Sequence[Mapping[str, Any]], number: int) -> Iterator[str]:
+    for container in containers:
+        for probe in _iter_mappings([container.get(f"{kind}Probe") for kind in ("readiness", "liveness", "startup")]):
+            request = probe.get("httpGet") or probe.get("grpc") or {}
+            if _resolve_port(request.get("port"), [container]) == number:
+                yield "gRPC" if probe.get("grpc") else "TLS" if request.get("scheme") == "HTTPS" else HTTP
+
+
+def _resolve_port(reference: object, containers: Sequence[Mapping[str, Any]]) -> int | None:
+    """Return the number of a port that is given by number or by name, or None if no container has that name."""
+    if reference is None or isinstance(reference, int):
+        return reference
+    entries = _iter_port_entries(containers)
+    return next((entry["containerPort"] for entry in entries if entry.get("name") == reference), None)
+
+
+def _iter_port_entries(containers: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
+    for container in containers:
+        yield from (
+            entry for entry in _iter_mappings(container.get("ports")) if type(entry.get("containerPort")) is int
+        )
+
+
+def _iter_mappings(items: object) -> Iterator[Mapping[str, Any]]:
+    """Yield the mappings in a list. `meshq inject` reads manifests that Kubernetes has not validated yet."""
+    return (item for item in (items if isinstance(items, list) else ()) if isinstance(item, dict))
