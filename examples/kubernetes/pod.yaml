@@ -37,15 +37,17 @@ spec:
               fieldPath: metadata.name
         - name: MESHQ_CONFIG
           value: /etc/meshq/sidecar.yaml
+        - name: XDG_CACHE_HOME
+          value: /var/cache/meshq
       ports:
         - name: meshq-admin
           containerPort: 3601
       startupProbe:
         httpGet:
-          path: /livez
+          path: /startupz
           port: meshq-admin
         periodSeconds: 1
-        failureThreshold: 60
+        failureThreshold: 120
       livenessProbe:
         httpGet:
           path: /livez
@@ -53,7 +55,7 @@ spec:
         periodSeconds: 10
       readinessProbe:
         httpGet:
-          path: /readyz
+          path: /readyz/pod
           port: meshq-admin
         periodSeconds: 5
       lifecycle:
@@ -81,6 +83,8 @@ spec:
         - name: meshq-settings
           mountPath: /etc/meshq
           readOnly: true
+        - name: meshq-cache
+          mountPath: /var/cache/meshq
   containers:
     - name: app
       image: python:3.13-slim@sha256:e48f59cdba69a3cbd9ed2cf0f348d90d45a8d350d98134cf1070bc106ee9ed90
@@ -124,3 +128,7 @@ spec:
     - name: meshq-settings
       secret:
         secretName: meshq-greeter
+    - name: meshq-cache
+      emptyDir:
+        medium: Memory
+        sizeLimit: 64Mi

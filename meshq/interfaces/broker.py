@@ -149,6 +149,8 @@ class BrokerState(NamedTuple):
     can_consume: bool
     error: str
     """A description of the current problem and its fix; "" if the connection is healthy."""
+    is_rejected: bool = False
+    """Whether the broker is reachable, but the login, its certificate or a declaration was rejected."""
 
 
 class QueueStats(NamedTuple):

@@ -29,6 +29,13 @@ from meshq.settings import Settings
 DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
 SIDECAR_CONTAINER = "meshq"
 SETTINGS_VOLUME, SPOOL_VOLUME, EPHEMERAL_SPOOL_VOLUME = "meshq-settings", "meshq-spool", "meshq-spool-of-pod"
+CACHE_VOLUME, CACHE_DIR = "meshq-cache", "/var/cache/meshq"
+CACHE_EMPTY_DIR = {"medium": "Memory", "sizeLimit": "64Mi"}
+"""The volume for the snapshot cache. It holds the largest snapshot twice, because the file is replaced atomically.
+
+It is in memory, because the cluster autoscaler does not evict a pod that has an emptyDir on disk.
+"""
+INJECTED_VOLUMES = (SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME, CACHE_VOLUME)
 SETTINGS_DIR = "/etc/meshq"
 SETTINGS_FILE = "sidecar.yaml"
 UNPRIVILEGED_PORT_SYSCTL = "net.ipv4.ip_unprivileged_port_start"
@@ -182,6 +189,10 @@ def _with_sidecar(
             spool_volume_name = EPHEMERAL_SPOOL_VOLUME
             volumes.append({"name": spool_volume_name, "emptyDir": {}})
         container["volumeMounts"].append({"name": spool_volume_name, "mountPath": str(settings.spool_dir)})
+    else:  # a spool directory also holds the snapshot cache
+        volumes.append({"name": CACHE_VOLUME, "emptyDir": dict(CACHE_EMPTY_DIR)})
+        container["volumeMounts"].append({"name": CACHE_VOLUME, "mountPath": CACHE_DIR})
+        container["env"].append({"name": "XDG_CACHE_HOME", "value": CACHE_DIR})
     if defaults.native:
         _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers").insert(0, container)
     else:
@@ -232,8 +243,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         for item in spec.get(field) or ()
     }
     for kind, name in sorted(
-        existing_names
-        & {("container", SIDECAR_CONTAINER), ("volume", SETTINGS_VOLUME), ("volume", EPHEMERAL_SPOOL_VOLUME)}
+        existing_names & {("container", SIDECAR_CONTAINER), *(("volume", name) for name in INJECTED_VOLUMES)}
     ):
         raise InjectionError(f"the pod has a {kind} named {name} that `meshq inject` did not add: remove it")
     if not defaults.native and workload.kind in JOB_KINDS:
@@ -290,7 +300,6 @@ def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDef
         if name.endswith(("-request", "-limit")):
             _, resource, kind = name.split("-")
             resources[f"{kind}s"][resource] = amount
-    liveness_probe = {"httpGet": {"path": "/livez", "port": "meshq-admin"}}
     lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": ["meshq-sidecar", "drain"]}}}
     if not defaults.native:  # the kubelet starts the next container only after this hook completes
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
@@ -303,10 +312,10 @@ def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDef
         **({"restartPolicy": "Always"} if defaults.native else {}),
         "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS_DIR}/{SETTINGS_FILE}"}],
         "ports": [{"name": "meshq-admin", "containerPort": settings.admin_port}],
-        # Liveness, not readiness: the sidecar is ready only once the app is, and the app waits for this probe.
-        "startupProbe": {**liveness_probe, "periodSeconds": 1, "failureThreshold": 60},
-        "livenessProbe": {**liveness_probe, "periodSeconds": 10},
-        "readinessProbe": {"httpGet": {"path": "/readyz", "port": "meshq-admin"}, "periodSeconds": 5},
+        # The sidecar delays the app by up to 40 s: 20 s for its settings, and 20 s for the broker and the registry.
+        "startupProbe": {**_build_probe("/startupz", 1), "failureThreshold": 120},
+        "livenessProbe": _build_probe("/livez", 10),
+        "readinessProbe": _build_probe("/readyz/pod", 5),
         "lifecycle": lifecycle,
         "securityContext": {
             "runAsNonRoot": True,
@@ -318,6 +327,10 @@ def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDef
         "resources": resources,
         "volumeMounts": [{"name": SETTINGS_VOLUME, "mountPath": SETTINGS_DIR, "readOnly": True}],
     }
+
+
+def _build_probe(path: str, period_seconds: int) -> dict[str, Any]:
+    return {"httpGet": {"path": path, "port": "meshq-admin"}, "periodSeconds": period_seconds}
 
 
 # --- Removal ----------------------------------------------------------------------------------------------------------
@@ -345,7 +358,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
         annotations.pop(DEFAULT_CONTAINER_ANNOTATION, None)
     _remove_items(spec, "initContainers", SIDECAR_CONTAINER)
     _remove_items(spec, "containers", SIDECAR_CONTAINER)
-    _remove_items(spec, "volumes", SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME)
+    _remove_items(spec, "volumes", *INJECTED_VOLUMES)
     if UNPRIVILEGED_PORT_SYSCTL not in preserved_fields:
         _remove_items(security_context, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
     for container in spec["containers"]:

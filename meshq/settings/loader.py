@@ -4,6 +4,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -345,6 +346,30 @@ def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
     return settings
 
 
+def load_sidecar_settings(environment: Mapping[str, str]) -> tuple[Settings, bool]:
+    """Load the settings like `load_settings`, but let MESHQ_WAIT_FOR_CONFIG excuse a missing file and missing URLs.
+
+    Returns:
+        The settings, and whether they are complete. Incomplete settings have placeholders for the missing URLs.
+
+    Raises:
+        InvalidSettingsError: A setting is invalid, or is missing and cannot be waited for.
+    """
+    # Checked first, because the file may appear at any moment.
+    has_file = os.path.exists(environment.get("MESHQ_CONFIG", ""))
+    try:
+        return load_settings(environment), True
+    except InvalidSettingsError:
+        if not has_file:  # the TLS files may be in the same Secret
+            prefixes = ("MESHQ_CONFIG", "MESHQ_TLS_")
+            environment = {name: text for name, text in environment.items() if not name.startswith(prefixes)}
+        with suppress(InvalidSettingsError):
+            settings = load_settings(environment, broker_url="embedded:", registry_url="embedded:")
+            if settings.wait_for_config:
+                return settings, False
+        raise
+
+
 _REQUIRED_PLACEHOLDERS: dict[str, Any] = {
     "service": "x",
     "service_version": Version(0, 0, 0),
@@ -416,7 +441,15 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
         errors += [
             SettingError(name, "needs MESHQ_DURABLE=1") for name, is_set in settings_requiring_durable.items() if is_set
         ]
-    if settings.app_port is not None and settings.app_port in used_ports:
+    if settings.app_port in settings.host_ports:
+        errors.append(
+            SettingError(
+                "MESHQ_HOST_PORTS",
+                f"port {settings.app_port} is also the app's port, so the sidecar cannot listen on it: "
+                "remove it from the list, or move the app to another port",
+            )
+        )
+    elif settings.app_port is not None and settings.app_port in used_ports:
         errors.append(SettingError("MESHQ_APP_PORT", f"port {settings.app_port} is also a port of the sidecar"))
     return errors
 

@@ -9,7 +9,8 @@ import sys
 from collections.abc import Sequence
 
 from meshq.extras import require_extra
-from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, load_settings, with_instance_defaults
+from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, with_instance_defaults
+from meshq.settings.loader import load_sidecar_settings
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -21,7 +22,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if args not in ([], ["drain"], ["wait"]):
             sys.exit("usage: meshq-sidecar [drain|wait]\nConfigure it with MESHQ_* variables or a MESHQ_CONFIG file.")
         try:
-            settings = with_instance_defaults(load_settings(os.environ))
+            settings, is_complete = load_sidecar_settings(os.environ)
         except InvalidSettingsError as settings_error:
             for message in settings_error.errors:
                 print(f"meshq-sidecar: {message}", file=sys.stderr)
@@ -34,9 +35,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
             except OSError as error:
                 sys.exit(f"meshq-sidecar {args[0]}: the sidecar is not responding: {error}")
         gc.disable()  # imports create little garbage; `run` re-enables the collector
-        from meshq_sidecar.runner import run  # imported late, so that invalid settings are reported quickly
+        from meshq_sidecar.runner import (
+            run,
+            run_standby,
+        )  # imported late, so that invalid settings are reported quickly
 
-    sys.exit(run(settings))
+    sys.exit(run(with_instance_defaults(settings)) if is_complete else run_standby(settings))
 
 
 if __name__ == "__main__":

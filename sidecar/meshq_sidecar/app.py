@@ -38,6 +38,7 @@ from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.api import access_log
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
 from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, has_ipv6_loopback
+from meshq_sidecar.api.probes import PodProbes
 from meshq_sidecar.api.requests import RequestsApi
 from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
@@ -94,6 +95,7 @@ class Sidecar:
         listeners: The ports to listen on; None for the standard sidecar ports.
         rng: Returns a random number between 0 and 1, for retry jitter and event splitting.
         tracer: Records spans; None disables tracing.
+        was_pod_ready: Whether the pod was already ready while the sidecar waited for its settings.
 
     Raises:
         StorageUnavailableError: The spool directory cannot be used.
@@ -110,6 +112,7 @@ class Sidecar:
         listeners: SidecarPorts | None = None,
         rng: Callable[[], float] = random.random,
         tracer: Tracer | None = None,
+        was_pod_ready: bool = False,
     ) -> None:
         self.settings = settings
         self._tracer = tracer
@@ -153,6 +156,7 @@ class Sidecar:
         self._init_inbound()
         self._init_subscriptions()
         self._init_status()
+        self._pod_probes = PodProbes(self._status.run_readiness_checks, broker, clock, was_ready=was_pod_ready)
         self._init_api(listeners)
 
         self._was_publishing = False
@@ -307,6 +311,7 @@ class Sidecar:
             self.durable_pipeline,
             self._tasks,
             lambda: self._membership.state_machine.update(draining=True),
+            lambda: self.health_monitor.is_healthy,
         )
 
     def _init_subscriptions(self) -> None:
@@ -421,6 +426,8 @@ class Sidecar:
         tap_api = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
         self._admin_api = AdminApi(
             self._status.run_readiness_checks,
+            self._pod_probes.run_startup_checks,
+            self._pod_probes.run_readiness_checks,
             self.metrics.render,
             CONTENT_TYPE,
             self._drain_controller.handle_prestop_hook,

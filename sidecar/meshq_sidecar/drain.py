@@ -22,6 +22,12 @@ logger = logging.getLogger(__name__)
 
 MAX_WAIT_SECONDS = 3600.0
 DEFAULT_WAIT_SECONDS = 30.0
+DRAIN_START_SECONDS = 8.0
+"""How long the app's preStop hook waits for a drain to begin.
+
+When a pod is deleted, the sidecar's own hook begins the drain at the same time. That process needs 0.3 s of CPU time,
+which takes 6 s on a saturated node at the default CPU request of 50m.
+"""
 MAX_WAITING_PRESTOP_HOOKS = 16
 """Maximum number of concurrent `/drained` requests.
 
@@ -30,7 +36,15 @@ Any pod can reach the admin port, and these requests must not use up the connect
 
 
 class DrainController:
-    """Drains both inbound pipelines and serves the drain endpoints. `on_begin` is called when a drain starts."""
+    """Drains both inbound pipelines and serves the drain endpoints.
+
+    Args:
+        request_reply_pipeline: The pipeline for request-reply calls.
+        durable_pipeline: The pipeline for durable messages.
+        tasks: Runs the requests that wait for the drain.
+        on_begin: Called when a drain starts.
+        is_app_healthy: Returns whether the app passes its health probe. An unhealthy app receives no messages.
+    """
 
     def __init__(
         self,
@@ -38,10 +52,12 @@ class DrainController:
         durable_pipeline: DurablePipeline,
         tasks: BackgroundTasks,
         on_begin: Callable[[], None],
+        is_app_healthy: Callable[[], bool],
     ) -> None:
         self.request_reply_pipeline = request_reply_pipeline
         self.durable_pipeline = durable_pipeline
         self._on_begin = on_begin
+        self._is_app_healthy = is_app_healthy
         self._drained_event = asyncio.Event()
         self._tasks = tasks
         self._prestop_hook_tasks: dict[HttpExchange, asyncio.Task[Any]] = {}
@@ -70,17 +86,21 @@ class DrainController:
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         self.begin()
-        exchange.respond(_drain_response(202, self.in_flight, drained=self._drained_event.is_set()))
+        exchange.respond(drain_response(202, self.in_flight, drained=self._drained_event.is_set()))
 
     def handle_wait(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        self._respond_when_drained(exchange)
+        self._respond_when_drained(exchange, MAX_WAIT_SECONDS)
 
     def handle_prestop_hook(self, exchange: HttpExchange) -> None:
         """Handle `GET /drained` on the admin port, for the app container's preStop hook.
 
+        The kubelet also runs that hook before it restarts an app that failed its liveness probe. No drain begins then, so
+        the hook waits only briefly for one, and not at all if the app neither has nor receives messages.
+
         If too many requests are waiting, the oldest is rejected, so that other clients cannot lock out the hook.
         """
-        wait_task = self._respond_when_drained(exchange)
+        is_app_in_use = self.in_flight or self._is_app_healthy()
+        wait_task = self._respond_when_drained(exchange, DRAIN_START_SECONDS if is_app_in_use else 0.0)
         if wait_task is None:
             return
         self._prestop_hook_tasks[exchange] = wait_task
@@ -96,8 +116,10 @@ class DrainController:
                 ).as_response()
             )
 
-    def _respond_when_drained(self, exchange: HttpExchange) -> asyncio.Task[Any] | None:
+    def _respond_when_drained(self, exchange: HttpExchange, start_seconds: float) -> asyncio.Task[Any] | None:
         """Respond with 200 once drained, or with 504 after the time in `?timeout=`.
+
+        If no drain has begun after `start_seconds`, the 504 is sent then.
 
         Returns:
             The waiting task, or None if the request was invalid.
@@ -109,19 +131,22 @@ class DrainController:
             exchange.respond(Problem(Code.BAD_REQUEST, f"timeout: {error}").as_response())
             return None
         wait_task = self._tasks.start(
-            self._respond(exchange, min(timeout_seconds, MAX_WAIT_SECONDS)), "wait until drained"
+            self._respond(exchange, min(timeout_seconds, MAX_WAIT_SECONDS), start_seconds), "wait until drained"
         )
         exchange.on_disconnect(wait_task.cancel)
         return wait_task
 
-    async def _respond(self, exchange: HttpExchange, timeout_seconds: float) -> None:
-        if await self.wait(timeout_seconds):
-            exchange.respond(_drain_response(200, 0, drained=True))
+    async def _respond(self, exchange: HttpExchange, timeout_seconds: float, start_seconds: float) -> None:
+        start_seconds = min(start_seconds, timeout_seconds)
+        if not await self.wait(start_seconds) and not self.is_draining:
+            timeout_seconds = start_seconds
+        if await self.wait(timeout_seconds - start_seconds):
+            exchange.respond(drain_response(200, 0, drained=True))
         else:
             reason = "still in flight" if self.is_draining else "in flight and no drain requested (POST /v1/self/drain)"
             detail = f"{self.in_flight} messages {reason} after {timeout_seconds:g} s"
             exchange.respond(Problem(Code.DEADLINE, detail, retryable=True).as_response())
 
 
-def _drain_response(status: int, in_flight: int, *, drained: bool) -> HttpResponse:
+def drain_response(status: int, in_flight: int, *, drained: bool) -> HttpResponse:
     return json_response({"state": "draining", "inFlight": in_flight, "drained": drained}, status)

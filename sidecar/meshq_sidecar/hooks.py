@@ -8,7 +8,8 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from meshq.settings import Settings
 
-STARTUP_TIMEOUT_SECONDS = 60.0
+STARTUP_TIMEOUT_SECONDS = 120.0
+"""The same limit as that of an injected sidecar's startup probe."""
 POLL_INTERVAL_SECONDS = 0.1
 REQUEST_TIMEOUT_SECONDS = 5.0
 
@@ -19,11 +20,11 @@ def drain(settings: Settings) -> None:
 
 
 def wait(settings: Settings) -> None:
-    """Wait until the sidecar's ports are open, that is, until `/livez` responds."""
+    """Wait until the app may start, that is, until `/startupz` responds with 200."""
     deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS  # noqa: TID251 - a separate process that only waits
     while True:
         try:
-            return _send(Request(f"http://127.0.0.1:{settings.admin_port}/livez"))
+            return _send(Request(f"http://127.0.0.1:{settings.admin_port}/startupz"))
         except OSError:
             if time.monotonic() > deadline:  # noqa: TID251
                 raise

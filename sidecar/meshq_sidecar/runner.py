@@ -6,8 +6,9 @@ import gc
 import logging
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Protocol
 
 import uvloop
@@ -17,8 +18,10 @@ from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
+from meshq.dns.server import read_system_resolv_conf
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
-from meshq.settings import EXIT_INVALID_SETTINGS, Settings
+from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings, with_instance_defaults
 from meshq.settings.ignored import find_ineffective_settings, find_unknown_variables, log_warnings
 from meshq.settings.loader import make_password_reader
 from meshq.tasks import create_shutdown_event
@@ -70,10 +73,47 @@ class ComponentFactory(Protocol):
 
 def run(settings: Settings, create_component: ComponentFactory = Sidecar, name: str = "meshq-sidecar") -> int:
     """Run the component until SIGTERM and return the exit code. `name` prefixes startup errors."""
+
+    async def main() -> int:
+        return await _run(settings, create_component, name, create_shutdown_event())
+
+    return uvloop.run(main())
+
+
+def run_standby(settings: Settings) -> int:
+    """Wait for the settings file (MESHQ_WAIT_FOR_CONFIG), then run a sidecar like `run`."""
+    from meshq_sidecar.standby import Standby  # imported lazily: most sidecars start with their settings
+
+    async def main() -> int:
+        shutdown_event, standby = create_shutdown_event(), Standby(settings, SystemClock())
+        try:
+            complete_settings = await standby.wait_for_settings(shutdown_event)
+        except (PortUnavailableError, InvalidSettingsError) as error:
+            print(f"meshq-sidecar: {error}", file=sys.stderr)
+            return EXIT_INVALID_SETTINGS
+        if complete_settings is None:
+            await standby.close()
+            return 0
+        create_sidecar = partial(Sidecar, was_pod_ready=standby.has_app_started)
+        return await _run(
+            with_instance_defaults(complete_settings), create_sidecar, "meshq-sidecar", shutdown_event, standby.close
+        )
+
     logs.configure_logging(settings.log_level, settings.log_format)
-    log_warnings([*find_unknown_variables(os.environ), *find_ineffective_settings(settings)])
-    _pin_mmap_threshold()
-    return uvloop.run(_run(settings, create_component, name))
+    gc.enable()
+    return uvloop.run(main())
+
+
+def _bypass_own_dns_port(dns_port: int) -> None:
+    """If resolv.conf names this sidecar, make the sidecar's own lookups use only the other nameservers."""
+    if dns_port != DNS_PORT:
+        return
+    servers = read_system_resolv_conf().servers
+    upstream_servers = filter_upstream_servers(servers, dns_port)
+    if upstream_servers and upstream_servers != servers:
+        from meshq.dns.bypass import resolve_with  # imported lazily: dnspython slows the start
+
+        resolve_with(asyncio.get_running_loop(), upstream_servers)
 
 
 @contextmanager
@@ -117,8 +157,17 @@ def _trim_heap_periodically() -> None:
         asyncio.get_running_loop().call_later(HEAP_TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
 
 
-async def _run(settings: Settings, create_component: ComponentFactory, name: str) -> int:
-    shutdown_event = create_shutdown_event()
+async def _run(
+    settings: Settings,
+    create_component: ComponentFactory,
+    name: str,
+    shutdown_event: asyncio.Event,
+    release_ports: Callable[[], Awaitable[None]] | None = None,
+) -> int:
+    logs.configure_logging(settings.log_level, settings.log_format)
+    log_warnings([*find_unknown_variables(os.environ), *find_ineffective_settings(settings)])
+    _pin_mmap_threshold()
+    _bypass_own_dns_port(settings.dns_port)
     clock = SystemClock()
     tls_files = (settings.tls_ca, settings.tls_cert, settings.tls_key)
     try:
@@ -139,6 +188,8 @@ async def _run(settings: Settings, create_component: ComponentFactory, name: str
         return EXIT_INVALID_SETTINGS
     _freeze_and_tune_gc()
     _trim_heap_periodically()
+    if release_ports is not None:  # as late as possible, because the app may already be using them
+        await release_ports()
     try:
         await component.start()
     except (PortUnavailableError, KubernetesApiError) as startup_error:

@@ -31,7 +31,7 @@ def sidecar(pod: dict[str, Any]) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Settings:
     """The settings as the sidecar reads them, with the Secret mounted as a directory."""
-    (mount,), (volume,) = sidecar["volumeMounts"], pod["volumes"]
+    (mount, _), (volume, _) = sidecar["volumeMounts"], pod["volumes"]
     assert (mount["name"], volume["secret"]) == (volume["name"], {"secretName": "meshq-greeter"})
     folder = tmp_path_factory.mktemp("secret")
     (folder / "sidecar.yaml").write_text(SECRET)
@@ -74,9 +74,9 @@ def test_sidecar_probes_use_admin_port(sidecar: dict[str, Any], found: Settings)
     assert {get["port"] for get in probes.values()} == {port["name"]}
     # The app starts only after the startup probe succeeds, so the probe must not wait for the app.
     assert {name: get["path"] for name, get in probes.items()} == {
-        "startupProbe": "/livez",
+        "startupProbe": "/startupz",
         "livenessProbe": "/livez",
-        "readinessProbe": "/readyz",
+        "readinessProbe": "/readyz/pod",
     }
 
 

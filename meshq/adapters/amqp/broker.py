@@ -234,7 +234,8 @@ class AmqpBroker:
                 "(see rabbitmq-diagnostics alarms)"
             )
         error = publish_error or consume_error or "; ".join(self._topology_errors)
-        return BrokerState(self._publisher.can_publish, not consume_error, error)
+        is_rejected = self._consume_connection.is_rejected or (not consume_error and bool(self._topology_errors))
+        return BrokerState(self._publisher.can_publish, not consume_error, error, is_rejected)
 
     def on_state_change(self, callback: Callable[[BrokerState], None]) -> None:
         self._state_callbacks.append(callback)

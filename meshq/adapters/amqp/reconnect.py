@@ -31,6 +31,13 @@ INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 
 SessionCallback = Callable[[FastConnection], Awaitable[None]]
 
+_REJECTION_ERRORS = (
+    pika.exceptions.AuthenticationError,
+    pika.exceptions.ProbableAuthenticationError,
+    pika.exceptions.ProbableAccessDeniedError,
+    ssl.SSLCertVerificationError,
+)
+
 
 @dataclass(eq=False, repr=False)  # a repr would show the password of `url`
 class ReconnectingConnection:
@@ -54,6 +61,8 @@ class ReconnectingConnection:
 
     def __post_init__(self) -> None:
         self.error = "no connection to the broker yet"
+        self.is_rejected = False
+        """Whether `error` is caused by the configuration, as opposed to an outage."""
         self.connection: FastConnection | None = None
         """The open connection, or None while disconnected."""
         self._next_host_index = random.randrange(len(self.url.hosts))
@@ -72,6 +81,7 @@ class ReconnectingConnection:
                 return
             # `mark_ready` clears the error, so an empty error means that this is the first consecutive failure.
             failure_count = failure_count + 1 if self.error else 1
+            self.is_rejected = isinstance(error, _REJECTION_ERRORS)
             self._set_error(describe_connection_error(error, self.url, host, port))
             # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts.
             rounds, remainder = divmod(failure_count, len(self.url.hosts))
@@ -136,11 +146,12 @@ class ReconnectingConnection:
             return
         if self.error:
             logger.info("%s: connected to the broker", self.name)
-        self.error = ""
+        self.error, self.is_rejected = "", False
         self.on_change()
 
     def report_rejection(self, error: str) -> None:
         """Report that the broker is reachable but rejects an operation that is needed to set up the connection."""
+        self.is_rejected = True
         self._set_error(error)
         self.first_attempt_done.set()
 

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from meshq.interfaces import HttpHandler, HttpServer, NameServer
+from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, NameServer
 from meshq.settings import DEFAULT_DNS_PORT, Settings
 from meshq_sidecar.api.routes import AdminApi
 from meshq_sidecar.outbound.proxy import OutboundProxy
@@ -22,6 +22,14 @@ ListenFunction = Callable[[str, int], Awaitable[object]]
 
 class PortUnavailableError(Exception):
     """The sidecar cannot open one of its ports. The message names the setting that changes the port."""
+
+
+class AppPortHandlers(Protocol):
+    """The handlers of the app-facing ports: an `OutboundProxy`, or `Standby` while the sidecar has no settings."""
+
+    def handle(self, exchange: HttpExchange) -> None: ...
+    def handle_host_port(self, exchange: HttpExchange) -> None: ...
+    def make_intercept_handler(self, port: int) -> HttpHandler: ...
 
 
 class SidecarPorts(Protocol):
@@ -52,7 +60,7 @@ class SidecarListeners:
         self._dns_server = dns_server
         self.dns_error = ""
 
-    async def open(self, settings: Settings, outbound_proxy: OutboundProxy, admin_api: AdminApi) -> None:
+    async def open(self, settings: Settings, outbound_proxy: AppPortHandlers, admin_api: AdminApi) -> None:
         try:
             await _listen_on_loopback(self._make_listener(outbound_proxy.handle), settings.port, "MESHQ_PORT")
             for port in settings.intercept:

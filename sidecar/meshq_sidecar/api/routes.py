@@ -1,6 +1,6 @@
 """Request routing for the app-facing API (port 3600) and the admin API (port 3601).
 
-The admin API serves `/livez`, `/readyz`, `/drained`, `/metrics`, `/trace/<id>` and `/tap`.
+The admin API serves the health probes, `/drained`, `/metrics`, `/trace/<id>` and `/tap`.
 """
 
 import json
@@ -20,6 +20,7 @@ from meshq.interfaces import HttpExchange, HttpHandler
 from meshq.link.frames import PATH as LINK_PATH
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq_sidecar.api.debug import TAP_PATH, TRACE_PATH
+from meshq_sidecar.api.probes import Checks
 from meshq_sidecar.api.requests import REQUESTS_PATH_PREFIX as REQUESTS_PATH
 from meshq_sidecar.api.services import PATH as SERVICES_PATH
 from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS_PATH
@@ -114,8 +115,7 @@ def check_csrf_header(parsed_headers: SplitHeaders, has_api_token: bool) -> None
         )
 
 
-ReadinessChecks = Callable[[], dict[str, str]]
-"""Function that returns each readiness check's name and error, where "" means that the check passed."""
+_ADMIN_PATHS = (b"/livez", b"/startupz", b"/readyz", b"/readyz/pod", b"/drained", b"/metrics", TAP_PATH)
 
 
 @dataclass
@@ -123,7 +123,9 @@ class AdminApi:
     """Handles requests to the admin port.
 
     Attributes:
-        checks: Runs the checks of `/readyz`.
+        run_readiness_checks: Runs the checks of `/readyz`.
+        run_startup_checks: Runs the checks of `/startupz`.
+        run_pod_checks: Runs the checks of `/readyz/pod`.
         render_metrics: Renders the body of `/metrics`.
         drained_handler: Handles `/drained`, which responds once the sidecar has drained. The app container's preStop hook
             waits for it with an HTTP GET, because the app's image may have no suitable command.
@@ -131,7 +133,9 @@ class AdminApi:
         tap_handler: Handles `/tap`.
     """
 
-    run_readiness_checks: ReadinessChecks
+    run_readiness_checks: Checks
+    run_startup_checks: Checks
+    run_pod_checks: Checks
     render_metrics: Callable[[], bytes]
     metrics_content_type: str
     drained_handler: HttpHandler
@@ -141,10 +145,8 @@ class AdminApi:
     def handle(self, exchange: HttpExchange) -> None:
         request = exchange.request
         path = request.target.partition(b"?")[0]
-        if path not in (b"/livez", b"/readyz", b"/drained", b"/metrics", TAP_PATH) and not path.startswith(TRACE_PATH):
-            exchange.respond(
-                text_response(b"available paths: /livez, /readyz, /drained, /metrics, /tap and /trace/<id>\n", 404)
-            )
+        if path not in _ADMIN_PATHS and not path.startswith(TRACE_PATH):
+            exchange.respond(text_response(b"available paths: %b and /trace/<id>\n" % b", ".join(_ADMIN_PATHS), 404))
         elif request.method not in READ_METHODS:
             response = text_response(b"the admin port is read-only: use GET or HEAD\n", 405)
             response.headers.append((b"Allow", b"GET, HEAD"))
@@ -152,7 +154,11 @@ class AdminApi:
         elif path == b"/livez":
             exchange.respond(text_response(b"ok\n"))
         elif path == b"/readyz":
-            exchange.respond(self._build_readyz_response())
+            exchange.respond(_build_checks_response(self.run_readiness_checks()))
+        elif path == b"/readyz/pod":
+            exchange.respond(_build_checks_response(self.run_pod_checks()))
+        elif path == b"/startupz":
+            exchange.respond(_build_checks_response(self.run_startup_checks()))
         elif path == b"/drained":
             self.drained_handler(exchange)
         elif path.startswith(TRACE_PATH):
@@ -164,10 +170,10 @@ class AdminApi:
                 HttpResponse(200, [(b"Content-Type", self.metrics_content_type.encode())], self.render_metrics())
             )
 
-    def _build_readyz_response(self) -> HttpResponse:
-        checks = self.run_readiness_checks()
-        ready = not any(checks.values())
-        body = {"ready": ready, "checks": {name: error or "ok" for name, error in checks.items()}}
-        return HttpResponse(
-            200 if ready else 503, [(b"Content-Type", b"application/json")], json.dumps(body, indent=1).encode() + b"\n"
-        )
+
+def _build_checks_response(checks: dict[str, str]) -> HttpResponse:
+    ready = not any(checks.values())
+    body = {"ready": ready, "checks": {name: error or "ok" for name, error in checks.items()}}
+    return HttpResponse(
+        200 if ready else 503, [(b"Content-Type", b"application/json")], json.dumps(body, indent=1).encode() + b"\n"
+    )

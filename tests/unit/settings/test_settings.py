@@ -237,7 +237,7 @@ def test_all_setting_errors_are_reported_together() -> None:
         ({"MESHQ_DNS_PORT": "3600"}, "MESHQ_PORT"),
         ({"MESHQ_HOST_PORTS": "80,3602"}, "MESHQ_PORT"),
         ({"MESHQ_HOST_PORTS": "80,80"}, "MESHQ_PORT"),
-        ({"MESHQ_HOST_PORTS": "80", "MESHQ_APP_PORT": "80"}, "MESHQ_APP_PORT"),
+        ({"MESHQ_HOST_PORTS": "80", "MESHQ_APP_PORT": "80"}, "MESHQ_HOST_PORTS"),
         ({"MESHQ_APP_PORT": "3600"}, "MESHQ_APP_PORT"),
         ({"MESHQ_APP_PORT": "8081", "MESHQ_INTERCEPT": "8081=orders"}, "MESHQ_APP_PORT"),
     ],
