@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo check lint format clean
-.PHONY: test test-all unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
+.PHONY: test test-all test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-h2spec
@@ -67,6 +67,10 @@ test-all: $(ready) need-all-test-tools need-browser build/tools/oasdiff  ## Run 
 	@$(bin)/python -m tests.support.servers.kubernetes || echo "make: continuing without the Kubernetes tests"
 	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
 	@MESHQ_TEST_LONG=1 $(side-by-side) tests/typing -m "(long or docker or kubernetes) and not browser" $(ARGS)
+
+# The tests read these variables from the environment. CONTRIBUTING.md describes them.
+test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECONFIG: LOAD_IMAGES, STOP_NODE, START_NODE, KEEP=1
+	@$(pytest) tests/cluster $(ARGS)
 
 unit: $(ready)  ## Run the tests that need no servers
 	@$(prepare) node

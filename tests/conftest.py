@@ -60,6 +60,8 @@ if settings.default is not None and settings.default.derandomize:
 # CliRunner builds the whole command tree for each invocation, which takes longer than most commands.
 typer.testing._get_command = functools.cache(typer.testing._get_command)
 
+collect_ignore = ["cluster"]  # destructive; only `make test-kubernetes` runs these tests
+
 SHARED_BROKER_NODES = 3 if find.IS_LONG_RUN else 1
 """The number of nodes in the shared RabbitMQ cluster. Fault-injection tests use their own three-node cluster."""
 

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import re
 import ssl
 import subprocess
 import threading
@@ -17,7 +16,6 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
-import redis
 import uvloop
 import yaml
 from cryptography import x509
@@ -28,7 +26,6 @@ from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli import kubectl
 from meshq.cli.main import app
-from meshq.core.names import OPERATOR_NAME
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube.inject import inject
@@ -37,14 +34,9 @@ from meshq.kube.pod import SidecarDefaults
 from meshq.kube.serving_certificate import SelfManagedCertificate
 from meshq.kube.webhook import WEBHOOK_NAME, Webhook
 from meshq.settings import InvalidSettingsError
-from tests.e2e.kubernetes.nodes import DockerNode, ProcessNode
 from tests.support import ROOT
-from tests.support.processes.pods import http_request
-from tests.support.servers.docker import built_image, networked_servers
 from tests.support.servers.kubernetes import KubernetesCluster, require_executable
-from tests.support.servers.management import unique_name
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
-from tests.support.servers.rabbitmq import Cluster as RabbitCluster
 
 pytestmark = pytest.mark.kubernetes
 
@@ -232,9 +224,7 @@ def install(kube: KubernetesCluster, options: list[str]) -> None:
 def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
     """The installed webhook's service account, with the RBAC rules from `meshq install`."""
     # Prevents a busy machine from looking like an unavailable webhook.
-    install(
-        kube, ["--set", "secret=meshq-control", "--set", f"image={MESHQ_IMAGE}", "--set", "webhook.timeoutSeconds=30"]
-    )
+    install(kube, ["--set", "secret=meshq-control", "--set", "webhook.timeoutSeconds=30"])
     token = tmp_path_factory.mktemp("account") / "token"
     token.write_text(kube.kubectl("create", "token", "meshq-webhook", "--namespace=meshq"))
     return ServiceAccount(kube.url, token, kube.ca)
@@ -406,153 +396,8 @@ def get_issuer(port: int) -> bytes:
     return x509.load_der_x509_certificate(shown).issuer.public_bytes()
 
 
-# --- A mesh in the cluster --------------------------------------------------------------------------------------------
-
-MESHQ_IMAGE, SIDECAR_IMAGE = "meshq:pods", "meshq-sidecar:pods"
-"""Images that exist only for the test that runs pods in containers."""
-ECHO_APP = """\
-import http.server, sys
-class App(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.send_response(200)
-        self.end_headers()
-        self.wfile.write(f"{self.path} for {self.headers['Meshq-Caller']}".encode())
-http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), App).serve_forever()
-"""
-SECRET = "0123456789abcdef"
-
-
-def set_up_mesh(kube: KubernetesCluster, policy: dict[str, Any], administrator: dict[str, str]) -> dict[str, Any]:
-    """Follow docs/how-to/install-with-helm.md after `meshq install`: apply the access policy and label the namespace.
-
-    Returns a control API pod. It must start first, because it loads the Redis functions that sidecars call.
-    """
-    namespace, given = policy["namespace"], {**administrator, "MESHQ_CONTROL_SECRET": SECRET}
-    kube.start_controllers()
-    kube.kubectl("create", "namespace", namespace)
-    meshq("policy", "apply", "-", text=json.dumps(policy), **given)
-    kube.kubectl("apply", "-f", "-", text=meshq("policy", "render", "-", text=json.dumps(policy), **given))
-    kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
-    return wait_for_pod(kube, "meshq", "meshq-control", "app.kubernetes.io/name")
-
-
-def deploy(kube: KubernetesCluster, namespace: str, service: str, app_port: int, **annotations: str) -> dict[str, Any]:
-    """Deploy a service and return its pod, as mutated by the webhook."""
-    container = {
-        "name": "app",
-        "image": "python:3.13-slim",
-        "command": ["python3", "-c", ECHO_APP, str(app_port)],
-        "ports": [{"containerPort": app_port}],
-    }
-    named = {f"meshq.io/{name.replace('_', '-')}": value for name, value in annotations.items()}
-    pod = {"metadata": {"labels": {"app": service}, "annotations": named}, "spec": {"containers": [container]}}
-    spec = {"selector": {"matchLabels": {"app": service}}, "template": pod}
-    deployment = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": service}, "spec": spec}
-    kube.kubectl("apply", "--namespace", namespace, "-f", "-", text=json.dumps(deployment))
-    return wait_for_pod(kube, namespace, service)
-
-
-@pytest.mark.long
-@pytest.mark.rabbitmq
-@pytest.mark.redis
-def test_documented_install_steps_enable_call_between_two_pods(
-    kube: KubernetesCluster, account: ServiceAccount, rabbitmq: RabbitCluster, redis_url: str, tmp_path: Path
-) -> None:
-    mesh = unique_name("m")
-    shop, orders = f"shop-{mesh}", f"orders-{mesh}"
-    host, port = rabbitmq.management.addresses[0]
-    administrator = {
-        "MESHQ_BROKER_URL": rabbitmq.url("/"),
-        "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
-        "MESHQ_REGISTRY_URL": redis_url,
-    }
-    policy = {
-        "mesh": mesh,
-        "namespace": "shop",
-        "broker": "amqp://" + ",".join(f"{host}:{port}" for host, port in rabbitmq.addresses),
-        "registry": redis_url,
-        "services": {shop: {"calls": [orders]}, orders: {}},
-    }
-    with ExitStack() as stack:
-        route_webhook_to(kube, stack.enter_context(replica(account, SystemClock(), "meshq-sidecar:1")).port)
-        stack.callback(delete_mesh, rabbitmq, redis_url, mesh)
-        control = set_up_mesh(kube, policy, administrator)
-        node = ProcessNode(kube, tmp_path, stack)
-        control_process = node.run(control, control["spec"]["containers"][0], "--port", "0")
-        wait_for(lambda: control_process.has_logged("control API for mesh"), TIMEOUT_SECONDS, "the control API")
-
-        ports = {service: free_port() for service in (shop, orders)}
-        for service, own in ports.items():
-            found = deploy(
-                kube,
-                "shop",
-                service,
-                free_port(),
-                port=str(own),
-                admin_port=str(free_port()),
-                dns_port=str(free_port()),
-            )
-            for each in (*found["spec"]["initContainers"], *found["spec"]["containers"]):
-                node.run(found, each)
-
-        def called() -> bool:
-            try:
-                response = http_request(ports[shop], f"/v1/call/{orders}/hello")
-            except OSError:
-                return False
-            return response.status == 200 and response.body == f"/hello for {shop}".encode()
-
-        wait_for(called, TIMEOUT_SECONDS, "the call")
-        at = re.search(r"http://0\.0\.0\.0:(\d+)", control_process.log.read_text())
-        assert at
-        known = json.loads(http_request(int(at[1]), "/v1/services").body)
-        assert {each["name"] for each in known} == {shop, orders}
-
-
-@pytest.mark.long
-@pytest.mark.docker
-@pytest.mark.timeout(1800)  # two images are built
-def test_injected_pods_call_each_other_in_docker_containers(
-    kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
-) -> None:
-    """Like the previous test, but each pod has its own network and runs the images that `make image` builds."""
-    policy = {
-        "namespace": "contained",
-        "broker": "amqp://rabbitmq",
-        "registry": "redis://redis",
-        "services": {"shop": {"calls": ["orders"]}, "orders": {}},
-    }
-    with ExitStack() as stack:
-        stack.enter_context(built_image(MESHQ_IMAGE, target="meshq", buildargs={"LOCK": "meshq.lock"}))
-        stack.enter_context(built_image(SIDECAR_IMAGE))
-        servers = stack.enter_context(networked_servers())
-        host, port = servers.management.addresses[0]
-        administrator = {
-            "MESHQ_BROKER_URL": f"amqp://guest:guest@{host}",
-            "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
-            "MESHQ_REGISTRY_URL": servers.redis_url,
-        }
-        route_webhook_to(kube, stack.enter_context(replica(account, SystemClock(), SIDECAR_IMAGE)).port)
-        node = DockerNode(kube, tmp_path, stack, servers.network.name)
-        (control,) = node.run(set_up_mesh(kube, policy, administrator))
-        node.wait_for_response("[", control, 3590, "/v1/services")
-        shop, _ = (node.run(deploy(kube, "contained", service, 8080))[-1] for service in ("shop", "orders"))
-        node.wait_for_response("/hello for shop", shop, 3600, "/v1/call/orders/hello")
-        for service in ("shop", "orders"):
-            node.wait_for_response(f'"{service}"', control, 3590, "/v1/services")
-
-
-def wait_for_pod(kube: KubernetesCluster, namespace: str, name: str, label: str = "app") -> dict[str, Any]:
-    which = ("pod", "--namespace", namespace, f"--selector={label}={name}")
+def wait_for_pod(kube: KubernetesCluster, namespace: str, name: str) -> dict[str, Any]:
+    which = ("pod", "--namespace", namespace, f"--selector=app={name}")
     kube.kubectl("wait", "--for=create", f"--timeout={TIMEOUT_SECONDS:g}s", *which)
     found: dict[str, Any] = kube.get(*which)["items"][0]
     return found
-
-
-def delete_mesh(rabbitmq: RabbitCluster, redis_url: str, mesh: str) -> None:
-    rabbitmq.management.delete_vhost(mesh)
-    for user in rabbitmq.management.request("GET", "users"):
-        if user["name"].endswith(mesh) or user["name"] == OPERATOR_NAME:
-            rabbitmq.management.delete_user(user["name"])
-    with redis.Redis.from_url(redis_url) as client:
-        client.acl_deluser(*(name for name in client.acl_users() if name.startswith(f"{mesh}.")))

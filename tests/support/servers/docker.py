@@ -84,22 +84,6 @@ def pull(image: str) -> None:
         client.close()
 
 
-def docker_run_options(pod: Mapping[str, Any], container: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the image, command and security context of a pod's container to Docker SDK arguments."""
-    security_context = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
-    return {
-        "image": resolve_image(container["image"]),
-        "entrypoint": container.get("command"),
-        "command": container.get("args", []),
-        "user": ":".join(
-            str(security_context[name]) for name in ("runAsUser", "runAsGroup") if name in security_context
-        ),
-        "read_only": security_context.get("readOnlyRootFilesystem", False),
-        "cap_drop": security_context.get("capabilities", {}).get("drop", []),
-        "security_opt": [] if security_context.get("allowPrivilegeEscalation", True) else ["no-new-privileges"],
-    }
-
-
 @contextmanager
 def built_image(tag: str, **options: Any) -> Iterator[str]:
     """Build one of this project's images as `make image` does, and remove it on exit."""

@@ -1,0 +1,148 @@
+#!/usr/bin/env python3
+"""The HTTP app that the cluster tests deploy. It uses only the standard library.
+
+app.py                  serve on port 8080
+app.py send COUNT JSON  send COUNT requests with these arguments of `send`, and print the responses as JSON
+"""
+
+import json
+import os
+import signal
+import sys
+import threading
+import time
+import urllib.error
+import urllib.request
+from collections import Counter
+from collections.abc import Mapping
+from http.client import HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+CALL_URL = "http://localhost:3600/v1/call"
+CALLS_PER_SECOND = 3
+"""The rate of each kind of call in a load."""
+MAX_LOAD_SECONDS = 1800
+"""A load ends by itself if its test was interrupted."""
+WORK_SECONDS = 0.3
+
+
+def send(
+    url: str, method: str = "GET", headers: Mapping[str, str] | None = None, body: str = "", timeout: float = 40
+) -> dict[str, Any]:
+    """Send one request. The status is 0 if no response arrives. The default timeout exceeds the sidecar's 30 s."""
+    started = time.monotonic()
+    request = urllib.request.Request(url, body.encode() or None, dict(headers or {}), method=method)
+    try:
+        try:
+            response = urllib.request.urlopen(request, timeout=timeout)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            status, text = response.status, response.read().decode()
+            response_headers = {name.lower(): value for name, value in response.headers.items()}
+    except (OSError, HTTPException) as error:
+        status, text, response_headers = 0, repr(error), {}
+    return {"status": status, "body": text, "headers": response_headers, "seconds": time.monotonic() - started}
+
+
+class Load:
+    """Sends calls at a fixed rate, regardless of the outcome of earlier calls.
+
+    Args:
+        url: The target's base URL.
+        kinds: HTTP methods, and "durable" for durable calls.
+        headers: Headers of the request-reply calls.
+    """
+
+    def __init__(self, url: str, kinds: list[str], headers: dict[str, str]) -> None:
+        self._url = url
+        self._kinds = kinds
+        self._headers = headers
+        self._started = time.monotonic()
+        self._sent = 0
+        self._calls: list[dict[str, Any]] = []
+        self._accepted: set[str] = set()
+        self.deliveries: list[str] = []
+        self.stopped = threading.Event()
+        threading.Thread(target=self._run, daemon=True).start()
+
+    def _run(self) -> None:
+        for _ in range(CALLS_PER_SECOND * MAX_LOAD_SECONDS):
+            for kind in self._kinds:
+                self._sent += 1
+                threading.Thread(target=self._call, args=(kind,), daemon=True).start()
+            if self.stopped.wait(1 / CALLS_PER_SECOND):
+                return
+
+    def _call(self, kind: str) -> None:
+        started = time.monotonic() - self._started
+        if kind == "durable":
+            key = os.urandom(8).hex()
+            response = send(f"{self._url}/deliver/{key}", "POST", {"Prefer": "respond-async"})
+            if response["status"] == 202:
+                self._accepted.add(key)
+        else:
+            response = send(f"{self._url}/work", kind, self._headers, "{}" if kind in ("POST", "PUT") else "")
+        error = "" if response["status"] in (200, 202) else f"{response['status']} {response['body'][:400]}"
+        self._calls.append({"kind": kind, "started": started, "seconds": response["seconds"], "error": error})
+
+    def report(self) -> dict[str, Any]:
+        calls, accepted, deliveries = list(self._calls), set(self._accepted), Counter(list(self.deliveries))
+        return {
+            "elapsed": time.monotonic() - self._started,
+            "calls": calls,
+            "in_flight": self._sent - len(calls),
+            "undelivered": len(accepted - set(deliveries)),
+            "duplicates": sum(deliveries[key] > 1 for key in accepted),
+        }
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    is_healthy = True
+    load: Load | None = None
+
+    def do_GET(self) -> None:
+        request_body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        status, document = 200, {"pod": os.environ["HOSTNAME"], "caller": self.headers.get("Meshq-Caller")}
+        match self.path.split("/")[1:]:
+            case ["healthz"]:
+                status = 200 if Handler.is_healthy else 500
+            case ["fail-probes"]:
+                Handler.is_healthy = False
+            case ["work"]:
+                time.sleep(WORK_SECONDS)
+            case ["slow"]:
+                time.sleep(5)
+            case ["deliver", key]:  # the caller records deliveries, because this pod may be deleted
+                status = 200 if send(f"{CALL_URL}/shop/delivered/{key}")["status"] == 200 else 503
+            case ["delivered", key] if Handler.load:
+                Handler.load.deliveries.append(key)
+            case ["load", action]:
+                if Handler.load and action in ("start", "stop"):
+                    Handler.load.stopped.set()
+                if action == "start":
+                    Handler.load = Load(**json.loads(request_body))
+                document = Handler.load.report() if Handler.load else {}
+        body = json.dumps(document).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_POST = do_PUT = do_DELETE = do_GET
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["send"]:
+        print(json.dumps([send(**json.loads(sys.argv[3])) for _ in range(int(sys.argv[2]))]))
+    else:
+        # The app exits without finishing its requests, so only the sidecar's drain can prevent failed calls.
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+        ThreadingHTTPServer.request_queue_size = 128
+        ThreadingHTTPServer(("0.0.0.0", 8080), Handler).serve_forever()

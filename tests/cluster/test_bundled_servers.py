@@ -1,0 +1,532 @@
+"""The default installation: `meshq install` with the bundled servers, and credentials from the controller."""
+
+import json
+import os
+import re
+import time
+import urllib.request
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshq.core.protocol.topology import work_queue
+from tests.cluster import images, installations
+from tests.cluster.app import CALL_URL
+from tests.cluster.commands import (
+    TIMEOUT_SECONDS,
+    Object,
+    apply,
+    background,
+    delete,
+    execute,
+    find,
+    get_condition,
+    get_name,
+    get_pod_nodes,
+    kubectl,
+    list_objects,
+    list_pods,
+    log,
+    make_object,
+    meshq,
+    parse_quantity,
+    run,
+    run_hook,
+    wait_for,
+    wait_for_rollouts,
+    wait_until_empty,
+)
+from tests.cluster.installations import BROKER_NODES, BROKER_SELECTOR, INTRUDER, MESHQ, NAMESPACES
+from tests.cluster.workloads import (
+    APP_VOLUME,
+    IDEMPOTENT_METHODS,
+    OUTSIDE,
+    POD_SECURITY_CONTEXT,
+    SECURITY_CONTEXT,
+    SHOP,
+    Client,
+    Load,
+    Report,
+    assert_stays_reachable,
+    make_app,
+    make_job,
+    make_pod_template,
+    make_workload,
+    outside,
+    run_job,
+    shop,
+)
+from tests.support.processes.dev_mesh import meshq_command
+from tests.support.servers.kubernetes import GATEWAY_API_CRDS
+
+MAX_RECOVERY_SECONDS = 15
+"""Calls that start this long after the loss of a node must succeed with normal latency."""
+MAX_FAILED_POSTS = 5
+"""A POST that was in flight on the lost node cannot be retried, because it may have been processed."""
+SLOW_CALL_SECONDS = 2
+"""A call normally takes 0.3 s. The margin allows for a busy machine."""
+EXTERNAL_METRICS_API = "apiservice/v1beta1.external.metrics.k8s.io"
+EXTERNAL_METRICS_VALUES = {"signals.externalMetrics": "true"}
+
+
+def install_with_three_commands() -> None:
+    installations.apply_chart()
+    installations.enable_injection(SHOP)
+    installations.deploy_shop()
+
+
+@pytest.fixture
+def mesh() -> None:
+    installations.require(install_with_three_commands)
+
+
+def deploy(undo: ExitStack, *objects: Object) -> None:
+    """Create objects for the duration of one test, and wait for their rollout."""
+    undo.callback(delete, *objects)
+    apply(*objects)
+    wait_for_rollouts(SHOP, OUTSIDE)
+
+
+def start_load(undo: ExitStack, *arguments: Any) -> Load:
+    load = Load(*arguments)
+    undo.callback(load.stop)
+    return load
+
+
+# --- Installation -----------------------------------------------------------------------------------------------------
+
+
+def test_pre_install_check_passes_on_empty_cluster() -> None:
+    installations.reset()
+    meshq("check", "--pre")
+
+
+def test_three_commands_lead_from_empty_cluster_to_first_call(report: Report) -> None:
+    seconds = installations.install(install_with_three_commands)
+    report(f"first call after {seconds:.0f} s")
+    installations.wait_for_broker_cluster()
+    assert installations.count_restarts(MESHQ) == {}
+    assert installations.count_restarts(SHOP) == {}
+
+
+def test_broker_memory_alarm_is_below_container_limit(mesh: None) -> None:
+    container = list_pods(MESHQ, BROKER_SELECTOR)[0]["spec"]["containers"][0]
+    alarm_bytes = installations.query_broker("status")["vm_memory_high_watermark_limit"]
+    assert alarm_bytes < parse_quantity(container["resources"]["limits"]["memory"])
+
+
+def test_cli_needs_only_kubeconfig(mesh: None) -> None:
+    message_id = shop.call("orders").headers["meshq-message-id"]
+    assert {"shop", "orders"} <= {service["name"] for service in json.loads(meshq("services", "--output=json"))}
+    for command in ("instances orders", "queues", "call orders /work", f"trace {message_id}", "scale status", "check"):
+        meshq(*command.split())
+
+
+def test_dashboard_needs_only_kubeconfig(mesh: None) -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with background(meshq_command("dashboard", "--no-open"), r"http://127\.0\.0\.1:\d+") as match:
+        with opener.open(match[0], timeout=30) as page:
+            assert b"<html" in page.read()
+        with opener.open(f"{match[0]}/v1/services", timeout=30) as services:
+            assert "orders" in {service["name"] for service in json.load(services)}
+
+
+def test_access_policy_file_works_beside_controller(mesh: None, undo: ExitStack) -> None:
+    policy = {
+        "namespace": SHOP,
+        "broker": f"amqp://meshq-rabbitmq.{MESHQ}",
+        "registry": f"redis://meshq-redis.{MESHQ}",
+        "services": {"ledger": {"calls": "*"}},
+    }
+    command = ("exec", "--stdin", "-n", MESHQ, "deployment/meshq-control", "--", "meshq", "policy")
+    kubectl(*command, "apply", "-", stdin=json.dumps(policy))
+    kubectl("apply", "-f", "-", stdin=kubectl(*command, "render", "-", stdin=json.dumps(policy)))
+    credentials = find("secret/meshq-ledger", "-n", SHOP)["data"]
+
+    deploy(undo, *make_app("ledger"))
+
+    assert Client(SHOP, "ledger").wait_for_call("orders").json()["caller"] == "ledger"
+    shop.wait_for_call("ledger")
+    assert find("secret/meshq-ledger", "-n", SHOP)["data"] == credentials
+
+
+# --- Injected workloads -----------------------------------------------------------------------------------------------
+
+
+def test_injected_pod_calls_through_mesh_and_stays_reachable_by_its_service(mesh: None) -> None:
+    response = shop.call("orders")
+    assert response.status == 200, response
+    assert response.json()["caller"] == "shop"
+    outside.wait_for_status(200, f"http://shop.{SHOP}/work")
+
+
+def test_unmodified_helm_create_chart_receives_calls(mesh: None, undo: ExitStack, tmp_path: Path) -> None:
+    repository, _, tag = images.get_reference("meshq").rpartition(":")
+    values = {
+        "image": {"repository": repository, "tag": tag},
+        "service": {"port": 8080},
+        "podSecurityContext": POD_SECURITY_CONTEXT,
+        "securityContext": SECURITY_CONTEXT,
+        # The chart has no value for the command, so the test app replaces the image's entry point.
+        "volumes": [APP_VOLUME],
+        "volumeMounts": [{"name": "app", "mountPath": "/opt/meshq/bin/meshq", "subPath": "app.py"}],
+    }
+    chart = str(tmp_path / "web")
+    run("helm", "create", chart)
+    run("helm", "install", "storefront", chart, "-n", SHOP, "--values=-", stdin=json.dumps(values))
+    undo.callback(run, "helm", "uninstall", "storefront", "-n", SHOP)
+    wait_for_rollouts(SHOP)
+
+    assert shop.wait_for_call("storefront-web").json()["pod"].startswith("storefront-web-")
+
+
+def test_database_in_labelled_namespace_starts_and_accepts_connections(mesh: None, undo: ExitStack) -> None:
+    template = make_pod_template(
+        "database",
+        image=images.REDIS,
+        command=["redis-server", "--dir", "/tmp", "--protected-mode", "no"],
+        ports=[{"name": "redis", "containerPort": 6379}],
+        readinessProbe={"tcpSocket": {"port": "redis"}, "periodSeconds": 2},
+    )
+    deploy(undo, *make_workload(SHOP, template, {6379: "redis"}))
+
+    ping = ("kubectl", "exec", "-n", SHOP, "deployment/database", "--container=app", "--", "redis-cli", "-h")
+    wait_for(lambda: execute((*ping, "database", "ping")), "PONG", lambda result: "PONG" in result.stdout)
+    assert installations.count_restarts(SHOP, "app=database") == {}
+
+
+def test_job_that_calls_at_startup_gets_responses_and_completes(mesh: None, undo: ExitStack) -> None:
+    responses = run_job(undo, make_job("batch", f"{CALL_URL}/orders/work"))
+    assert [response for response in responses if response.status != 200] == []
+
+
+def test_dns_capture_routes_first_request_through_mesh(mesh: None, undo: ExitStack) -> None:
+    job = make_job("dns-capture", "http://orders/work")
+    (cluster_dns,) = list_objects("services", "-n", "kube-system", "--selector=k8s-app=kube-dns")
+    template = job["spec"]["template"]
+    template["metadata"]["annotations"] = {"meshq.io/dns-capture": "1", "meshq.io/host-ports": "80"}
+    template["spec"]["dnsPolicy"] = "None"
+    template["spec"]["dnsConfig"] = {
+        "nameservers": ["127.0.0.1", cluster_dns["spec"]["clusterIP"]],
+        "searches": [f"{SHOP}.svc.cluster.local", "svc.cluster.local", "cluster.local"],
+        "options": [{"name": "ndots", "value": "5"}],
+    }
+    responses = run_job(undo, job)
+    assert [response for response in responses if "meshq-served-by" not in response.headers] == []
+
+
+def test_sidecar_does_not_delay_restart_after_failed_liveness_probe(
+    mesh: None, undo: ExitStack, report: Report
+) -> None:
+    def measure_restart(namespace: str) -> float:
+        Client(namespace, "flaky").send("http://localhost:8080/fail-probes")
+        started = time.monotonic()
+        wait_for(lambda: installations.count_restarts(namespace, "app=flaky"), f"a restart in {namespace}")
+        return time.monotonic() - started
+
+    deploy(undo, *make_app("flaky"), *make_app("flaky", OUTSIDE))
+    with_sidecar, without_sidecar = measure_restart(SHOP), measure_restart(OUTSIDE)
+
+    report(f"restarted after {with_sidecar:.0f} s, and after {without_sidecar:.0f} s without a sidecar")
+    assert with_sidecar <= without_sidecar + 10
+    assert shop.call("flaky").status == 200
+
+
+# --- MeshService ------------------------------------------------------------------------------------------------------
+
+
+def apply_mesh_service(undo: ExitStack, name: str, namespace: str = SHOP, **spec: Any) -> None:
+    resource = make_object("meshq.io/v1alpha1", "MeshService", name, namespace, spec=spec)
+    undo.callback(delete, resource)
+    apply(resource)
+
+
+def wait_for_condition(name: str, condition_type: str, status: str = "True", namespace: str = SHOP) -> None:
+    """Wait until a MeshService has this condition for its current spec."""
+
+    def matches(resource: Object) -> bool:
+        condition = get_condition(resource, condition_type)
+        return (condition.get("status"), condition.get("observedGeneration")) == (
+            status,
+            resource["metadata"]["generation"],
+        )
+
+    wait_for(lambda: find("meshservice", name, "-n", namespace), f"{condition_type}={status}", matches)
+
+
+def test_mesh_service_access_limits_outbound_calls(mesh: None, undo: ExitStack) -> None:
+    apply_mesh_service(undo, "auditor", access={"calls": ["orders"]})
+    deploy(undo, *make_app("auditor"))
+    wait_for_condition("auditor", "Ready")
+
+    auditor = Client(SHOP, "auditor")
+    auditor.wait_for_call("orders")
+    assert auditor.wait_for_call("shop", 403).headers["meshq-error"] == "denied"
+
+
+def test_mesh_service_route_is_applied_and_cannot_be_changed_with_cli(mesh: None, undo: ExitStack) -> None:
+    deploy(undo, *make_app("catalog"))
+    for caller, status in (("orders", 403), ("shop", 200)):
+        apply_mesh_service(undo, "catalog", route={"allow": [caller]})
+        wait_for_condition("catalog", "Ready")
+        shop.wait_for_call("catalog", status)
+
+    result = execute(meshq_command("route", "set", "catalog", "--timeout=5s"))
+    assert result.returncode != 0
+    assert "kubectl edit meshservice catalog" in " ".join(result.stderr.split())
+
+
+def test_mesh_service_scales_to_zero_and_call_scales_it_up(mesh: None, undo: ExitStack, report: Report) -> None:
+    deploy(undo, *make_app("billing"))
+    shop.wait_for_call("billing")
+    apply_mesh_service(undo, "billing", scale={"min": 0, "max": 3, "idle": "20s", "stabilization": "20s"})
+    wait_for_condition("billing", "Ready")
+    wait_until_empty(lambda: [get_name(pod) for pod in list_pods(SHOP, "app=billing")], "billing to scale to zero")
+
+    response = shop.call("billing", headers={"Meshq-Timeout": "90s"}, timeout=100)
+
+    report(f"the call to a service with no replicas took {response.seconds:.1f} s")
+    assert response.status == 200, response
+
+
+def test_second_namespace_cannot_obtain_owned_service_name(mesh: None, undo: ExitStack) -> None:
+    installations.create_namespaces(INTRUDER)
+    undo.callback(kubectl, "delete", "namespace", INTRUDER)
+    installations.enable_injection(INTRUDER)
+    apply(*make_app("orders", INTRUDER))
+    apply_mesh_service(undo, "orders", INTRUDER, route={"allow": ["orders"]})
+
+    wait_for_condition("orders", "Accepted", "False", INTRUDER)
+    wait_for_rollouts(INTRUDER)
+
+    assert list_objects("secrets", "-n", INTRUDER) == []
+    assert find("meshserviceclaim", "orders")["spec"]["namespace"] == SHOP
+    assert Client(INTRUDER, "orders").call("shop", timeout=5).status != 200
+    responses = shop.send_many(10, f"{CALL_URL}/orders/work")
+    assert [response for response in responses if response.status != 200] == []
+    assert {response.json()["pod"] for response in responses} <= set(map(get_name, list_pods(SHOP, "app=orders")))
+
+
+# --- Optional components ----------------------------------------------------------------------------------------------
+
+
+def enable_external_metrics(undo: ExitStack) -> None:
+    if find(EXTERNAL_METRICS_API):
+        pytest.skip("another component, such as KEDA, serves the External Metrics API")
+    undo.enter_context(installations.changed_chart(EXTERNAL_METRICS_VALUES))
+    wait_for_rollouts(MESHQ)
+    kubectl("wait", EXTERNAL_METRICS_API, "--for=condition=Available", "--timeout=120s")
+
+
+def test_hpa_adds_replica_for_backlog(mesh: None, undo: ExitStack, report: Report) -> None:
+    def purge_backlog() -> None:
+        wait_until_empty(lambda: [get_name(pod) for pod in list_pods(SHOP, "app=stock")], "the consumers to stop")
+        installations.rabbitmqctl("purge_queue", "--vhost=default", work_queue("stock.v1"))
+
+    enable_external_metrics(undo)
+    undo.callback(purge_backlog)
+    deploy(undo, *make_app("stock"))
+    shop.wait_for_call("stock")
+    manifests = meshq("scale", "manifest", "stock@1", "--for=hpa", f"--namespace={SHOP}", "--max=2")
+    kubectl("apply", "-f", "-", stdin=manifests)
+    undo.callback(kubectl, "delete", "-f", "-", stdin=manifests)
+
+    shop.send_many(600, f"{CALL_URL}/stock/slow", method="POST", headers={"Prefer": "respond-async"})
+    started = time.monotonic()
+    wait_for(
+        lambda: find("deployment/stock", "-n", SHOP)["spec"]["replicas"],
+        "a second replica",
+        lambda replicas: replicas == 2,
+        TIMEOUT_SECONDS / 2,
+    )
+    report(f"a second replica {time.monotonic() - started:.0f} s after the burst")
+
+
+def install_gateway_api() -> None:
+    """Install the Gateway API CRDs that the cluster lacks. `installations.reset` removes them."""
+    definitions = json.loads(GATEWAY_API_CRDS.read_text())
+    if missing := [installations.mark_owned(crd) for crd in definitions if not find("crd", get_name(crd))]:
+        apply(*missing)
+        kubectl("wait", "--for=condition=Established", "crd", *map(get_name, missing))
+
+
+def test_gateway_serves_ingress_and_http_route_during_its_rollout(mesh: None, undo: ExitStack, report: Report) -> None:
+    install_gateway_api()
+    undo.enter_context(installations.changed_chart({"gateway.enabled": "true", "gateway.kubernetes": "true"}))
+    wait_for_rollouts(MESHQ)
+    api = "gateway.networking.k8s.io/v1"
+    listener = {"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": {"namespaces": {"from": "All"}}}
+    route = {
+        "parentRefs": [{"name": "edge", "namespace": MESHQ}],
+        "hostnames": ["route.example"],
+        "rules": [{"backendRefs": [{"name": "orders", "port": 80}]}],
+    }
+    path = {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "orders", "port": {"number": 80}}}}
+    ingress = {"ingressClassName": "meshq", "rules": [{"host": "ingress.example", "http": {"paths": [path]}}]}
+    deploy(
+        undo,
+        make_object(api, "GatewayClass", "meshq", spec={"controllerName": "meshq.io/gateway"}),
+        make_object(api, "Gateway", "edge", MESHQ, spec={"gatewayClassName": "meshq", "listeners": [listener]}),
+        make_object(api, "HTTPRoute", "orders", SHOP, spec=route),
+        make_object("networking.k8s.io/v1", "Ingress", "orders", SHOP, spec=ingress),
+    )
+
+    url = f"http://meshq-gateway.{MESHQ}"
+    for host in ("route.example", "ingress.example"):
+        assert outside.wait_for_status(200, f"{url}/work", headers={"Host": host}).json()["caller"] == "gateway"
+    # kind, for example, assigns no load balancer addresses.
+    if find("service/meshq-gateway", "-n", MESHQ)["status"]["loadBalancer"].get("ingress"):
+        wait_for(lambda: find("gateway/edge", "-n", MESHQ)["status"].get("addresses"), "the Gateway's address")
+        wait_for(lambda: find("ingress/orders", "-n", SHOP)["status"]["loadBalancer"], "the Ingress's address")
+
+    load = start_load(undo, outside, url, ["GET", "POST"], {"Host": "route.example"})
+    kubectl("rollout", "restart", "-n", MESHQ, "deployment/meshq-gateway")
+    wait_for_rollouts(MESHQ)
+    load.assert_no_failures(report)
+
+
+# --- Maintenance and outages ------------------------------------------------------------------------------------------
+
+
+def test_app_rollout_and_pod_deletion_fail_no_call(mesh: None, undo: ExitStack, report: Report) -> None:
+    def list_failed_hooks() -> set[str]:
+        events = list_objects("events", "-n", SHOP, "--field-selector=reason=FailedPreStopHook")
+        return {f"{get_name(event)}: {event['message']}" for event in events}
+
+    earlier_failures = list_failed_hooks()
+    load = start_load(undo)
+    kubectl("rollout", "restart", "-n", SHOP, "deployment/orders")
+    wait_for_rollouts(SHOP)
+    kubectl("delete", "pod", "-n", SHOP, get_name(list_pods(SHOP, "app=orders")[0]))
+    wait_for_rollouts(SHOP)
+
+    load.assert_no_failures(report)
+    assert list_failed_hooks() - earlier_failures == set()
+
+
+def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report) -> None:
+    node = min(set(get_pod_nodes(SHOP, "app=orders")) - set(get_pod_nodes(SHOP, "app=shop")))
+    load = start_load(undo)
+    undo.callback(kubectl, "uncordon", node)
+    kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={TIMEOUT_SECONDS}s")
+    kubectl("uncordon", node)
+    wait_for_rollouts(*NAMESPACES)
+
+    load.assert_no_failures(report)
+
+
+def test_broker_rollout_fails_no_call(mesh: None, undo: ExitStack, report: Report) -> None:
+    load = start_load(undo)
+    kubectl("rollout", "restart", "-n", MESHQ, "statefulset/meshq-rabbitmq")
+    wait_for_rollouts(MESHQ)
+
+    load.assert_no_failures(report)
+    installations.wait_for_broker_cluster()
+
+
+def test_redis_outage_fails_no_call_even_from_new_pod(mesh: None, undo: ExitStack, report: Report) -> None:
+    def scale_redis(replicas: int) -> None:
+        kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", f"--replicas={replicas}")
+        wait_for_rollouts(MESHQ)
+
+    # The controller needs Redis to create a service's credentials, so the Job's service must exist already.
+    run_job(undo, make_job("before-outage", f"{CALL_URL}/orders/work"))
+    load = start_load(undo)
+    undo.callback(scale_redis, 1)
+    kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", "--replicas=0")
+    wait_until_empty(lambda: list_pods(MESHQ, "app.kubernetes.io/name=meshq-redis"), "Redis to stop")
+
+    assert_stays_reachable()
+    responses = run_job(undo, make_job("during-outage", f"{CALL_URL}/orders/work"))
+    assert [response for response in responses if response.status != 200] == []
+    scale_redis(1)
+
+    load.assert_no_failures(report)
+    # Deduplication needs the service's Redis user, which must have survived the restart.
+    shop.wait_for_status(200, f"{CALL_URL}/orders/work", method="POST", headers={"Idempotency-Key": str(time.time())})
+
+
+def move_caller_off(node: str) -> None:
+    if node in get_pod_nodes(SHOP, "app=shop"):
+        kubectl("cordon", node)
+        try:
+            kubectl("delete", "pods", "-n", SHOP, "--selector=app=shop")
+            wait_for_rollouts(SHOP)
+        finally:
+            kubectl("uncordon", node)
+
+
+def connect_caller_to(broker: int) -> None:
+    """Close the caller's connections until the broker's Service happens to route one to this broker."""
+
+    def list_brokers() -> list[str]:
+        connections = installations.rabbitmqctl("list_connections", "user", "pid")
+        return re.findall(r"^shop\s+<rabbit@meshq-rabbitmq-(\d+)", connections, re.MULTILINE)
+
+    def is_connected() -> bool:
+        if str(broker) in wait_for(list_brokers, "the caller's connections"):
+            return True
+        installations.rabbitmqctl("close_all_user_connections", "shop", "choosing another broker")
+        return False
+
+    wait_for(is_connected, f"a connection to broker {broker}", timeout=TIMEOUT_SECONDS)
+    shop.wait_for_call("orders")
+
+
+@pytest.mark.skipif(
+    not (os.environ.get("STOP_NODE") and os.environ.get("START_NODE")),
+    reason="needs STOP_NODE and START_NODE: commands that cut and restore the power of the node that they are given",
+)
+@pytest.mark.parametrize("broker", range(BROKER_NODES))
+def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
+    mesh: None, undo: ExitStack, report: Report, broker: int
+) -> None:
+    """The worst case for each broker's node: the caller runs elsewhere, but is connected to that broker."""
+    nodes = get_pod_nodes(MESHQ, BROKER_SELECTOR)
+    assert len(set(nodes)) == BROKER_NODES
+    node = nodes[broker]
+    installations.wait_for_broker_cluster()
+    move_caller_off(node)
+    connect_caller_to(broker)
+    log(kubectl("get", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={node}"))
+    load = start_load(undo)
+
+    with ExitStack() as outage:
+        outage.callback(run_hook, "START_NODE", node)
+        stopped = load.elapsed
+        run_hook("STOP_NODE", node)
+        kubectl("wait", f"node/{node}", "--for=condition=Ready=Unknown", f"--timeout={TIMEOUT_SECONDS}s")
+        # Kubernetes now removes the node's pods from their Services, which must not disturb the calls either.
+        time.sleep(10)
+        restarted = load.elapsed
+    kubectl("wait", f"node/{node}", "--for=condition=Ready", f"--timeout={TIMEOUT_SECONDS}s")
+    wait_for_rollouts(*NAMESPACES)
+    result = load.finish()
+
+    affected = [call for call in result.calls if call.error or call.seconds > SLOW_CALL_SECONDS]
+    recovery = max([0, *(call.started - stopped for call in affected if call.started < restarted)])
+    report(f"{node} was down for {restarted - stopped:.0f} s; calls were normal after {recovery:.1f} s; {result}")
+    affected_per_second = Counter(round(call.started - stopped) for call in affected)
+    log(f"slow or failed calls by second since the stop at {stopped:.1f} s: {sorted(affected_per_second.items())}")
+    assert [call for call in result.failures if call.kind in IDEMPOTENT_METHODS] == []
+    assert len(result.failures) <= MAX_FAILED_POSTS
+    assert recovery <= MAX_RECOVERY_SECONDS
+
+
+# --- Uninstallation ---------------------------------------------------------------------------------------------------
+
+
+def test_uninstall_leaves_working_cluster(mesh: None, report: Report) -> None:
+    installations.invalidate()
+    values = {} if find(EXTERNAL_METRICS_API) else EXTERNAL_METRICS_VALUES
+    installations.apply_chart(values)
+    wait_for_rollouts(MESHQ)
+
+    started = time.monotonic()
+    manifests = meshq("uninstall", *installations.get_chart_options(values))
+    kubectl("delete", "--ignore-not-found", "-f", "-", stdin=manifests)
+    installations.assert_uninstalled()
+    report(f"uninstalled and verified in {time.monotonic() - started:.0f} s")
