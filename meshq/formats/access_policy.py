@@ -85,7 +85,7 @@ def _server_url_validator(scheme: str) -> BeforeValidator:
 
 _Wildcard = Annotated[str, WithJsonSchema({"const": WILDCARD})]
 _EmptyMap = Annotated[dict[str, Any], Field(max_length=0)]
-_NamesOrWildcard = BeforeValidator(_parse_names_or_wildcard, json_schema_input_type=list[str] | _Wildcard | None)
+NAMES_OR_WILDCARD = BeforeValidator(_parse_names_or_wildcard, json_schema_input_type=list[str] | _Wildcard | None)
 EventPattern = Annotated[str, AfterValidator(check_event_pattern)]
 Namespace = Annotated[
     str, matching_pattern("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "a name of lower-case letters, digits and hyphens")
@@ -107,11 +107,13 @@ class ServiceAccess(StrictModel):
     """The permissions of one service. Anything that is not listed is denied."""
 
     # None in the first three fields stands for "*".
-    calls: Annotated[tuple[Annotated[str, AfterValidator(_check_service_is_listed)], ...] | None, _NamesOrWildcard] = ()
+    calls: Annotated[
+        tuple[Annotated[str, AfterValidator(_check_service_is_listed)], ...] | None, NAMES_OR_WILDCARD
+    ] = ()
     """The services that this service may call, or `"*"` for all. Each must have an entry in `services`."""
-    publishes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
+    publishes: Annotated[tuple[EventPattern, ...] | None, NAMES_OR_WILDCARD] = ()
     """The events that this service may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
-    subscribes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
+    subscribes: Annotated[tuple[EventPattern, ...] | None, NAMES_OR_WILDCARD] = ()
     """The events that this service may subscribe to, as names or patterns such as `payments.#`, or `"*"` for all."""
     logs: tuple[EventPattern, ...] | None = None
     """The events for which this service may create an event log, a stream for replay (MESHQ_LOG_EVENTS)."""

@@ -219,6 +219,8 @@ class RoutePolicy(StrictModel):
     """The services that may call this one. Default: all. An empty list allows none."""
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
+    managed_by: str | None = None
+    """Read-only: the MeshService that defines this policy. Such a policy can be changed only through that resource."""
 
     # Unlike model validators, field validators also run when another key is invalid. Invalid keys are missing from
     # `info.data`.
@@ -249,8 +251,10 @@ class RoutePolicy(StrictModel):
             previous_policy: The policy that this one replaces. Its deprecations keep their start.
 
         Raises:
-            ValueError: The `service` key names another service.
+            ValueError: The `service` key names another service, or the read-only key `managedBy` is set.
         """
+        if self.managed_by is not None:
+            raise ValueError("managedBy: remove this key, which only `meshq controller` sets")
         if self.service not in (None, service):
             raise ValueError(
                 f"service: {self.service!r} does not match {service!r}, the service that the policy is for"

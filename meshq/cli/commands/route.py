@@ -212,14 +212,25 @@ def set_policy(
 
 
 @app.command()
-def clear(service: ServiceArgument, dry_run: DryRunOption = False, control: ControlOption = None) -> None:
+def clear(
+    service: ServiceArgument,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Also delete a policy that a MeshService left behind when its controller was removed."
+        ),
+    ] = False,
+    dry_run: DryRunOption = False,
+    control: ControlOption = None,
+) -> None:
     """Delete the route policy of a service.
 
     Unversioned calls then go to the current major version again, and all services are allowed to call.
     """
     path = f"/v1/routes/{quote_segment(service)}"
     with open_client_for(control, Target(service)) as mesh_client:
-        policy = request_json(mesh_client, build_request("GET" if dry_run else "DELETE", path))
+        request = build_request("GET", path) if dry_run else build_request("DELETE", path, force=force)
+        policy = request_json(mesh_client, request)
     if dry_run:
         typer.echo("\n".join(format_changes(policy, {"service": service})))
     else:

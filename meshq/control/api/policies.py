@@ -8,8 +8,9 @@ from meshq.control.api.blocking import WatchedSnapshot
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import Flag, Paging, ServiceName
 from meshq.control.api.routers import YAML_BODY, change_router, error_responses, read_router
-from meshq.control.errors import NotFoundError
+from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.errors import Code, as_problem_error
+from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.formats.route_policy import RoutePolicy, find_policy_warnings
 
@@ -33,7 +34,9 @@ async def get_route_policy(service: ServiceName, mesh: Mesh) -> Any:
     return policy_as_json(policy)
 
 
-@change_router.put(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES, openapi_extra=YAML_BODY)
+@change_router.put(
+    POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(409), openapi_extra=YAML_BODY
+)
 async def set_route_policy(
     service: ServiceName,
     body: RoutePolicy,
@@ -43,6 +46,7 @@ async def set_route_policy(
 ) -> Any:
     """Replace the policy, and return its normalised form. The `Meshq-Warnings` header lists likely mistakes."""
     snapshot = await mesh.registry_cache.fetch()
+    _check_not_managed(snapshot.policies.get(service))
     with as_problem_error(Code.BAD_REQUEST):
         policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous_policy=snapshot.policies.get(service))
     if not dry_run:
@@ -53,13 +57,27 @@ async def set_route_policy(
     return policy_as_json(policy)
 
 
-@change_router.delete(POLICY_PATH, status_code=204, response_class=Response, responses=error_responses(404))
-async def delete_route_policy(service: ServiceName, mesh: Mesh) -> None:
-    existed = service in (await mesh.registry_cache.fetch()).policies
+@change_router.delete(POLICY_PATH, status_code=204, response_class=Response, responses=error_responses(404, 409))
+async def delete_route_policy(
+    service: ServiceName,
+    mesh: Mesh,
+    force: Annotated[Flag, Query(description="Delete the policy even if a MeshService defines it.")] = False,
+) -> None:
+    policy = (await mesh.registry_cache.fetch()).policies.get(service)
+    if not force:
+        _check_not_managed(policy)
     # delete it regardless, because the snapshot may be stale
     await mesh.registry_cache.registry.put_policy(service, None)
-    if not existed:
+    if policy is None:
         raise _no_policy_error(service)
+
+
+def _check_not_managed(policy: Policy | None) -> None:
+    if policy is not None and policy.managed_by:
+        raise ConflictError(
+            f"the route policy of {policy.service} is managed by {policy.managed_by}: change `route` or `scale` in that "
+            f"resource (`kubectl edit meshservice {policy.service}` in its namespace), or remove both blocks"
+        )
 
 
 def _no_policy_error(service: str) -> NotFoundError:

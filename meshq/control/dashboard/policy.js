@@ -6,7 +6,7 @@ import { formatPercent } from "./format.js";
 // Writes one line per top-level key. Each value is JSON, which is valid YAML.
 const toYaml = (policy) =>
   Object.entries(policy)
-    .filter(([key]) => key !== "service")
+    .filter(([key]) => key !== "service" && key !== "managedBy")
     .map(([key, value]) => `${key}: ${toInlineJson(value)}\n`)
     .join("");
 
@@ -87,7 +87,9 @@ export function policyEditor(render, service) {
       !isEditing &&
         savedPolicy && [
           toYaml(savedPolicy) && h("pre", null, toYaml(savedPolicy)),
-          h("button", { type: "button", onclick: () => ((isEditing = true), (status = ""), render()) }, "Edit"),
+          savedPolicy.managedBy
+            ? h("p", null, `Managed by ${savedPolicy.managedBy}. To change the policy, edit that resource.`)
+            : h("button", { type: "button", onclick: () => ((isEditing = true), (status = ""), render()) }, "Edit"),
         ],
       isEditing &&
         h(

@@ -81,6 +81,8 @@ class Policy:
     """The scaling policy; None selects the defaults of `ScalingPolicy`."""
     current: int | None = None
     """The major version for unversioned calls if there are no weights; None selects it automatically."""
+    managed_by: str = ""
+    """The Kubernetes resource that defines this policy. If it is set, the control API rejects changes."""
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

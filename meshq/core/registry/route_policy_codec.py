@@ -71,6 +71,8 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["allow"] = sorted(policy.allow)
     if policy.scale is not None:
         result["scale"] = scaling_as_json(policy.scale)
+    if policy.managed_by:
+        result["managedBy"] = policy.managed_by
     return result
 
 
@@ -215,6 +217,8 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             if key == "allow":
                 fields[field], allow_error = operator_allow_list, f"allow: {error}"
+    if isinstance(managed_by := stored_policy.get("managedBy"), str):
+        fields["managed_by"] = managed_by
     if fields.get("when_absent") in (None, WhenAbsent.FALLBACK):
         fields["when_absent"] = default_when_absent(fields.get("fallback", ()))
     return Policy(service, **fields), allow_error
