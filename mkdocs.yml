@@ -99,6 +99,7 @@ nav:
           - Configure TLS and authentication: how-to/gateway-tls-and-authentication.md
           - Use the Gateway API and Ingress: how-to/gateway-api-and-ingress.md
       - Operate:
+          - Connect the CLI: how-to/connect-the-cli.md
           - Release a canary: how-to/release-a-canary.md
           - Find and replay dead letters: how-to/replay-dead-letters.md
           - Autoscale with KEDA or an HPA: how-to/autoscale.md

@@ -30,6 +30,10 @@ class MeshUnreachableError(Exception):
     """The CLI cannot connect to the mesh. The error message suggests a fix."""
 
 
+class ConnectionFailedError(MeshUnreachableError):
+    """No response was received from the control API."""
+
+
 class ApiError(Exception):
     """The control API returned an error response.
 
@@ -97,19 +101,17 @@ class ControlApiClient:
 
     def __init__(self, url: str, api_name: str, token: str = "") -> None:
         self.url = urlsplit(url)
-        self._api_name = api_name
+        self.api_name = api_name
         self.token = token
+        self.missing_token_hint = ""
+        """Why this client has no token. It is added to the error message of a 403 response."""
+        if os.environ.get("MESHQ_API_TOKEN"):
+            self.missing_token_hint = "MESHQ_API_TOKEN is sent only to a URL given in --control or MESHQ_CONTROL_URL"
 
     def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         # CSRF and SSRF protection: neither a web page nor a fetched URL can set this header.
         response = self._send(request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")]), timeout)
-        try:
-            return check_response(response, self._api_name)
-        except ApiError as error:
-            if error.status == 403 and not self.token and os.environ.get("MESHQ_API_TOKEN"):
-                message = f"{error}; MESHQ_API_TOKEN is sent only to a URL given in --control or MESHQ_CONTROL_URL"
-                raise ApiError(message, error.status, error.body) from error
-            raise
+        return check_response(response, self.api_name)
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
         target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target
@@ -138,9 +140,9 @@ class ControlApiClient:
             ApiError: The control API returned an error response.
         """
         request = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], None)
-        with self._open_response(request, STREAM_READ_TIMEOUT_SECONDS) as response:
+        with self.open_response(request, STREAM_READ_TIMEOUT_SECONDS) as response:
             if response.status != 200:
-                check_response(HttpResponse(response.status, [], response.read()), self._api_name)
+                check_response(HttpResponse(response.status, [], response.read()), self.api_name)
             event_type = ""
             while line := response.readline():
                 field, _, value = line.decode().rstrip().partition(": ")
@@ -150,12 +152,19 @@ class ControlApiClient:
                     yield event_type, json.loads(value)
 
     def _send(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        with self._open_response(request, timeout) as response:
+        with self.open_response(request, timeout) as response:
             headers = [(n.encode("latin-1"), v.encode("latin-1")) for n, v in response.getheaders()]
-            return HttpResponse(response.status, headers, response.read())
+            result = HttpResponse(response.status, headers, response.read())
+        # Only the control API's own 403 mentions the header; that of a called app is returned unchanged.
+        if result.status == 403 and not self.token and self.missing_token_hint and b"Meshq-Token" in result.body:
+            try:
+                check_response(result, self.api_name)
+            except ApiError as error:
+                raise ApiError(f"{error}; {self.missing_token_hint}", error.status, error.body) from error
+        return result
 
     @contextmanager
-    def _open_response(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
+    def open_response(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
         """Send the request and yield the response with its body unread. `timeout` applies to each socket operation."""
         import http.client
 
@@ -173,4 +182,4 @@ class ControlApiClient:
                 yield connection.getresponse()
         except (OSError, http.client.HTTPException, ValueError) as error:
             message = "timed out" if isinstance(error, TimeoutError) else str(error)
-            raise MeshUnreachableError(f"{self._api_name} cannot be reached ({message}): is it running?") from error
+            raise ConnectionFailedError(f"{self.api_name} cannot be reached ({message}): is it running?") from error

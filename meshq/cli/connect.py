@@ -6,13 +6,16 @@ The first of these that is available is used:
 2. A direct connection through MESHQ_BROKER_URL and MESHQ_REGISTRY_URL.
 3. The dev mesh running in the current directory or one of its parents.
 4. A control API on its default port on this machine.
+5. The control API in the cluster of the current kubeconfig context.
 
 The operator token (MESHQ_API_TOKEN) is sent only to a control API whose URL was given explicitly. The default port, or
-a state file in a parent directory, may belong to another user.
+a state file in a parent directory, may belong to another user. A cluster's token is read from that cluster, and is sent
+only there.
 """
 
 import json
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
@@ -34,6 +37,9 @@ from meshq.control import DEFAULT_URL
 from meshq.core.hosts import is_loopback
 from meshq.core.http import HttpRequest, HttpResponse
 
+CLUSTER_PREFIX = "kubernetes:"
+"""A `--control` value with this prefix selects the current kubeconfig context. A namespace may follow."""
+
 
 def create_client(control: str | None) -> client.MeshClient:
     """Return a client for the mesh that the command should use. Exit with code 64 if a setting is invalid.
@@ -41,7 +47,8 @@ def create_client(control: str | None) -> client.MeshClient:
     The module docstring lists the order in which the connection settings are tried.
 
     Args:
-        control: The value of `--control`: a URL, or the directory of a dev mesh. None if it was not given.
+        control: The value of `--control`: a URL, `kubernetes:[NAMESPACE]`, or the directory of a dev mesh. None if it
+            was not given.
 
     Raises:
         MeshUnreachableError: No mesh was found.
@@ -52,6 +59,10 @@ def create_client(control: str | None) -> client.MeshClient:
         if urlsplit(control).scheme in ("http", "https"):
             token = environment.get("MESHQ_API_TOKEN", "")
             return client.ControlApiClient(control, f"the control API at {control}", token)
+        if control.startswith(CLUSTER_PREFIX):
+            return _connect_to_cluster(
+                control.removeprefix(CLUSTER_PREFIX), f"{control} needs kubectl on the PATH, with a current context"
+            )
         return _connect_to_dev_mesh(Path(control))
     if environment.get("MESHQ_BROKER_URL") or environment.get("MESHQ_REGISTRY_URL"):
         return _connect_directly(environment)
@@ -68,11 +79,34 @@ def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
     if folder is None and _is_control_api(DEFAULT_URL):
         return client.ControlApiClient(DEFAULT_URL, f"the control API at {DEFAULT_URL}")
     location = "this directory" if folder is None else folder
-    raise client.MeshUnreachableError(
+    message = (
         f"no dev mesh is running in {location} or its parents: start one with `meshq dev`, or select another mesh with "
         "--control, MESHQ_CONTROL_URL, or MESHQ_BROKER_URL and MESHQ_REGISTRY_URL"
-        f"{'; ' + dev_mesh.hint if dev_mesh.hint else ''}"
     )
+    if dev_mesh.hint:  # the command was probably meant for the dev mesh that died, so it must not reach a cluster
+        raise client.MeshUnreachableError(
+            f"{message}; {dev_mesh.hint}. To use the current kubeconfig, delete that file or pass --control kubernetes:"
+        )
+    if folder is not None:
+        raise client.MeshUnreachableError(message)
+    return _connect_to_cluster("", f"{message}. For a mesh in Kubernetes, install kubectl and select a context")
+
+
+def _connect_to_cluster(namespace: str, no_context_message: str) -> client.MeshClient:
+    from meshq.cli.kubectl import get_current_context
+
+    if not re.fullmatch("[a-z0-9-]*", namespace):
+        exit_with_error(
+            EXIT_INVALID_SETTINGS,
+            f"--control or MESHQ_CONTROL_URL: {namespace!r} is not a namespace; use a value such as kubernetes:meshq",
+        )
+    if not (context := get_current_context()):
+        raise client.MeshUnreachableError(no_context_message)
+    from meshq.cli.cluster_client import ClusterClient
+
+    cluster_client = ClusterClient(context, namespace)
+    typer.echo(f"meshq: using Kubernetes context {context}, namespace {cluster_client.namespace}", err=True)
+    return cluster_client
 
 
 def _check_state_file_trusted(url: str, file: Path) -> None:

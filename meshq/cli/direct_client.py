@@ -3,10 +3,11 @@
 import asyncio
 import logging
 import threading
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from meshq import __version__
 from meshq.adapters.clock import SystemClock
 from meshq.cli.client import MeshUnreachableError, check_response
 from meshq.control import DOMAIN
@@ -45,6 +46,7 @@ class DirectClient:
         `meshq top` sends requests from several threads, and a request may still be running when `close` is called.
         """
         self._closed = False
+        self._mesh_name = environment.get("MESHQ_MESH") or "default"
         try:
             self._mesh = self._runner.run(self._open(broker_url, registry_url, environment))
         except BaseException:
@@ -53,9 +55,7 @@ class DirectClient:
             raise
 
     async def _open(self, broker_url: str, registry_url: str, environment: Mapping[str, str]) -> ControlledMesh:
-        mesh = build_mesh_from_urls(
-            broker_url, registry_url, environment.get("MESHQ_MESH") or "default", environment, SystemClock()
-        )
+        mesh = build_mesh_from_urls(broker_url, registry_url, self._mesh_name, environment, SystemClock())
         await mesh.open()
         return mesh
 
@@ -85,6 +85,30 @@ class DirectClient:
 
     def publish(self, request: HttpRequest) -> HttpResponse:
         return self._run(self._mesh.publish(request))
+
+    def serve(self, port: int, token: str, on_listening: Callable[[int], None]) -> None:
+        """Serve the control API and the dashboard on a loopback port until interrupted. Changes require `token`.
+
+        Raises:
+            OSError: The port is in use.
+        """
+        from meshq.adapters.http.asgi import AsgiServer
+        from meshq.control.api.application import ControlApplication
+
+        async def run() -> None:
+            api = ControlApplication(self._mesh, ApiAccessRules(DOMAIN, operator_token=token), None, lambda: status)
+            server = AsgiServer()
+            try:
+                on_listening(await server.listen("127.0.0.1", port, api))
+                self._mesh.registry_cache.start_polling()
+                await asyncio.Event().wait()
+            finally:
+                api.overview.end_streams()
+                await server.close(0.5)
+                await api.overview.close()
+
+        status = {"meshq": __version__, "mesh": self._mesh_name}
+        self._runner.run(run())
 
     def sleep(self, seconds: float) -> None:
         with self._lock:

@@ -12,6 +12,7 @@ EXAMPLES = {
     "call": ("call orders /orders/7", 'call orders@^2 /orders -d \'{"item": "tea"}\' --async'),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),
     "check": ("check", "check --pre"),
+    "dashboard": ("dashboard", "dashboard --port 8084 --no-open"),
     "services": ("services --watch",),
     "instances": ("instances orders -o json",),
     "stat": ("stat", "stat orders@2 -o wide --watch"),

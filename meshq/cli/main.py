@@ -13,6 +13,7 @@ from meshq.cli.commands import (
     cleanup,
     contracts,
     control,
+    dashboard,
     dead_letters,
     init,
     inspect,
@@ -43,6 +44,7 @@ app.command("dev")(serve.dev)
 app.command("call")(call.call)
 app.command("publish")(call.publish)
 app.command("check")(check.check)
+app.command("dashboard")(dashboard.dashboard)
 app.command("services")(status.services)
 app.command("instances")(status.instances)
 app.command("stat")(status.stat)

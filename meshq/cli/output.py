@@ -72,7 +72,7 @@ ControlOption = Annotated[
     str | None,
     typer.Option(
         metavar="URL",
-        help="URL of the control API, or directory of a running dev mesh. Default: MESHQ_CONTROL_URL.",
+        help="Control API URL, dev mesh directory, or kubernetes:[NAMESPACE]. Default: MESHQ_CONTROL_URL.",
     ),
 ]
 

@@ -3,7 +3,7 @@
 The functions turn API server responses into findings and perform no I/O.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -14,14 +14,20 @@ from meshq.core.diagnostics.findings import (
     abbreviate_list,
     check_expiry,
     finding_for_problem,
+    ok_finding,
     parse_major_minor,
 )
-from meshq.kube.pod import is_disabled
-from meshq.kube.sidecar_config import INJECTED_ANNOTATION
+from meshq.core.units import pluralize
+from meshq.kube.pod import SETTINGS_VOLUME, is_disabled
+from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION
 
 MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS = (1, 29)
 """The first Kubernetes version with native sidecar containers, which stop after the app."""
-MAX_POD_PENDING_AGE = timedelta(minutes=2)
+STARTUP_GRACE_PERIOD = timedelta(minutes=2)
+"""How long a pod or another resource may be unready before that is a failure, so that a rollout is not one."""
+BROKER_NAME = "meshq-rabbitmq"
+BROKER_REPLICAS = 3
+"""The chart's default for `rabbitmq.replicas`."""
 CRASH_LOOP_REASON = "CrashLoopBackOff"
 
 KubeResource = Mapping[str, Any]
@@ -54,6 +60,12 @@ class ClusterFacts(NamedTuple):
     """Pods with a sidecar."""
     uninjected_pods: list[KubeResource]
     """Pods that should have a sidecar but have none."""
+    mesh_services: list[KubeResource] | None
+    """None if the user may not list them."""
+    api_service: KubeResource | None
+    """The APIService of the External Metrics API; None if there is none, or the user may not read it."""
+    secrets: set[str] | None
+    """NAMESPACE/NAME of every Secret; None if the user may not list them."""
 
 
 def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
@@ -91,35 +103,85 @@ def check_rbac(is_allowed_by_resource: Mapping[str, bool]) -> Finding:
     )
 
 
-def check_dns(dns_services: list[KubeResource]) -> Finding:
+def check_dns(dns_services: list[KubeResource]) -> Iterator[Finding]:
     """Check that cluster DNS runs in `kube-system`. `dns_services` lists the DNS Services found in that namespace."""
     hint = (
         "select your DNS pods under `network` in the `meshq policy` file, "
         "or the generated NetworkPolicy will block DNS for your services"
     )
-    return finding_for_problem(
+    yield finding_for_problem(
         not dns_services,
         "the cluster's DNS is in kube-system",
         Finding(CheckStatus.WARNING, "no DNS Service found in kube-system", hint),
     )
 
 
+def check_nodes(nodes: list[KubeResource]) -> Iterator[Finding]:
+    """Check that each pod of the bundled RabbitMQ can have its own node, as its anti-affinity requires."""
+    count = sum(
+        _is_ready(node)
+        and not node["spec"].get("unschedulable")
+        and all(taint["effect"] == "PreferNoSchedule" for taint in node["spec"].get("taints", ()))
+        for node in nodes
+    )
+    message = f"the cluster has {pluralize(count, 'schedulable node')}"
+    hint = "add nodes, or install with `--set rabbitmq.replicas=1`, which does not survive the loss of that node"
+    yield finding_for_problem(
+        count < BROKER_REPLICAS,
+        message,
+        Finding(CheckStatus.WARNING, f"{message}, but the bundled RabbitMQ needs {BROKER_REPLICAS}", hint),
+    )
+
+
+def check_storage_classes(storage_classes: list[KubeResource]) -> Iterator[Finding]:
+    default_names = [
+        each["metadata"]["name"]
+        for each in storage_classes
+        if each["metadata"].get("annotations", {}).get("storageclass.kubernetes.io/is-default-class") == "true"
+    ]
+    hint = (
+        "the bundled RabbitMQ and Redis need volumes: mark a StorageClass as the default, or set "
+        "`rabbitmq.storageClassName` and `redis.storageClassName`"
+    )
+    yield finding_for_problem(
+        not default_names,
+        f"the default StorageClass is {abbreviate_list(default_names)}",
+        Finding(CheckStatus.WARNING, "the cluster has no default StorageClass", hint),
+    )
+
+
+def check_api_service(api_service: KubeResource | None, now: datetime) -> Iterator[Finding]:
+    """Check that the External Metrics API is available, if its APIService points to meshq."""
+    service = (api_service or {}).get("spec", {}).get("service") or {}
+    if api_service is None or service.get("name") != "meshq-signals":
+        return
+    available = _get_condition(api_service, "Available")
+    hint = (
+        f"{available.get('message', 'it has no status')}. This stops HPAs and blocks the deletion of every namespace: "
+        f"repair Deployment {service['namespace']}/meshq-signals, or run "
+        f"`kubectl delete apiservice {api_service['metadata']['name']}`"
+    )
+    status = CheckStatus.FAILED if available.get("reason") == "ServiceNotFound" else _get_severity(available, now)
+    yield finding_for_problem(
+        available.get("status") != "True",
+        "meshq serves the External Metrics API",
+        Finding(status, "the External Metrics APIService points to meshq, but is unavailable", hint),
+    )
+
+
 def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     yield check_version(facts.version)
     yield from _check_webhook(facts, now)
-    unready_pods = [pod for pod in facts.component_pods if not _is_ready(pod) and not _is_terminated(pod)]
-    if facts.component_pods:
-        hint = f"{_format_kubectl_command(unready_pods, 'describe pod')} shows the cause"
-        yield finding_for_problem(
-            unready_pods,
-            "all meshq components are ready",
-            Finding(CheckStatus.FAILED, f"{_format_pod_names(unready_pods)} is not ready", hint),
-        )
-    yield from _check_injected_pods(facts.injected_pods, now)
+    yield from _check_components(list(filter(_is_active, facts.component_pods)), now)
+    yield from check_api_service(facts.api_service, now)
+    injected_pods = list(filter(_is_active, facts.injected_pods))
+    yield from _check_injected_pods(injected_pods, now)
+    yield from _check_credentials(injected_pods, facts.secrets)
+    yield from _check_mesh_services(facts.mesh_services, now)
     pods_without_sidecar = [
         pod
         for pod in facts.uninjected_pods
-        if not (_is_terminated(pod) or is_disabled(dict(pod)) or _uses_host_network(pod))
+        if _is_active(pod) and not (is_disabled(dict(pod)) or _uses_host_network(pod) or _was_skipped(pod))
     ]
     if facts.injection_namespaces or pods_without_sidecar:
         hint = (
@@ -131,10 +193,47 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
             "every pod that should have a sidecar has one",
             Finding(
                 CheckStatus.FAILED,
-                f"{len(pods_without_sidecar)} pods are missing their sidecar: {_format_pod_names(pods_without_sidecar)}",
+                f"{len(pods_without_sidecar)} pods are missing their sidecar: {_format_names(pods_without_sidecar)}",
                 hint,
             ),
         )
+
+
+def _check_components(pods: list[KubeResource], now: datetime) -> Iterator[Finding]:
+    """Check that meshq's own pods are ready, and that the loss of one node would not stop a component."""
+    if not pods:
+        return
+    pods_by_component: dict[str, list[KubeResource]] = defaultdict(list)
+    for pod in pods:
+        pods_by_component[pod["metadata"].get("labels", {}).get("app.kubernetes.io/name", "")].append(pod)
+    unready_pods = [pod for pod in pods if not _is_ready(pod)]
+    is_rollout = all(_is_new(pod, now) for pod in unready_pods) and all(
+        any(map(_is_ready, replicas)) for replicas in pods_by_component.values()
+    )
+    yield finding_for_problem(
+        unready_pods,
+        "all meshq components are ready",
+        Finding(
+            CheckStatus.WARNING if is_rollout else CheckStatus.FAILED,
+            f"{_format_names(unready_pods)} {'is' if len(unready_pods) == 1 else 'are'} not ready",
+            f"{_format_kubectl_command(unready_pods, 'describe pod')} shows the cause",
+        ),
+    )
+    findings = []
+    for component, replicas in pods_by_component.items():
+        scheduled_pods = [pod for pod in replicas if pod["spec"].get("nodeName")]
+        for node, count in Counter(pod["spec"]["nodeName"] for pod in scheduled_pods).items():
+            # Two brokers on one node can be the majority of a quorum queue's members.
+            if count > 1 and (component == BROKER_NAME or count == len(scheduled_pods)):
+                pods_on_node = [pod for pod in scheduled_pods if pod["spec"]["nodeName"] == node]
+                hint = (
+                    f"the loss of that node would interrupt {component}. When another node has room, move a pod: "
+                    f"{_format_kubectl_command(pods_on_node[-1:], 'delete pod')}"
+                )
+                message = f"{count} of {len(scheduled_pods)} {component} pods are on node {node}"
+                findings.append(Finding(CheckStatus.WARNING, message, hint))
+    if len(pods) > len(pods_by_component):
+        yield from findings or [ok_finding("replicas are spread over nodes")]
 
 
 def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
@@ -173,7 +272,9 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
     version_summary = ", ".join(f"{number} of {version}" for version, number in sorted(pod_counts_by_version.items()))
     if not pods:
         yield Finding(
-            CheckStatus.WARNING, "no pod has a sidecar", "add one with `meshq inject app.yaml | kubectl apply -f -`"
+            CheckStatus.WARNING,
+            "no pod has a sidecar",
+            f"run `kubectl label namespace NAME {INJECT_METADATA_KEY}=enabled`, and then deploy or restart your app",
         )
         return
     yield finding_for_problem(
@@ -196,15 +297,70 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
     yield finding_for_problem(
         crash_loops,
         "no container is in a crash loop",
-        Finding(CheckStatus.FAILED, f"containers are in a crash loop: {_format_pod_names(crashing_pods)}", hint),
+        Finding(CheckStatus.FAILED, f"containers are in a crash loop: {_format_names(crashing_pods)}", hint),
     )
     stuck_pods = [pod for pod in pods if pod not in crashing_pods and _is_stuck_pending(pod, now)]
     if stuck_pods:
-        hint = (
-            f"{_format_kubectl_command(stuck_pods, 'describe pod')} shows the cause; "
-            "often a Secret is missing, which `meshq policy render` generates"
-        )
-        yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_pod_names(stuck_pods)}", hint)
+        hint = f"{_format_kubectl_command(stuck_pods, 'describe pod')} shows the cause"
+        yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_names(stuck_pods)}", hint)
+
+
+def _check_credentials(pods: list[KubeResource], secrets: set[str] | None) -> Iterator[Finding]:
+    if not pods:
+        return
+    if secrets is None:
+        yield Finding(CheckStatus.WARNING, "cannot check the pods' credentials", "you lack permission to list Secrets")
+        return
+    waiting_pods = [
+        pod
+        for pod in pods
+        for volume in pod["spec"].get("volumes", ())
+        if volume["name"] == SETTINGS_VOLUME
+        and "secret" in volume
+        and f"{pod['metadata']['namespace']}/{volume['secret']['secretName']}" not in secrets
+    ]
+    hint = (
+        f"the sidecar's Secret does not exist; the events in `{_format_kubectl_command(waiting_pods, 'describe pod')}` "
+        "show why. For a service that `meshq policy` manages, apply the output of `meshq policy render`"
+    )
+    yield finding_for_problem(
+        waiting_pods,
+        "every sidecar has its credentials",
+        Finding(CheckStatus.WARNING, f"pods are waiting for credentials: {_format_names(waiting_pods)}", hint),
+    )
+
+
+def _check_mesh_services(mesh_services: list[KubeResource] | None, now: datetime) -> Iterator[Finding]:
+    if mesh_services is None:
+        yield Finding(CheckStatus.WARNING, "cannot check MeshServices", "you lack permission to list them")
+        return
+    findings = []
+    for mesh_service in mesh_services:
+        metadata, ready = mesh_service["metadata"], _get_condition(mesh_service, "Ready")
+        if not ready or ready.get("observedGeneration") != metadata["generation"]:
+            status, hint = CheckStatus.WARNING, "its status is out of date: see the logs of Deployment meshq-controller"
+        elif (accepted := _get_condition(mesh_service, "Accepted")).get("status") == "False":
+            status, hint = CheckStatus.FAILED, accepted.get("message", "")
+        elif ready["status"] != "True":
+            status, hint = _get_severity(ready, now), ready.get("message", "")
+        else:
+            continue
+        findings.append(Finding(status, f"MeshService {_format_names([mesh_service])} is not ready", hint))
+    if mesh_services:
+        yield from findings or [ok_finding("every MeshService is ready")]
+
+
+def _get_condition(resource: KubeResource, condition_type: str) -> KubeResource:
+    """Return the status condition of this type, or an empty mapping."""
+    conditions = (resource.get("status") or {}).get("conditions") or ()
+    return next((condition for condition in conditions if condition["type"] == condition_type), {})
+
+
+def _get_severity(condition: KubeResource, now: datetime) -> CheckStatus:
+    """Return the status for a condition that is not met: a warning during the grace period, and then a failure."""
+    changed_at = condition.get("lastTransitionTime")
+    is_recent = not changed_at or datetime.fromisoformat(changed_at) > now - STARTUP_GRACE_PERIOD
+    return CheckStatus.WARNING if is_recent else CheckStatus.FAILED
 
 
 # --- Pod helpers ------------------------------------------------------------------------------------------------------
@@ -217,18 +373,27 @@ def _iter_waiting_states(pod: KubeResource) -> Iterator[tuple[str, KubeResource]
         yield container["name"], (container.get("state") or {}).get("waiting") or {}
 
 
-def _is_terminated(pod: KubeResource) -> bool:
-    return pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
+def _is_active(pod: KubeResource) -> bool:
+    """Return whether the pod has neither finished nor been deleted."""
+    has_finished = pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
+    return not has_finished and "deletionTimestamp" not in pod["metadata"]
 
 
 def _is_ready(pod: KubeResource) -> bool:
-    conditions = pod.get("status", {}).get("conditions") or ()
-    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
+    return _get_condition(pod, "Ready").get("status") == "True"
+
+
+def _is_new(pod: KubeResource, now: datetime) -> bool:
+    return datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) >= now - STARTUP_GRACE_PERIOD
 
 
 def _is_stuck_pending(pod: KubeResource, now: datetime) -> bool:
-    created_at = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
-    return pod.get("status", {}).get("phase") == "Pending" and created_at < now - MAX_POD_PENDING_AGE
+    return pod.get("status", {}).get("phase") == "Pending" and not _is_new(pod, now)
+
+
+def _was_skipped(pod: KubeResource) -> bool:
+    """Return whether the webhook saw the pod and decided against a sidecar."""
+    return "meshq.io/skipped" in (pod["metadata"].get("annotations") or {})
 
 
 def _uses_host_network(pod: KubeResource) -> bool:
@@ -236,8 +401,8 @@ def _uses_host_network(pod: KubeResource) -> bool:
     return bool(pod["spec"].get("hostNetwork"))
 
 
-def _format_pod_names(pods: Iterable[KubeResource]) -> str:
-    return abbreviate_list(f"{pod['metadata']['namespace']}/{pod['metadata']['name']}" for pod in pods)
+def _format_names(resources: Iterable[KubeResource]) -> str:
+    return abbreviate_list(f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in resources)
 
 
 def _get_first_namespace(pods: list[KubeResource]) -> str:

@@ -21,9 +21,8 @@ NON_SIDECAR_VARIABLES = {
     "MESHQ_CONTROL_URL": Variable(
         "URL or path",
         "",
-        "The control API that the CLI connects to, or the directory of a mesh run by `meshq dev`. If unset, the CLI "
-        "tries `MESHQ_BROKER_URL` and `MESHQ_REGISTRY_URL`, then a dev mesh in the current directory or a parent, "
-        "then port 3590 on localhost.",
+        "The control API that the CLI connects to, the directory of a mesh run by `meshq dev`, or "
+        "`kubernetes:[NAMESPACE]`. If unset, the CLI [searches for a mesh](../how-to/connect-the-cli.md).",
     ),
     "MESHQ_SIGNALS_URL": Variable(
         "URL", "", "The `meshq signals` server that `meshq scale` queries. If unset, it queries the control API."

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshq.cli import client
-from meshq.cli.connect import build_request, create_client, request_json
+from meshq.cli.connect import CLUSTER_PREFIX, build_request, create_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.options import reject_ineffective_options
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, fit_text, write_document
@@ -49,20 +49,21 @@ def check(
         reject_ineffective_options("without --pre", {"--services": services, "--pods": pods})
     mesh_size = MeshSize(services or 10, pods or 30)
     findings_by_group: dict[str, list[Finding]] = {}
-    if _should_check_cluster(control):
-        from meshq.cli import kubectl
+    if context := _get_context_to_check(control):
+        from meshq.cli import cluster_checks
+        from meshq.cli.kubectl import Kubectl
 
-        findings_by_group["Kubernetes"] = _collect_findings(
-            kubectl.run_pre_install_checks if pre else kubectl.run_post_install_checks
-        )
+        run_checks = cluster_checks.run_pre_install_checks if pre else cluster_checks.run_post_install_checks
+        findings_by_group["Kubernetes"] = _collect_findings(lambda: run_checks(Kubectl(context)))
     if not pre:
         try:
             findings_by_group["Mesh"], mesh_size = _check_mesh(control)
         except client.MeshUnreachableError as unreachable_error:
             if not findings_by_group:
                 exit_with_error(EXIT_UNREACHABLE, str(unreachable_error))
-            hint = f"{unreachable_error}. For a mesh in Kubernetes: kubectl -n meshq port-forward service/meshq-control 3590"
-            findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "cannot connect to the mesh", hint)]
+            findings_by_group["Mesh"] = [
+                Finding(CheckStatus.WARNING, "cannot connect to the mesh", str(unreachable_error))
+            ]
         except client.ApiError as error:
             exit_with_error(EXIT_FAILURE, str(error))
     if all(os.environ.get(name) for name in SERVER_URL_VARIABLES) or not findings_by_group:
@@ -72,7 +73,7 @@ def check(
         findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(mesh_size))
         findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size))
     elif pre:
-        hint = f"set {' and '.join(SERVER_URL_VARIABLES)}"
+        hint = f"the bundled servers need none; to check your own, set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
     has_errors = any(
         finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
@@ -92,13 +93,17 @@ def check(
         raise typer.Exit(EXIT_FAILURE)
 
 
-def _should_check_cluster(control: str | None) -> bool:
-    from meshq.cli.kubectl import has_cluster
+def _get_context_to_check(control: str | None) -> str:
+    """Return the current kubeconfig context, or "" if there is none or the command is meant for a dev mesh."""
+    from meshq.cli.kubectl import get_current_context
     from meshq.dev.state import find_dev_mesh
 
-    control_location = control or os.environ.get("MESHQ_CONTROL_URL", "")
-    is_mesh_explicit = "://" in control_location or any(os.environ.get(name) for name in SERVER_URL_VARIABLES)
-    return (is_mesh_explicit or find_dev_mesh(Path(control_location).resolve()).run_info is None) and has_cluster()
+    location = control or os.environ.get("MESHQ_CONTROL_URL", "")
+    is_mesh_explicit = (
+        "://" in location or location.startswith(CLUSTER_PREFIX) or any(map(os.environ.get, SERVER_URL_VARIABLES))
+    )
+    is_dev_mesh = not is_mesh_explicit and find_dev_mesh(Path(location).resolve()).run_info is not None
+    return "" if is_dev_mesh else get_current_context()
 
 
 def _check_mesh(control: str | None) -> "tuple[list[Finding], MeshSize]":

@@ -12,6 +12,14 @@ export class ApiError extends Error {
   }
 }
 
+// `meshq dashboard` passes a token in the URL's fragment. Store it, and remove it from the address bar.
+export function takeTokenFromUrl() {
+  const token = /^#token=([\w-]+)$/.exec(location.hash)?.[1];
+  if (!token) return;
+  sessionStorage.setItem(TOKEN_STORAGE_KEY, token);
+  history.replaceState(null, "", "#/");
+}
+
 export function buildHeaders(extraHeaders) {
   const token = sessionStorage.getItem(TOKEN_STORAGE_KEY);
   return { "Meshq-Api": "1", ...(token ? { "Meshq-Token": token } : {}), ...extraHeaders };

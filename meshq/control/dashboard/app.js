@@ -1,6 +1,7 @@
 // The application shell: routing, the connection status, and search.
 //
 // A page is a function (render, ...pathArguments) that returns {title, draw}. It calls `render` when its state changes.
+import { takeTokenFromUrl } from "./api.js";
 import { h, renderInto } from "./dom.js";
 import { live, subscribe } from "./live.js";
 import { messagePage } from "./message.js";
@@ -30,6 +31,7 @@ let announcedProblems = new Set();
 let lastUpdateMs = Date.now();
 
 function openPage() {
+  takeTokenFromUrl();
   const [name = "", ...pathArguments] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
   page = (PAGES[name] ?? overviewPage)(render, ...pathArguments);
   for (const link of document.querySelectorAll("nav a")) {

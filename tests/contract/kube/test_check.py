@@ -19,7 +19,7 @@ from tests.support.servers.kubernetes import KubernetesCluster, require_executab
 from tests.support.servers.processes import wait_for
 
 pytestmark = pytest.mark.kubernetes
-POD = "{apiVersion: v1, kind: Pod, metadata: {name: NAME}, spec: {containers: [{name: app, image: app}]}}"
+POD = "apiVersion: v1\nkind: Pod\nmetadata: {name: NAME}\nspec: {containers: [{name: app, image: app}]}\n"
 
 
 @pytest.fixture(scope="module")
@@ -52,15 +52,24 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
 ) -> None:
     version = json.loads(dedicated_cluster.kubectl("get", "--raw", "/version"))["gitVersion"]
     findings = check(dedicated_cluster.kubeconfig, "--pre")[1]
-    assert list(findings)[-1] == "warning: no DNS Service found in kube-system"
+    assert list(findings)[-2:] == [
+        "warning: the cluster has no default StorageClass",
+        "warning: no DNS Service found in kube-system",
+    ]
     dedicated_cluster.kubectl("-n", "kube-system", "create", "service", "clusterip", "kube-dns", "--tcp=53")
     dedicated_cluster.kubectl("-n", "kube-system", "label", "service", "kube-dns", "k8s-app=kube-dns")
+    default_class = {"name": "disks", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}
+    dedicated_cluster.apply(
+        {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": default_class, "provisioner": "x.io/y"}
+    )
     exit_code, findings = check(dedicated_cluster.kubeconfig, "--pre")
     assert (exit_code, list(findings)) == (
         0,
         [
             f"good: Kubernetes {version}",
             "good: you have permission to install meshq",
+            "warning: the cluster has 0 schedulable nodes, but the bundled RabbitMQ needs 3",
+            "good: the default StorageClass is disks",
             "good: the cluster's DNS is in kube-system",
         ],
     )
@@ -69,7 +78,7 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
     other["users"][0]["user"] |= {"as": "jane"}
     (tmp_path / "jane").write_text(json.dumps(other))
     exit_code, findings = check(tmp_path / "jane", "--pre")
-    missing = "deployments.apps, secrets, poddisruptionbudgets.policy and 4 more"
+    missing = "deployments.apps, secrets, poddisruptionbudgets.policy and 6 more"
     assert (exit_code, list(findings)[1]) == (1, f"bad: you lack permission to create {missing}")
 
     other["clusters"][0]["cluster"]["server"] = "https://127.0.0.1:1"
@@ -95,8 +104,10 @@ def test_check_reports_missing_webhook_crash_loops_missing_sidecars_and_mixed_ve
     _patch_pod_status(
         dedicated_cluster, "orders", containerStatuses=[waits | {"state": {"waiting": {"reason": "CrashLoopBackOff"}}}]
     )
+    dedicated_cluster.kubectl("-n", "shop", "create", "secret", "generic", "meshq-orders")
     exit_code, findings = check(dedicated_cluster.kubeconfig)
     assert exit_code == 1
+    assert "warning: pods are waiting for credentials: shop/bills" in findings
     assert "bad: no webhook is installed to inject sidecars in shop" in findings
     assert (
         findings["bad: containers are in a crash loop: shop/orders"] == "kubectl -n shop logs orders -c app --previous"

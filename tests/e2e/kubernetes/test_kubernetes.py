@@ -24,7 +24,8 @@ from typer.testing import CliRunner
 from meshq import __version__
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
-from meshq.cli import kubectl
+from meshq.cli.cluster_checks import run_post_install_checks
+from meshq.cli.kubectl import Kubectl, get_current_context
 from meshq.cli.main import app
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
@@ -310,7 +311,9 @@ def test_post_install_check_reports_that_the_webhook_injects_the_sidecar(
     with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
         route_webhook_to(kube, webhook.port)
         wait_for(
-            lambda: wanted in [each.message for each in kubectl.run_post_install_checks()], TIMEOUT_SECONDS, wanted
+            lambda: wanted in [each.message for each in run_post_install_checks(Kubectl(get_current_context()))],
+            TIMEOUT_SECONDS,
+            wanted,
         )
 
 

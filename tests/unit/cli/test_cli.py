@@ -2,7 +2,6 @@
 
 import io
 import json
-import os
 import shlex
 import subprocess
 import sys
@@ -46,7 +45,6 @@ def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
         "MESHQ_API_TOKEN",
     ):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("KUBECONFIG", os.devnull)
     monkeypatch.setattr(connect, "DEFAULT_URL", f"http://127.0.0.1:{free_port}")
     monkeypatch.chdir(tmp_path)
     return tmp_path

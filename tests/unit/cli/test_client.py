@@ -1,12 +1,13 @@
 """How the CLI connects to a mesh: which servers receive the operator token, and its timeouts."""
 
+import http.client
 import json
 import os
 import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,45 +18,17 @@ from meshq.adapters.clock import ManualClock
 from meshq.cli import client, connect
 from meshq.cli.commands import instances
 from meshq.cli.connect import build_request, request_json
+from meshq.cli.dashboard_proxy import DashboardProxy
 from meshq.cli.direct_client import DirectClient
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.dev.state import RUN_INFO_FILE, STATE_DIR_NAME
-
-
-class FakeControlApi(ThreadingHTTPServer):
-    """A fake control API that records the requests that it receives."""
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.tokens: list[str | None] = []
-        self.status = 200
-
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.server_port}"
-
-
-class _Handler(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        assert isinstance(self.server, FakeControlApi)
-        self.server.tokens.append(self.headers["Meshq-Token"])
-        body = json.dumps({"meshq": "1.0.0", "detail": "send the operators' token"}).encode()
-        self.send_response(self.server.status)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, format: str, *arguments: Any) -> None: ...
+from tests.support.fakes.control_api import FakeControlApi, running_fake_control_api
 
 
 @pytest.fixture
 def fake_api() -> Iterator[FakeControlApi]:
-    with FakeControlApi() as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
+    with running_fake_control_api() as server:
         yield server
-        server.shutdown()
-        thread.join()
 
 
 @pytest.fixture(autouse=True)
@@ -114,6 +87,37 @@ def test_token_is_not_sent_to_dev_mesh_found_in_parent_folder(
     list_services()
     list_services(str(tmp_path))
     assert fake_api.tokens == [None, None]
+
+
+def test_dashboard_proxy_adds_the_token_only_for_its_session_key(fake_api: FakeControlApi) -> None:
+    def post(headers: dict[str, str]) -> int:
+        with closing(http.client.HTTPConnection("127.0.0.1", proxy.server_address[1])) as connection:
+            connection.request("POST", "/v1/gc", headers=headers)
+            return connection.getresponse().status
+
+    with DashboardProxy(0, client.ControlApiClient(fake_api.url, "", "operators"), "key") as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
+        key = {"Meshq-Token": "key"}
+        requests = [
+            key,
+            {},
+            {"Meshq-Token": "guess"},
+            key | {"Host": "evil.example"},
+            key | {"Origin": "http://evil.example"},
+        ]
+        statuses = list(map(post, requests))
+        fake_api.requests_to_drop = 1
+        statuses.append(post({}))
+        proxy.shutdown()
+    assert statuses == [200, 200, 200, 421, 403, 503]
+    assert fake_api.tokens == ["operators", "", "guess", ""]
+
+
+def test_command_for_a_killed_dev_mesh_does_not_reach_the_cluster(tmp_path: Path) -> None:
+    file = write_dev_mesh_state(tmp_path, "http://127.0.0.1:1")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"pid": 2**30}))
+    with pytest.raises(client.MeshUnreachableError, match=r"was killed .* pass --control kubernetes:"):
+        list_services()
 
 
 @pytest.mark.parametrize("owner", ["mine", "another's"])

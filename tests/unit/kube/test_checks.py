@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import yaml
 
-from meshq.cli import kubectl
+from meshq.cli.kubectl import Kubectl, KubectlError
 from meshq.core.diagnostics.findings import CheckStatus
 from meshq.kube.checks import ClusterFacts, DryRunResult, check_cluster, get_excluded_namespaces
 from meshq.kube.install import render_manifests
@@ -23,15 +23,37 @@ def pod(name: str, phase: str = "Running", ready: str = "True", **spec: Any) -> 
     return {"metadata": metadata, "spec": spec, "status": status}
 
 
+def replica(component: str, node: str, ready: str = "True", **metadata: Any) -> dict[str, Any]:
+    result = pod(f"{component}-1", ready=ready, nodeName=node)
+    result["metadata"] |= {"labels": {"app.kubernetes.io/name": component}, **metadata}
+    return result
+
+
+def with_conditions(since: str = "2026-05-31T00:00:00Z", **statuses: str) -> dict[str, Any]:
+    """Return a resource that serves as a MeshService or as an APIService."""
+    shared = {"observedGeneration": 1, "lastTransitionTime": since, "message": "the cause"}
+    return {
+        "metadata": {"namespace": "shop", "name": "orders", "generation": 1},
+        "spec": {"service": {"namespace": "mesh", "name": "meshq-signals"}},
+        "status": {"conditions": [{"type": name, "status": status, **shared} for name, status in statuses.items()]},
+    }
+
+
 HEALTHY_CLUSTER = ClusterFacts(
     version={"gitVersion": "v1.34.3"},
     injection_namespaces=["shop"],
     webhook=WEBHOOK,
     dry_run=DryRunResult("0.1.0", ""),
     ca_expires_at=NOW + timedelta(days=300),
-    component_pods=[pod("meshq-control-1")],
+    component_pods=[
+        *(replica("meshq-control", node) for node in "aab"),
+        replica("meshq-control", "a", "False", deletionTimestamp=NOW.isoformat()),
+    ],
     injected_pods=[pod("orders-1"), pod("job-1", "Succeeded", "False")],
     uninjected_pods=[pod("agent", hostNetwork=True), pod("done", "Succeeded", "False")],
+    mesh_services=[with_conditions(Accepted="True", Ready="True")],
+    api_service=with_conditions(Available="True"),
+    secrets=set(),
 )
 
 
@@ -61,6 +83,29 @@ def test_healthy_cluster_passes_every_check() -> None:
             "shop/meshq-control-1 is not ready",
             "kubectl -n shop describe pod meshq-control-1",
         ),
+        (
+            {"component_pods": [replica("x", "a"), replica("x", "b", "False", creationTimestamp=NOW.isoformat())]},
+            CheckStatus.WARNING,
+            "shop/x-1 is not ready",
+            "describe pod",
+        ),
+        (
+            {"component_pods": [replica("meshq-rabbitmq", node) for node in "aab"]},
+            CheckStatus.WARNING,
+            "2 of 3 meshq-rabbitmq pods are on node a",
+            "kubectl -n shop delete pod meshq-rabbitmq-1",
+        ),
+        ({"component_pods": [replica("x", "a")] * 2}, CheckStatus.WARNING, "2 of 2 x pods are on node a", "delete pod"),
+        ({"api_service": with_conditions(Available="False")}, CheckStatus.FAILED, "APIService", "delete apiservice"),
+        ({"mesh_services": [with_conditions(Ready="False")]}, CheckStatus.FAILED, "shop/orders is not", "the cause"),
+        (
+            {"mesh_services": [with_conditions(NOW.isoformat(), Ready="False")]},
+            CheckStatus.WARNING,
+            "not ready",
+            "cause",
+        ),
+        ({"mesh_services": [with_conditions()]}, CheckStatus.WARNING, "shop/orders is not ready", "meshq-controller"),
+        ({"secrets": None}, CheckStatus.WARNING, "cannot check the pods' credentials", "permission"),
         (
             {"injected_pods": [pod("orders-1", "Pending", "False")]},
             CheckStatus.FAILED,
@@ -93,5 +138,5 @@ def test_killed_kubectl_raises_error_with_exit_code(tmp_path: Path, monkeypatch:
     program.write_text("#!/bin/sh\nkill -9 $$\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(kubectl.KubectlError, match="kubectl exited with code -9"):
-        list(kubectl.run_pre_install_checks())
+    with pytest.raises(KubectlError, match="kubectl exited with code -9"):
+        Kubectl("test").get("/version")

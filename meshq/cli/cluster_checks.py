@@ -1,0 +1,163 @@
+"""The Kubernetes queries of `meshq check`."""
+
+import ssl
+from base64 import b64decode
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from meshq.cli.kubectl import DEFAULT_NAMESPACE, Kubectl, KubectlError
+from meshq.core.diagnostics.findings import Finding
+from meshq.kube import checks
+from meshq.kube.checks import ClusterFacts, DryRunResult
+from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY
+
+MAX_CONCURRENT_REQUESTS = 4
+API_SERVICE_PATH = "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.external.metrics.k8s.io"
+WEBHOOK_PATH = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/meshq-webhook"
+ACCESS_REVIEWS_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+PRIVILEGED_RESOURCES = (
+    "deployments.apps",
+    "secrets",
+    "poddisruptionbudgets.policy",
+    "networkpolicies.networking.k8s.io",
+    "roles.rbac.authorization.k8s.io",
+    "clusterroles.rbac.authorization.k8s.io",
+    "clusterrolebindings.rbac.authorization.k8s.io",
+    "customresourcedefinitions.apiextensions.k8s.io",
+    "mutatingwebhookconfigurations.admissionregistration.k8s.io",
+)
+"""The resource types that `meshq install` creates and that an ordinary Kubernetes user may not be allowed to create."""
+DRY_RUN_POD = {
+    "apiVersion": "v1",
+    "kind": "Pod",
+    "metadata": {"generateName": "meshq-check-", "labels": {INJECT_METADATA_KEY: "enabled", "app": "meshq-check"}},
+    "spec": {
+        "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
+        "containers": [
+            {
+                "name": "app",
+                "image": "app",
+                "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+            }
+        ],
+    },
+}
+"""The pod that `meshq check` creates in a dry run to test sidecar injection. It passes every Pod Security level."""
+
+
+def run_pre_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
+    """Check whether meshq can be installed in the cluster.
+
+    Raises:
+        KubectlError: A query failed.
+    """
+    version = kubectl.get("/version")  # first, so that an unreachable cluster costs only one timeout
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
+        submit: Callable[..., Future[Any]] = executor.submit
+        optional_checks: dict[Future[Any], Callable[[Any], Iterable[Finding]]] = {
+            submit(kubectl.list_items, "/api/v1/nodes"): checks.check_nodes,
+            submit(kubectl.list_items, "/apis/storage.k8s.io/v1/storageclasses"): checks.check_storage_classes,
+            submit(kubectl.get, API_SERVICE_PATH, missing_ok=True): partial(
+                checks.check_api_service, now=datetime.now(UTC)
+            ),
+            submit(kubectl.list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns"): checks.check_dns,
+        }
+        permissions = executor.map(partial(_can_create, kubectl), PRIVILEGED_RESOURCES)
+        can_create_by_resource = dict(zip(PRIVILEGED_RESOURCES, permissions, strict=True))
+    findings = [checks.check_version(version), checks.check_rbac(can_create_by_resource)]
+    for future, check in optional_checks.items():
+        with suppress(KubectlError):  # not every user may read these resources
+            findings.extend(check(future.result()))
+    return findings
+
+
+def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
+    """Check whether the meshq installation in the cluster works.
+
+    Raises:
+        KubectlError: A query failed.
+    """
+    version = kubectl.get("/version")
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
+        submit: Callable[..., Future[Any]] = executor.submit
+        list_items = partial(submit, kubectl.list_items)
+        webhook_future = submit(kubectl.get, WEBHOOK_PATH, missing_ok=True)
+        namespaces_future = list_items("/api/v1/namespaces", f"{INJECT_METADATA_KEY}=enabled")
+        component_pods_future = list_items("/api/v1/pods", "app.kubernetes.io/part-of=meshq")
+        injected_pods_future = list_items("/api/v1/pods", SERVICE_METADATA_KEY)
+        opted_in_pods_future = list_items("/api/v1/pods", f"{INJECT_METADATA_KEY}=enabled,!{SERVICE_METADATA_KEY}")
+        mesh_services_future = list_items("/apis/meshq.io/v1alpha1/meshservices")
+        api_service_future = submit(kubectl.get, API_SERVICE_PATH, missing_ok=True)
+        secrets_future = submit(_list_secret_names, kubectl)
+        dry_run_future = submit(_dry_run_injection, kubectl) if webhook_future.result() else None
+        excluded_namespaces = checks.get_excluded_namespaces(webhook_future.result())
+        enabled_namespaces = [
+            name
+            for namespace in namespaces_future.result()
+            if (name := namespace["metadata"]["name"]) not in excluded_namespaces
+        ]
+        unlabeled_pod_futures = [
+            list_items(f"/api/v1/namespaces/{namespace}/pods", f"!{INJECT_METADATA_KEY},!{SERVICE_METADATA_KEY}")
+            for namespace in enabled_namespaces
+        ]
+        facts = ClusterFacts(
+            version,
+            enabled_namespaces,
+            webhook_future.result(),
+            dry_run_future.result() if dry_run_future else None,
+            _get_ca_bundle_expiry(webhook_future.result()),
+            component_pods_future.result(),
+            injected_pods_future.result(),
+            [pod for future in (opted_in_pods_future, *unlabeled_pod_futures) for pod in future.result()],
+            _get_result_if_allowed(mesh_services_future),
+            _get_result_if_allowed(api_service_future),
+            _get_result_if_allowed(secrets_future),
+        )
+    return checks.check_cluster(facts, datetime.now(UTC))
+
+
+def _get_result_if_allowed(future: Future[Any]) -> Any:
+    """Return the result of a query, or None if the user lacks permission for it."""
+    try:
+        return future.result()
+    except KubectlError as error:
+        if not error.is_forbidden:
+            raise
+        return None
+
+
+def _list_secret_names(kubectl: Kubectl) -> set[str]:
+    """Return NAMESPACE/NAME for every Secret. For table output, the API server does not send the Secrets' data."""
+    table = kubectl.run("get", "secrets", "--all-namespaces", "--no-headers")
+    return {"/".join(row.split()[:2]) for row in table.splitlines()}
+
+
+def _can_create(kubectl: Kubectl, resource: str) -> bool:
+    name, _, group = resource.partition(".")
+    attributes = {"verb": "create", "resource": name, "group": group, "namespace": DEFAULT_NAMESPACE}
+    review = kubectl.create(ACCESS_REVIEWS_PATH, {"spec": {"resourceAttributes": attributes}})
+    return bool(review["status"].get("allowed"))
+
+
+def _dry_run_injection(kubectl: Kubectl) -> DryRunResult:
+    """Create a pod in a dry run, to test whether the webhook injects a sidecar."""
+    try:
+        pod = kubectl.create("/api/v1/namespaces/default/pods?dryRun=All", DRY_RUN_POD)
+    except KubectlError as error:
+        return DryRunResult("", str(error))
+    return DryRunResult((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, ""), "")
+
+
+def _get_ca_bundle_expiry(webhook: Mapping[str, Any] | None) -> datetime | None:
+    """Return the expiry time of the webhook's `caBundle`, or None if there is none."""
+    bundle = webhook["webhooks"][0]["clientConfig"].get("caBundle") if webhook else None
+    if not bundle:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=b64decode(bundle).decode("ascii"))
+    expiry_times = [ssl.cert_time_to_seconds(str(certificate["notAfter"])) for certificate in context.get_ca_certs()]
+    return datetime.fromtimestamp(max(expiry_times), UTC) if expiry_times else None

@@ -1,0 +1,171 @@
+"""Connects to the control API in a Kubernetes cluster, through a port-forward that is replaced when it fails."""
+
+import http.client
+import sys
+import threading
+from base64 import b64decode
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+from urllib.parse import urlsplit
+
+from meshq.adapters.clock import SystemClock
+from meshq.cli.client import ConnectionFailedError, ControlApiClient, MeshUnreachableError
+from meshq.cli.kubectl import DEFAULT_NAMESPACE, Kubectl, KubectlError, PortForward
+from meshq.control import PORT
+from meshq.core.http import HttpRequest, HttpResponse
+
+POD_SELECTOR = "app.kubernetes.io/name=meshq-control"
+RECONNECT_TIMEOUT_SECONDS = 120.0
+"""How long a command that has lost its pod waits for another. It allows for the replacement of a single replica."""
+RECONNECT_INTERVAL_SECONDS = 1.0
+
+Pod = Mapping[str, Any]
+
+
+class ClusterClient(ControlApiClient):
+    """A `MeshClient` for the control API in the cluster of a kubeconfig context. It is thread-safe.
+
+    The operator token is read from the Secret that the control API's pod references. Without permission to read that
+    Secret, the client is read-only.
+
+    Args:
+        context: The name of the context.
+        namespace: meshq's namespace. If empty, all namespaces are searched.
+
+    Raises:
+        MeshUnreachableError: The cluster is unreachable, or has no ready control API.
+    """
+
+    def __init__(self, context: str, namespace: str) -> None:
+        super().__init__("", f"the control API in Kubernetes context {context}")
+        self._kubectl = Kubectl(context)
+        self.namespace = namespace
+        self._lock = threading.Lock()
+        self._forward: PortForward | None = None
+        self._request_counts: Counter[PortForward] = Counter()
+        """The requests in progress on each open port-forward. A replaced one stays open until they have finished."""
+        self._failed_pod = ""
+        self._has_responded = False
+        self._closed = threading.Event()
+        self._connect()
+
+    def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+        """Send a request. If a GET fails after an earlier request succeeded, retry it on another pod."""
+        clock = SystemClock()
+        deadline = clock.monotonic() + RECONNECT_TIMEOUT_SECONDS
+        last_message = ""
+        while True:
+            try:
+                return super().request(request, timeout)
+            except ConnectionFailedError as error:
+                can_retry = request.method == b"GET" and self._has_responded and clock.monotonic() < deadline
+                if not can_retry or self._closed.wait(RECONNECT_INTERVAL_SECONDS):
+                    raise
+                if last_message != (last_message := str(error)):
+                    print(f"meshq: reconnecting: {error}", file=sys.stderr)
+
+    def close(self) -> None:
+        self._closed.set()
+        for forward in list(self._request_counts):
+            forward.close()
+
+    @contextmanager
+    def open_response(self, request: HttpRequest, timeout: float) -> Iterator[http.client.HTTPResponse]:
+        with self._lock:
+            forward = self._forward if self._forward and self._forward.is_running else self._connect()
+            self._request_counts[forward] += 1
+        try:
+            with super().open_response(request, timeout) as response:
+                self._has_responded = True
+                yield response
+        except ConnectionFailedError:
+            with self._lock:
+                if self._forward is forward:
+                    self._forward, self._failed_pod = None, forward.pod
+            raise
+        finally:
+            with self._lock:
+                self._request_counts[forward] -= 1
+                for unused in [each for each, count in self._request_counts.items() if not count]:
+                    if unused is not self._forward:
+                        unused.close()
+                        del self._request_counts[unused]
+
+    def _connect(self) -> PortForward:
+        """Start a port-forward to a ready pod, and read that pod's token."""
+        try:
+            if self._closed.is_set():
+                raise KubectlError("the connection is closed")
+            # The pod of a failed node is still listed as ready for about 40 s, so try it last.
+            pods = sorted(self._find_ready_pods(), key=lambda pod: pod["metadata"]["name"] == self._failed_pod)
+            for pod in pods:
+                self._read_token(pod)
+                try:
+                    forward = PortForward(self._kubectl.context, self.namespace, pod["metadata"]["name"], PORT)
+                    break
+                except KubectlError:
+                    if pod is pods[-1]:
+                        raise
+        except KubectlError as error:
+            raise ConnectionFailedError(f"{self.api_name} cannot be reached: {error}") from error
+        self._forward, self._request_counts[forward] = forward, 0
+        self.url = urlsplit(f"http://127.0.0.1:{forward.local_port}")
+        return forward
+
+    def _find_ready_pods(self) -> list[Pod]:
+        """Return the control API's ready pods, at least one, and set `namespace` to theirs."""
+        pods = self._list_pods()
+        namespaces = sorted({pod["metadata"]["namespace"] for pod in pods})
+        if len(namespaces) > 1:  # anyone who can create a pod can give it the label, so never guess
+            raise MeshUnreachableError(
+                f"Kubernetes context {self._kubectl.context} has a control API in each of the namespaces "
+                f"{', '.join(namespaces)}: select one with --control kubernetes:NAMESPACE"
+            )
+        if not pods:
+            location = f"namespace {self.namespace}" if self.namespace else "the cluster"
+            raise KubectlError(
+                f"{location} has no meshq-control pod: install meshq, or select another mesh with "
+                "`kubectl config use-context` or --control kubernetes:NAMESPACE"
+            )
+        self.namespace = namespaces[0]
+        if ready_pods := list(filter(_is_serving, pods)):
+            return ready_pods
+        raise KubectlError(f"no pod is ready: see `kubectl -n {self.namespace} describe pods -l {POD_SELECTOR}`")
+
+    def _list_pods(self) -> list[Pod]:
+        if not self.namespace:
+            try:
+                return self._kubectl.list_items("/api/v1/pods", POD_SELECTOR)
+            except KubectlError as error:
+                if not error.is_forbidden:
+                    raise
+                self.namespace = DEFAULT_NAMESPACE
+        try:
+            return self._kubectl.list_items(f"/api/v1/namespaces/{self.namespace}/pods", POD_SELECTOR)
+        except KubectlError as error:
+            hint = "; if meshq is in another namespace, pass --control kubernetes:NAMESPACE"
+            raise KubectlError(f"{error}{hint if error.is_forbidden else ''}") from error
+
+    def _read_token(self, pod: Pod) -> None:
+        variables = {each["name"]: each for container in pod["spec"]["containers"] for each in container.get("env", ())}
+        variable = variables.get("MESHQ_API_TOKEN", {})
+        token, hint = variable.get("value", ""), "the pod's environment has no MESHQ_API_TOKEN"
+        if reference := variable.get("valueFrom", {}).get("secretKeyRef"):
+            name, key = reference["name"], reference["key"]
+            try:
+                secret = self._kubectl.get(f"/api/v1/namespaces/{self.namespace}/secrets/{name}", missing_ok=True)
+                token = b64decode((secret or {}).get("data", {}).get(key, "")).decode().strip()
+                hint = f"Secret {self.namespace}/{name} has no value for {key}"
+            except KubectlError as error:
+                if not error.is_forbidden:
+                    raise
+                hint = f"you lack permission to get Secret {self.namespace}/{name}, which holds the operator token"
+        self.token, self.missing_token_hint = token, f"access is read-only, because {hint}"
+
+
+def _is_serving(pod: Pod) -> bool:
+    conditions = pod.get("status", {}).get("conditions", ())
+    is_ready = any((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
+    return is_ready and "deletionTimestamp" not in pod["metadata"]
