@@ -164,6 +164,13 @@ class KubernetesClient:
             return f"{service['namespace']}/{service['name']}" if service else "the Kubernetes API itself"
         return None
 
+    async def create_if_missing(self, path: str, manifest: Mapping[str, Any]) -> bool:
+        """Create an object in the collection at `path`. Return False if one with its name already exists."""
+        with self._translate_errors(path, ignored_statuses={409}):
+            await self._request("POST", path, manifest)
+            return True
+        return False
+
     async def get_secret(self, namespace: str, name: str) -> Secret:
         with self._translate_errors(f"Secret {namespace}/{name}"):
             resource = await self._request("GET", _SECRET_PATH.format(namespace, name))

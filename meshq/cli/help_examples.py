@@ -40,7 +40,7 @@ EXAMPLES = {
     "gc": ("gc --dry-run",),
     "bench": ("bench orders /orders/7", 'bench orders /orders -d \'{"item": "tea"}\' -c 32 --for 1m'),
     "contracts": ("contracts orders:app", "contracts orders:app -o yaml"),
-    "install": ("install | kubectl apply -f -",),
+    "install": ("install --set imageRepository=registry.example.com/platform | kubectl apply -f -",),
     "uninstall": ("uninstall | kubectl delete --ignore-not-found -f -",),
     "inject": ("inject deployment.yaml | kubectl apply -f -",),
     "uninject": ("uninject deployment.yaml",),
@@ -53,6 +53,7 @@ EXAMPLES = {
     "control token": ("control token orders",),
     "signals": ("signals --listen 0.0.0.0",),
     "webhook": ("webhook",),
+    "generate-secrets": ("generate-secrets meshq-tokens",),
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
     "sidecar": ("sidecar",),
 }

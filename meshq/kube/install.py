@@ -1,17 +1,12 @@
-"""Renders the bundled Helm chart without Helm, so that `meshq install` prints the same as `helm template`.
-
-The chart must use only the subset of Helm's template language that is implemented here: plain values, `toJson`, `indent
-4`, and `if`, `else`, `range` and `end` on lines of their own. The body of a `range` is a single line, in which `.` is
-the item.
-"""
+"""Renders the bundled Helm chart without Helm, so that `meshq install` prints the same as `helm template`."""
 
 import json
-import re
-from collections.abc import Mapping, Sequence
-from functools import partial, reduce
+from collections.abc import Iterable, Mapping
+from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from meshq.kube.template import Templates
 from meshq.settings import InvalidSettingsError, SettingError
 
 if TYPE_CHECKING:
@@ -19,12 +14,9 @@ if TYPE_CHECKING:
 
 CHART_DIR = Path(__file__).parent / "chart"
 
-_TEMPLATE_BLOCK_PATTERN = re.compile(r" *\{\{- (if|else|range|end)(?: (not ))?(?: ?(\.\S+))? \}\}\n")
-_TEMPLATE_VALUE_PATTERN = re.compile(r"\{\{ (toJson |indent 4 )?(?:\(\.Files\.Get \"(\S+)\"\)|(\.[\w.]*)) \}\}")
-
 
 def render_manifests(namespace: str, *overrides: Mapping[str, Any], names_only: bool = False) -> str:
-    """Render the chart as a multi-document YAML string.
+    """Render the chart's templates as a multi-document YAML string.
 
     Args:
         namespace: The release namespace.
@@ -39,11 +31,23 @@ def render_manifests(namespace: str, *overrides: Mapping[str, Any], names_only: 
         "Values": resolve_values(*overrides, names_only=names_only),
         "Release": {"Namespace": namespace},
         "Chart": {"AppVersion": chart["appVersion"]},
+        "Files": {"Get": lambda name: (CHART_DIR / name).read_text("utf-8")},
     }
-    rendered_templates = (
-        _render_template(file.read_text("utf-8"), context) for file in sorted((CHART_DIR / "templates").glob("*.yaml"))
-    )
-    return "---\n".join(text for text in rendered_templates if text.strip())
+    templates = Templates((CHART_DIR / "templates" / "_helpers.tpl").read_text("utf-8"))
+    return _join_documents(templates.render(text, context) for text in _read_yaml_files("templates"))
+
+
+def read_custom_resource_definitions() -> str:
+    """Return the chart's CustomResourceDefinitions as a multi-document YAML string."""
+    return _join_documents(_read_yaml_files("crds"))
+
+
+def _read_yaml_files(folder: str) -> list[str]:
+    return [file.read_text("utf-8") for file in sorted((CHART_DIR / folder).glob("*.yaml"))]
+
+
+def _join_documents(texts: Iterable[str]) -> str:
+    return "".join(f"---\n{text.strip().removeprefix('---').lstrip()}\n" for text in texts if text.strip())
 
 
 def resolve_values(*overrides: Mapping[str, Any], names_only: bool = False) -> dict[str, Any]:
@@ -89,37 +93,3 @@ def _merge_values(defaults: Mapping[str, Any], overrides: Mapping[str, Any]) -> 
         else:
             merged_values[name] = value
     return merged_values
-
-
-def _render_template(template: str, context: Mapping[str, Any]) -> str:
-    def lookup(path: str, item: object = None) -> Any:
-        node: Any = {**context, "": item}
-        for name in path[1:].split("."):
-            node = node.get(name) if isinstance(node, Mapping) else None
-        return node
-
-    def substitute(item: object, match: re.Match[str]) -> str:
-        function, file, path = match.groups()
-        value = (CHART_DIR / file).read_text("utf-8") if file else lookup(path, item)
-        if function == "indent 4 ":
-            return " " * 4 + value.replace("\n", "\n" + " " * 4)
-        return json.dumps(value) if function or isinstance(value, bool) else str(value)
-
-    range_items: Sequence[object] = (None,)
-    lines, condition_stack = [], [True]
-    for line in template.splitlines(keepends=True):
-        block_match = _TEMPLATE_BLOCK_PATTERN.fullmatch(line)
-        if block_match is None:
-            if all(condition_stack):
-                lines += [_TEMPLATE_VALUE_PATTERN.sub(partial(substitute, item), line) for item in range_items]
-        elif block_match[1] == "range":
-            condition_stack.append(True)
-            range_items = lookup(block_match[3])
-        elif block_match[1] == "if":
-            condition_stack.append(bool(lookup(block_match[3])) is not bool(block_match[2]))
-        elif block_match[1] == "else":
-            condition_stack[-1] = not condition_stack[-1]
-        else:
-            condition_stack.pop()
-            range_items = (None,)
-    return "".join(lines)

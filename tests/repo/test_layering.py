@@ -112,6 +112,7 @@ ALLOWED_IMPORTS = {
     "meshq.gateway": (*SHARED_LAYER, "meshq.formats", "meshq.kube.watch"),
     "meshq.kube": ("meshq.core", "meshq.formats", "meshq.settings"),
     "meshq.kube.serving_certificate": (*BASE_LAYER, "meshq.adapters.kubernetes", "meshq.adapters.tls", "meshq.kube"),
+    "meshq.kube.generated_secrets": (*BASE_LAYER, "meshq.adapters.kubernetes", "meshq.kube"),
     "meshq_sidecar.membership": SHARED_LAYER,
     "meshq_sidecar.outbound": SHARED_LAYER,
     "meshq_sidecar.inbound": (*SHARED_LAYER, "meshq_sidecar.membership.health"),

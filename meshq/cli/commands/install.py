@@ -48,11 +48,14 @@ def install(
 ) -> None:
     """Print the Kubernetes manifests that install meshq.
 
-    The manifests deploy the control API, the autoscaling service, the sidecar injection webhook and, if enabled in the
-    values, a gateway. The values are those of the Helm chart in deploy/helm, which renders the same manifests.
+    The manifests deploy the control plane and, unless the values name existing servers, RabbitMQ and Redis. Passwords
+    and tokens are generated in the cluster, so the same command also upgrades an installation. The values are those of
+    the Helm chart in deploy/helm, which renders the same manifests.
     """
-    manifests_yaml = _render_manifests(namespace, files, settings)
-    typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n---\n{manifests_yaml}", nl=False)
+    from meshq.kube.install import read_custom_resource_definitions
+
+    manifests_yaml = read_custom_resource_definitions() + _render_manifests(namespace, files, settings)
+    typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n{manifests_yaml}", nl=False)
 
 
 def uninstall(
@@ -65,9 +68,13 @@ def uninstall(
     """
     from ruamel.yaml import YAML
 
-    resources = list(YAML(typ="safe").load_all(_render_manifests(namespace, files, settings, names_only=True)))
-    # Delete the webhook configuration first: without its server, it would block the creation of pods.
-    for resource in sorted(resources, key=lambda resource: resource["kind"] != "MutatingWebhookConfiguration"):
+    resources = [
+        resource
+        for resource in YAML(typ="safe").load_all(_render_manifests(namespace, files, settings, names_only=True))
+        if resource and resource["metadata"].get("annotations", {}).get("helm.sh/resource-policy") != "keep"
+    ]
+    # Delete cluster-scoped resources first: without its server, a webhook would block the creation of pods.
+    for resource in sorted(resources, key=lambda resource: "namespace" in resource["metadata"]):
         metadata = {name: resource["metadata"][name] for name in ("name", "namespace") if name in resource["metadata"]}
         lines = "".join(f"  {name}: {value}\n" for name, value in metadata.items())
         typer.echo(f"---\napiVersion: {resource['apiVersion']}\nkind: {resource['kind']}\nmetadata:\n{lines}", nl=False)
@@ -76,15 +83,34 @@ def uninstall(
 
 
 UNINSTALL_NOTES = (
-    "remove the following manually:",
+    "the following are kept, so that a new installation finds its data; remove them manually:",
     (
-        "- the namespace {namespace}, with the RabbitMQ and Redis volumes and the Gateway Services in it: "
+        "- the namespace {namespace}, with the RabbitMQ and Redis volumes, their passwords and the Gateway Services: "
         "kubectl delete namespace {namespace}"
+    ),
+    (
+        "- the MeshServices, the ownership of service names and the services' Secrets: "
+        "kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io"
     ),
     "- sidecars in running pods: remove the label meshq.io/inject from their namespaces, and restart their Deployments",
     "- the Secrets and NetworkPolicies that `meshq policy render` generated for services",
-    "- users, queues and messages in RabbitMQ, and the mesh's keys in Redis",
+    "- in your own RabbitMQ and Redis: the mesh's users, queues, messages and keys",
 )
+
+
+def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET...")]) -> None:
+    """Create the installation's Secrets if they do not exist. The chart runs this in an init container."""
+    import asyncio
+
+    from meshq.core.scaling.deployment import KubernetesApiError
+    from meshq.kube import generated_secrets
+
+    try:
+        created_names = asyncio.run(generated_secrets.run(names))
+    except KubernetesApiError as error:
+        exit_with_error(EXIT_FAILURE, f"cannot generate the Secrets: {error}")
+    for name in names:
+        typer.echo(f"Secret {name} {'created' if name in created_names else 'already exists'}")
 
 
 def _render_manifests(

@@ -5,18 +5,19 @@ mesh: default
 
 # --- RabbitMQ and Redis connections -----------------------------------------------------------------------------------
 
-# The URL of RabbitMQ, as seen from this namespace: `amqp://user:password@rabbitmq.infra/default`. Leave it empty if you
-# set `secret` or `rabbitmq.create`.
+# The URL of RabbitMQ, as seen from this namespace: `amqp://user:password@rabbitmq.infra/default`. If this and `secret`
+# are empty, the chart deploys RabbitMQ.
 brokerUrl: ""
-# The URL of Redis, as seen from this namespace: `redis://user:password@redis.infra`. Leave it empty if you set `secret`
-# or `redis.create`.
+# The URL of Redis, as seen from this namespace: `redis://user:password@redis.infra`. If this and `secret` are empty,
+# the chart deploys Redis.
 registryUrl: ""
 # The URL of RabbitMQ's management API. If empty, port 15672 on the broker's first host is used.
 managementUrl: ""
-# The operator token. Without it, the control API rejects calls and changes. Generate one with `openssl rand -hex 32`.
+# The operator token, which the control API requires for calls and changes. If empty, it is generated in the cluster and
+# stored in the Secret meshq-tokens.
 apiToken: ""
-# The root secret from which `meshq policy` passwords and the registration tokens of containers without a sidecar are
-# derived. If empty, such containers cannot register.
+# The root secret from which the services' passwords and registration tokens are derived. If empty, it is generated in
+# the cluster and stored in the Secret meshq-tokens.
 controlSecret: ""
 # The name of a Secret in this namespace that replaces all of the above, with the keys MESHQ_MESH, MESHQ_BROKER_URL,
 # MESHQ_REGISTRY_URL, MESHQ_MANAGEMENT_URL, MESHQ_API_TOKEN and MESHQ_CONTROL_SECRET. `meshq policy render` generates
@@ -28,10 +29,13 @@ caSecret: ""
 
 # --- Components -------------------------------------------------------------------------------------------------------
 
-# The image of the control API, the autoscaling service, the webhook and the gateway.
-image: meshq:0.1.0
-# The sidecar image that the webhook injects.
-sidecarImage: meshq-sidecar:0.1.0
+# The repository that holds the images meshq and meshq-sidecar: `registry.example.com/platform`. Leave it empty if the
+# images were loaded onto the nodes.
+imageRepository: ""
+# The image of meshq's own components. Default: meshq in `imageRepository`, tagged with the chart's version.
+image: ""
+# The sidecar image that the webhook injects. Default: meshq-sidecar in `imageRepository`, with the same tag.
+sidecarImage: ""
 # Pull secrets for these images: `[{name: registry}]`. Pods with a sidecar need their own.
 imagePullSecrets: []
 
@@ -116,7 +120,7 @@ networkPolicies: true
 nodeSelector: {}
 # The tolerations of all pods.
 tolerations: []
-# The security context of all pods.
+# The security context of the pods of meshq's own components.
 # On OpenShift, unset runAsUser, runAsGroup and fsGroup: {runAsUser: null, ...}.
 podSecurityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
 # The security context of all containers.
@@ -127,14 +131,19 @@ securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
 # For clusters without RabbitMQ or Redis. Both keep their data when meshq is uninstalled. Services reach them as
 # amqp://meshq-rabbitmq.meshq and redis://meshq-redis.meshq (the part after the dot is the namespace).
 
-# The administrator password of both bundled servers (the RabbitMQ user is meshq-control): at least 16 letters or digits, such
-# as the output of `openssl rand -hex 16`. Do not change it: RabbitMQ reads it only when it first starts.
+# The administrator password of both bundled servers: at least 16 letters or digits. If empty, passwords are generated in
+# the cluster and stored in the Secrets meshq-rabbitmq and meshq-redis. Do not change it after the first installation:
+# RabbitMQ reads it only when it first starts.
 password: ""
 
-# A three-node RabbitMQ cluster, used instead of `brokerUrl`.
+# A RabbitMQ cluster, used instead of `brokerUrl`.
 rabbitmq:
-  # Whether to deploy this server.
-  create: false
+  # Whether to deploy this server. `auto` deploys it unless `brokerUrl` or `secret` is set. With `true` or `false`, the
+  # installation fails if those values contradict it.
+  create: auto
+  # The number of RabbitMQ nodes, each on its own Kubernetes node. 3 survive the loss of one; use 1 only for a
+  # development cluster. Do not reduce this later: queues would lose their quorum.
+  replicas: 3
   # Deploy through the RabbitMQ Cluster Operator, which must be installed. Do not change this later: the queues would
   # not be migrated.
   operator: false
@@ -146,11 +155,15 @@ rabbitmq:
   storageClassName: ""
   # Each node's resources. Keep the memory request equal to the limit: RabbitMQ blocks publishers at a fraction of it.
   resources: {requests: {cpu: 500m, memory: 2Gi}, limits: {memory: 2Gi}}
+  # The pod's security context, with the image's user. On OpenShift, unset runAsUser, runAsGroup and fsGroup.
+  podSecurityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
 
-# A single Redis instance with persistent storage, used instead of `registryUrl`. An outage does not delay calls.
+# A single Redis instance with persistent storage, used instead of `registryUrl`. While it is down, calls with an
+# idempotency key and the results of durable calls are unavailable. In production, use Sentinel or a managed Redis.
 redis:
-  # Whether to deploy this server.
-  create: false
+  # Whether to deploy this server. `auto` deploys it unless `registryUrl` or `secret` is set. With `true` or `false`, the
+  # installation fails if those values contradict it.
+  create: auto
   # The server's image.
   image: redis:8
   # The size of the volume.
@@ -159,3 +172,5 @@ redis:
   storageClassName: ""
   # The container's resources.
   resources: {requests: {cpu: 100m, memory: 768Mi}, limits: {memory: 768Mi}}
+  # The pod's security context, with the image's user. On OpenShift, unset runAsUser, runAsGroup and fsGroup.
+  podSecurityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}

@@ -29,6 +29,7 @@ from meshq.cli.kubectl import Kubectl, get_current_context
 from meshq.cli.main import app
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
+from meshq.kube.generated_secrets import GENERATORS, create_missing_secrets
 from meshq.kube.inject import inject
 from meshq.kube.install import CHART_DIR, render_manifests
 from meshq.kube.pod import SidecarDefaults
@@ -44,6 +45,8 @@ pytestmark = pytest.mark.kubernetes
 TIMEOUT_SECONDS = 120.0
 URLS = {"brokerUrl": "amqp://control:secret@rabbitmq.infra/shop", "registryUrl": "redis://redis.infra"}
 VALUES: dict[str, dict[str, Any]] = {
+    "default": {"imageRepository": "example.com/platform"},
+    "one node": {"rabbitmq": {"replicas": 1}, "apiToken": "a", "controlSecret": "b"},
     "usual": URLS,
     "least": {"secret": "meshq-control", "signals": {"enabled": False}, "webhook": {"enabled": False}, "networkPolicies": False},
     "other": {
@@ -99,11 +102,12 @@ def test_helm_and_meshq_install_render_the_same_manifests(name: str) -> None:
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        ({}, "brokerUrl"),
+        ({"rabbitmq": {"create": False}}, "brokerUrl"),
         ({**URLS, "brokerUrl": "secret@rabbitmq"}, "brokerUrl"),
         ({**URLS, "webhook": {"replicas": "two"}}, "webhook"),
         ({**URLS, "webhok": {}}, "webhok"),
-        ({**URLS, "redis": {"create": True}}, "password"),
+        ({**URLS, "redis": {"create": True}}, "registryUrl"),
+        ({**URLS, "password": "0123456789abcdef"}, "password"),
         ({**URLS, "gateway": {"enabled": True}}, "gateway"),
         ({**URLS, "gateway": {"enabled": True, "config": "{}", "servicePerGateway": True}}, "kubernetes"),
     ],
@@ -128,6 +132,32 @@ def test_api_server_accepts_install_and_upgrade_manifests(kube: KubernetesCluste
                 "patch", "secret", "meshq-webhook", "--namespace=versions", "-p", '{"data": {"ca.crt": "eA=="}}'
             )
     assert kube.get("secret", "meshq-webhook", "--namespace=versions")["data"] == {"ca.crt": "eA=="}
+
+
+def test_generated_secrets_are_random_and_never_replaced(kube: KubernetesCluster, tmp_path: Path) -> None:
+    kube.make_namespaces("generated")
+    kube.kubectl(
+        "apply", "--server-side", "-f", "-", text=render_manifests("generated", {"webhook": {"enabled": False}})
+    )
+    (token := tmp_path / "token").write_text(kube.kubectl("create", "token", "meshq-control", "--namespace=generated"))
+
+    async def generate() -> list[str]:
+        client = KubernetesClient(ServiceAccount(kube.url, token, kube.ca))
+        try:
+            return await create_missing_secrets(client, "generated", GENERATORS)
+        finally:
+            await client.close()
+
+    def read_passwords() -> list[str]:
+        return [
+            kube.get("secret", f"meshq-{name}", "-n", "generated")["data"]["password"] for name in ("rabbitmq", "redis")
+        ]
+
+    assert asyncio.run(generate()) == list(GENERATORS)
+    passwords = read_passwords()
+    assert asyncio.run(generate()) == []
+    assert read_passwords() == passwords
+    assert len(set(passwords)) == 2
 
 
 @pytest.fixture(scope="module")

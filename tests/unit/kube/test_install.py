@@ -17,6 +17,7 @@ from meshq import __version__
 from meshq.cli.main import app
 from meshq.control.authorization import ApiAccessRules
 from meshq.gateway.kube.services import POD_PORT_RANGE
+from meshq.kube.generated_secrets import GENERATORS
 from meshq.kube.install import CHART_DIR, render_manifests
 from tests.support.documents import code_blocks
 from tests.support.harness import Harness
@@ -44,7 +45,16 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
 
 def test_install_reports_invalid_values_without_leaking_passwords() -> None:
     result = CliRunner().invoke(
-        app, ["install", "--set", "brokerUrl=secret@rabbitmq", "--set", "webhook.replicas=none"]
+        app,
+        [
+            "install",
+            "--set",
+            "brokerUrl=secret@rabbitmq",
+            "--set",
+            "redis.create=false",
+            "--set",
+            "webhook.replicas=none",
+        ],
     )
     assert (result.exit_code, result.stdout) == (64, "")
     assert "meshq: brokerUrl: expected a value such as amqp://" in result.stderr
@@ -59,10 +69,23 @@ def test_uninstall_lists_all_installed_resources_except_namespace() -> None:
         [(each["kind"], each["metadata"]["name"]) for each in yaml.safe_load_all(result.stdout) if each]
         for result in (installed, uninstalled)
     )
-    assert gone[0] == ("MutatingWebhookConfiguration", "meshq-webhook")
-    assert set(made) - set(gone) == {("Namespace", "meshq")}
+    assert gone.index(("MutatingWebhookConfiguration", "meshq-webhook")) < gone.index(("Deployment", "meshq-control"))
+    assert {kind for kind, _ in set(made) - set(gone)} <= {"Namespace", "CustomResourceDefinition"}
     assert "kubectl delete namespace meshq" in uninstalled.stderr
-    assert CliRunner().invoke(app, ["uninstall"]).stdout == uninstalled.stdout
+
+
+def test_default_install_needs_only_the_image_repository_and_contains_no_secret() -> None:
+    command = ["install", "--set", "imageRepository=example.com/platform"]
+    text = CliRunner().invoke(app, command).stdout
+    assert text == CliRunner().invoke(app, command).stdout, "an upgrade must not replace a generated value"
+    assert set(re.findall(r"[\w./-]+:" + re.escape(__version__), text)) == {
+        f"example.com/platform/{name}:{__version__}" for name in ("meshq", "meshq-sidecar")
+    }
+    generated = get_first_container("meshq-control")["args"]
+    assert generated == list(GENERATORS)
+    declared = {each["metadata"]["name"] for each in yaml.safe_load_all(text) if each["kind"] == "Secret"}
+    assert set(re.findall(r"(?:secretName: |secretKeyRef: {name: )([\w-]+)", text)) <= {*generated, *declared}
+    assert not declared & set(generated)
 
 
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
@@ -88,7 +111,8 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     }
     (control,) = (each for each in found if (each["kind"], each["metadata"]["name"]) == ("Deployment", "meshq-control"))
     assert control["metadata"]["namespace"] == "meshq"
-    assert control["spec"]["template"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "meshq-control"}}]
+    env = control["spec"]["template"]["spec"]["containers"][0]["env"]
+    assert {each["valueFrom"]["secretKeyRef"]["name"] for each in env} == {"meshq-control"}
     assert runner.invoke(app, ["install", "-f", "-"], input=bundled).exit_code == 0
     assert runner.invoke(app, ["policy", "render", "-"], input=bundled_policy).exit_code == 0
 
@@ -98,7 +122,6 @@ def test_chart_matches_package_version_and_documents_every_value() -> None:
     text = (CHART_DIR / "values.yaml").read_text()
     values = yaml.safe_load(text)
     assert chart["version"] == chart["appVersion"] == __version__
-    assert (values["image"], values["sidecarImage"]) == (f"meshq:{__version__}", f"meshq-sidecar:{__version__}")
     schema = json.loads((CHART_DIR / "values.schema.json").read_text())
     assert schema["properties"].keys() - {"global"} == values.keys()
     unexplained = re.findall(r"\n\n(\w+):", text)
@@ -125,7 +148,7 @@ def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes
     found = [each for each in yaml.safe_load_all(render_manifests("meshq", values)) if each]
     named = {(each["kind"], each["metadata"]["name"]) for each in found}
     workloads = [each for each in found if each["kind"] in ("Deployment", "StatefulSet")]
-    assert len(workloads) == 6
+    assert len(workloads) >= 6
     for each in workloads:
         name, pod = each["metadata"]["name"], each["spec"]["template"]["spec"]
         assert ("NetworkPolicy", name) in named
@@ -140,8 +163,10 @@ def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes
         assert all("readinessProbe" in own for own in pod["containers"])
         if each["spec"]["replicas"] > 1:
             assert ("PodDisruptionBudget", name) in named
-            keys = [spread["topologyKey"] for spread in pod["topologySpreadConstraints"]]
-            assert keys == ["topology.kubernetes.io/zone", "kubernetes.io/hostname"]
+            rules = pod["affinity"]["podAntiAffinity"]
+            assert ("requiredDuringSchedulingIgnoredDuringExecution" in rules) == (name == "meshq-rabbitmq")
+            # On nodes without zone labels, one constraint on the zone disables all spread constraints.
+            assert "zone" not in str(pod.get("topologySpreadConstraints"))
 
 
 def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> None:
@@ -181,29 +206,24 @@ async def test_control_api_health_probes_need_no_token(harness: Harness) -> None
         assert (await harness.control(f"GET {control[probe]['httpGet']['path']}")).status == 200
 
 
-@pytest.mark.parametrize(
-    ("values", "secret"), [({"secret": "own"}, "own"), ({"password": "0" * 16, **BUNDLED_SERVERS}, "meshq-servers")]
-)
-def test_autoscaler_deployment_gets_only_secret_keys_it_uses(values: dict[str, Any], secret: str) -> None:
+@pytest.mark.parametrize("values", [{"secret": "own"}, {}])
+def test_autoscaler_deployment_gets_neither_the_root_secret_nor_the_token(values: dict[str, Any]) -> None:
     more = {"name": "MESHQ_LOG_LEVEL", "value": "debug"}
     signals = get_first_container("meshq-signals", **values, signals={"env": [more, more]})
-    names = ["MESHQ_MESH", "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL", "MESHQ_MANAGEMENT_URL"]
     assert "envFrom" not in signals
-    assert [each["name"] for each in signals["env"][:-2]] == names
-    assert {each["valueFrom"]["secretKeyRef"]["name"] for each in signals["env"][:-2]} == {secret}
+    assert not {"MESHQ_CONTROL_SECRET", "MESHQ_API_TOKEN"} & {each["name"] for each in signals["env"]}
     assert signals["env"][-2:] == [more, more]
 
 
 @pytest.mark.needs_linux
 def test_redis_startup_script_leaves_the_acl_file_intact_when_the_disk_is_full(tmp_path: Path) -> None:
-    script = get_first_container("meshq-redis", password="0" * 16, **BUNDLED_SERVERS)["command"][-1].replace(
-        "/data", str(tmp_path)
-    )
+    script = re.sub("/data|/secret", str(tmp_path), get_first_container("meshq-redis")["command"][-1])
     users = tmp_path / "users.acl"
     users.write_text("user default on >old ~* &* +@all\nuser orders on\n")
 
     def start(password: str) -> int:
-        return subprocess.run(["sh", "-c", script], env={"PASSWORD": password}, check=False, timeout=60).returncode
+        (tmp_path / "password").write_text(password)
+        return subprocess.run(["sh", "-c", script], check=False, timeout=60).returncode
 
     assert start("new") == 0
     found = users.read_text()

@@ -90,7 +90,7 @@ def test_injector_rejects_unknown_value_of_the_inject_annotation() -> None:
         ({"secret": "own", "apiToken": "0" * 32, "mesh": "shop"}, ["apiToken", "mesh"]),
         ({"secret": "own", "password": "0" * 16, "rabbitmq": {"operator": True}}, ["password", "rabbitmq.operator"]),
         (
-            {"password": "0" * 16, "rabbitmq": {"create": True}, "brokerUrl": "amqp://h", "registryUrl": "redis://h"},
+            {"rabbitmq": {"create": True}, "brokerUrl": "amqp://h", "registryUrl": "redis://h"},
             ["brokerUrl"],
         ),
     ],

@@ -1,152 +1,91 @@
+{{- $component := dict "root" . "name" "meshq-control" -}}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: meshq-control
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-control, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 automountServiceAccountToken: false
 ---
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: meshq-control
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-control, app.kubernetes.io/part-of: meshq}
-spec:
-  replicas: {{ .Values.control.replicas }}
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-control}
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/name: meshq-control
-        app.kubernetes.io/part-of: meshq
-        app.kubernetes.io/version: {{ toJson .Chart.AppVersion }}
-    spec:
-      serviceAccountName: meshq-control
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext: {{ toJson .Values.podSecurityContext }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-control}}
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-control}}
+{{ include "meshq.deployment" (dict "root" . "name" $component.name "replicas" .Values.control.replicas) }}
+      {{- if not .Values.secret }}
+      initContainers:
+        - name: generate-secrets
+          {{- include "meshq.container" . | nindent 10 }}
+          command: [meshq, generate-secrets]
+          args:
+            - meshq-tokens
+            {{- if and (include "meshq.bundlesRabbitmq" .) (not .Values.password) }}
+            - meshq-rabbitmq
+            {{- end }}
+            {{- if and (include "meshq.bundlesRedis" .) (not .Values.password) }}
+            - meshq-redis
+            {{- end }}
+          resources: {{ toJson .Values.control.resources }}
+          volumeMounts:
+            - {name: service-account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+      {{- end }}
       containers:
         - name: control
-          image: {{ toJson .Values.image }}
+          {{- include "meshq.container" . | nindent 10 }}
           command: [meshq, control, --listen, 0.0.0.0]
           args:
             - --allow-host=meshq-control
             - --allow-host=meshq-control.{{ .Release.Namespace }}
             - --allow-host=meshq-control.{{ .Release.Namespace }}.svc
-          envFrom:
+          env:
+            {{- include "meshq.serverEnv" . | nindent 12 }}
+            {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_API_TOKEN" "value" .Values.apiToken) | nindent 12 }}
+            {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_CONTROL_SECRET" "value" .Values.controlSecret) | nindent 12 }}
             {{- if .Values.secret }}
-            - secretRef: {name: {{ .Values.secret }}}
-            {{- else }}
-            - secretRef: {name: meshq-servers}
+            {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_API_READ_TOKEN") | nindent 12 }}
             {{- end }}
-            {{- if .Values.caSecret }}
-            - configMapRef: {name: meshq-ca}
+            {{- range .Values.control.env }}
+            - {{ toJson . }}
             {{- end }}
-          env: {{ toJson .Values.control.env }}
           ports:
             - {name: http, containerPort: 3590}
-          startupProbe:
-            httpGet: {path: /, port: http}
-            periodSeconds: 2
-            failureThreshold: 30
-          livenessProbe:
-            httpGet: {path: /, port: http}
-            timeoutSeconds: 5
-          readinessProbe:
-            httpGet: {path: /, port: http}
-            timeoutSeconds: 5
-          securityContext: {{ toJson .Values.securityContext }}
+          {{- include "meshq.probes" (dict "port" "http" "live" "/" "ready" "/") | nindent 10 }}
           resources: {{ toJson .Values.control.resources }}
-          {{- if .Values.caSecret }}
+          lifecycle: # keep serving until the pod has been removed from the Service's endpoints
+            preStop: {exec: {command: [sleep, "5"]}}
           volumeMounts:
-            - {name: ca, mountPath: /etc/meshq-ca, readOnly: true}
+            {{- include "meshq.caMount" . | indent 12 }}
       volumes:
-        - name: ca
-          secret: {secretName: {{ .Values.caSecret }}, items: [{key: ca.crt, path: ca.crt}]}
-          {{- end }}
+        - name: service-account # only for the init container: the control API has no access to Kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+        {{- include "meshq.caVolume" . | indent 8 }}
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: meshq-control
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-control, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   selector: {app.kubernetes.io/name: meshq-control}
   ports:
     - {name: http, port: 3590, targetPort: http}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: meshq-control
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-control, app.kubernetes.io/part-of: meshq}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-control}
+{{ include "meshq.disruptionBudget" $component }}
 {{- if .Values.networkPolicies }}
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: meshq-control
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-control, app.kubernetes.io/part-of: meshq}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: meshq-control}
-  policyTypes: [Ingress]
+{{ include "meshq.networkPolicy" $component }}
   ingress:
     - ports:
         - {port: http}
 {{- end }}
 {{- if not .Values.secret }}
 ---
+{{ include "meshq.role" $component }}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+---
 apiVersion: v1
 kind: Secret
-metadata:
-  name: meshq-servers
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" (dict "root" . "name" "meshq-servers") }}
 stringData:
-  MESHQ_MESH: {{ toJson .Values.mesh }}
-  {{- if .Values.rabbitmq.create }}
-  MESHQ_BROKER_URL: amqp://meshq-control:{{ .Values.password }}@meshq-rabbitmq/{{ .Values.mesh }}
-  {{- else }}
   MESHQ_BROKER_URL: {{ toJson .Values.brokerUrl }}
-  {{- end }}
-  {{- if .Values.redis.create }}
-  MESHQ_REGISTRY_URL: redis://:{{ .Values.password }}@meshq-redis
-  {{- else }}
   MESHQ_REGISTRY_URL: {{ toJson .Values.registryUrl }}
-  {{- end }}
   MESHQ_MANAGEMENT_URL: {{ toJson .Values.managementUrl }}
   MESHQ_API_TOKEN: {{ toJson .Values.apiToken }}
   MESHQ_CONTROL_SECRET: {{ toJson .Values.controlSecret }}
-{{- end }}
-{{- if .Values.caSecret }}
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: meshq-ca
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/part-of: meshq}
-data:
-  MESHQ_TLS_CA: /etc/meshq-ca/ca.crt
 {{- end }}

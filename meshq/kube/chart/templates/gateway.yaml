@@ -1,18 +1,13 @@
+{{- $component := dict "root" . "name" "meshq-gateway" -}}
 {{- if .Values.gateway.enabled }}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 automountServiceAccountToken: {{ .Values.gateway.kubernetes }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 data:
   gateway.yaml: |2
     {{- if .Values.gateway.kubernetes }}
@@ -20,49 +15,15 @@ data:
     {{- end }}
 {{ indent 4 .Values.gateway.config }}
 ---
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
-spec:
-  replicas: {{ .Values.gateway.replicas }}
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-gateway}
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/name: meshq-gateway
-        app.kubernetes.io/part-of: meshq
-        app.kubernetes.io/version: {{ toJson .Chart.AppVersion }}
-    spec:
-      serviceAccountName: meshq-gateway
+{{ include "meshq.deployment" (dict "root" . "name" $component.name "replicas" .Values.gateway.replicas) }}
       terminationGracePeriodSeconds: 60
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext: {{ toJson .Values.podSecurityContext }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-gateway}}
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-gateway}}
       containers:
         - name: gateway
-          image: {{ toJson .Values.image }}
+          {{- include "meshq.container" . | nindent 10 }}
           command: [meshq, gateway, --config, /etc/meshq-gateway/gateway.yaml]
-          {{- if .Values.caSecret }}
-          envFrom:
-            - configMapRef: {name: meshq-ca}
-          {{- end }}
           env:
             - {name: MESHQ_CONFIG, value: /etc/meshq/sidecar.yaml}
+            {{- include "meshq.caEnv" . | indent 12 }}
             {{- range .Values.gateway.env }}
             - {{ toJson . }}
             {{- end }}
@@ -70,19 +31,9 @@ spec:
             - {name: http, containerPort: 8080}
             - {name: https, containerPort: 8443}
             - {name: admin, containerPort: 3601}
-          startupProbe:
-            httpGet: {path: /livez, port: admin}
-            periodSeconds: 2
-            failureThreshold: 30
-          livenessProbe:
-            httpGet: {path: /livez, port: admin}
-            timeoutSeconds: 5
-          readinessProbe:
-            httpGet: {path: /readyz, port: admin}
-            timeoutSeconds: 5
+          {{- include "meshq.probes" (dict "port" "admin" "live" "/livez" "ready" "/readyz") | nindent 10 }}
           lifecycle: # keep serving until the pod has been removed from the Service's endpoints
             preStop: {exec: {command: [sleep, "5"]}}
-          securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.gateway.resources }}
           volumeMounts:
             - {name: settings, mountPath: /etc/meshq, readOnly: true}
@@ -90,9 +41,7 @@ spec:
             {{- if .Values.gateway.tlsSecret }}
             - {name: tls, mountPath: /etc/meshq-tls, readOnly: true}
             {{- end }}
-            {{- if .Values.caSecret }}
-            - {name: ca, mountPath: /etc/meshq-ca, readOnly: true}
-            {{- end }}
+            {{- include "meshq.caMount" . | indent 12 }}
       volumes:
         - name: settings
           secret: {secretName: meshq-gateway}
@@ -102,17 +51,11 @@ spec:
         - name: tls
           secret: {secretName: {{ .Values.gateway.tlsSecret }}}
         {{- end }}
-        {{- if .Values.caSecret }}
-        - name: ca
-          secret: {secretName: {{ .Values.caSecret }}, items: [{key: ca.crt, path: ca.crt}]}
-        {{- end }}
+        {{- include "meshq.caVolume" . | indent 8 }}
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   type: {{ .Values.gateway.serviceType }}
   selector: {app.kubernetes.io/name: meshq-gateway}
@@ -120,28 +63,10 @@ spec:
     - {name: http, port: 80, targetPort: 8080}
     - {name: https, port: 443, targetPort: 8443}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-gateway}
+{{ include "meshq.disruptionBudget" $component }}
 {{- if .Values.networkPolicies }}
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: meshq-gateway}
-  policyTypes: [Ingress]
+{{ include "meshq.networkPolicy" $component }}
   ingress:
     - ports:
         - {port: http}
@@ -157,11 +82,7 @@ spec:
 {{- end }}
 {{- if .Values.gateway.kubernetes }}
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: meshq-gateway
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.clusterRole" $component }}
 rules:
   - apiGroups: ["", networking.k8s.io, gateway.networking.k8s.io]
     resources: [services, secrets, namespaces, ingresses, ingressclasses, gatewayclasses, gateways, httproutes, referencegrants]
@@ -174,35 +95,11 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [gatewayclasses.gateway.networking.k8s.io]
     verbs: [list, watch]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: meshq-gateway
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshq-gateway}
-subjects:
-  - {kind: ServiceAccount, name: meshq-gateway, namespace: {{ .Release.Namespace }}}
 {{- end }}
 {{- if .Values.gateway.servicePerGateway }}
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.role" $component }}
 rules:
   - {apiGroups: [""], resources: [services], verbs: [create, patch, delete]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: meshq-gateway
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: meshq-gateway}
-subjects:
-  - {kind: ServiceAccount, name: meshq-gateway, namespace: {{ .Release.Namespace }}}
 {{- end }}
 {{- end }}

@@ -1,10 +1,10 @@
-{{- if .Values.rabbitmq.create }}
+{{- $component := dict "root" . "name" "meshq-rabbitmq" -}}
+{{- if include "meshq.bundlesRabbitmq" . }}
+{{- if .Values.password }}
 apiVersion: v1
 kind: Secret
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
+  annotations: {helm.sh/resource-policy: keep} # the server's volume is kept too
 stringData:
   # The control API's user; services recognise the control API by this name. `meshq policy apply` does not change it.
   username: meshq-control
@@ -14,21 +14,19 @@ stringData:
   default_user.conf: |
     default_user = meshq-control
     default_pass = {{ .Values.password }}
-    default_vhost = {{ .Values.mesh }}
+{{- end }}
 {{- if .Values.rabbitmq.operator }}
 ---
 apiVersion: rabbitmq.com/v1beta1
 kind: RabbitmqCluster
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
-  replicas: 3
+  replicas: {{ .Values.rabbitmq.replicas }}
   image: {{ toJson .Values.rabbitmq.image }}
   imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
   tolerations: {{ toJson .Values.tolerations }}
   resources: {{ toJson .Values.rabbitmq.resources }}
+  {{- include "meshq.antiAffinity" (dict "name" $component.name "required" true) | nindent 2 }}
   {{- if .Values.nodeSelector }}
   override:
     statefulSet:
@@ -45,34 +43,31 @@ spec:
     storageClassName: {{ .Values.rabbitmq.storageClassName }}
     {{- end }}
   rabbitmq:
-    additionalConfig: {{ toJson (.Files.Get "files/rabbitmq.conf") }}
+    additionalConfig: {{ printf "%sdefault_vhost = %s\n" (.Files.Get "files/rabbitmq.conf") .Values.mesh | toJson }}
 {{- else }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 data:
   rabbitmq.conf: {{ toJson (.Files.Get "files/rabbitmq.conf") }}
   enabled_plugins: "[rabbitmq_management,rabbitmq_prometheus]."
   cluster.conf: |
+    default_vhost = {{ .Values.mesh }}
+    # RabbitMQ reads the node's memory size, not the container's limit, so the kernel would kill it before its alarm.
+    total_memory_available_override_value = $(MEMORY_LIMIT_BYTES)
     cluster_formation.peer_discovery_backend = classic_config
-    cluster_formation.classic_config.nodes.1 = rabbit@meshq-rabbitmq-0.meshq-rabbitmq-nodes
-    cluster_formation.classic_config.nodes.2 = rabbit@meshq-rabbitmq-1.meshq-rabbitmq-nodes
-    cluster_formation.classic_config.nodes.3 = rabbit@meshq-rabbitmq-2.meshq-rabbitmq-nodes
-    # Queues that are declared before all three nodes have joined gain their other replicas later.
-    cluster_formation.target_cluster_size_hint = 3
+    {{- range until (int .Values.rabbitmq.replicas) }}
+    cluster_formation.classic_config.nodes.{{ add1 . }} = rabbit@meshq-rabbitmq-{{ . }}.meshq-rabbitmq-nodes
+    {{- end }}
+    # Queues that are declared before all nodes have joined gain their other replicas later.
+    cluster_formation.target_cluster_size_hint = {{ .Values.rabbitmq.replicas }}
     quorum_queue.continuous_membership_reconciliation.enabled = true
     quorum_queue.continuous_membership_reconciliation.target_group_size = 3
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   selector: {app.kubernetes.io/name: meshq-rabbitmq}
   ports:
@@ -96,12 +91,9 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
-  replicas: 3
+  replicas: {{ .Values.rabbitmq.replicas }}
   serviceName: meshq-rabbitmq-nodes
   podManagementPolicy: Parallel
   selector:
@@ -112,21 +104,9 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 600
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      # The image's user, which owns the image's directories.
-      securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-rabbitmq}}
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-rabbitmq}}
+      {{- include "meshq.podDefaults" . | nindent 6 }}
+      securityContext: {{ toJson .Values.rabbitmq.podSecurityContext }}
+      {{- include "meshq.antiAffinity" (dict "name" $component.name "required" true) | nindent 6 }}
       initContainers:
         - name: cookie # Erlang accepts the cookie only from a file that other users cannot read
           image: {{ toJson .Values.rabbitmq.image }}
@@ -143,6 +123,8 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: MEMORY_LIMIT_BYTES
+              valueFrom: {resourceFieldRef: {resource: limits.memory}}
             - {name: HOME, value: /var/lib/rabbitmq}
             - {name: RABBITMQ_USE_LONGNAME, value: "true"}
             - {name: RABBITMQ_NODENAME, value: rabbit@$(POD_NAME).meshq-rabbitmq-nodes}
@@ -154,6 +136,7 @@ spec:
             - {name: nodes, containerPort: 25672}
           readinessProbe:
             tcpSocket: {port: amqp}
+            periodSeconds: 3
             timeoutSeconds: 5
           lifecycle: # wait until no quorum depends on this node, then transfer its queue leadership
             preStop: {exec: {command: [sh, -c, "rabbitmq-upgrade await_online_quorum_plus_one -t 300; rabbitmq-upgrade drain -t 60"]}}
@@ -182,28 +165,10 @@ spec:
         {{- end }}
         resources: {requests: {storage: {{ .Values.rabbitmq.storage }}}}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-rabbitmq}
+{{ include "meshq.disruptionBudget" $component }}
 {{- if .Values.networkPolicies }}
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: meshq-rabbitmq
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: meshq-rabbitmq}
-  policyTypes: [Ingress]
+{{ include "meshq.networkPolicy" $component }}
   ingress:
     - ports:
         - {port: amqp}

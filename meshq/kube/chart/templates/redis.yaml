@@ -1,28 +1,23 @@
-{{- if .Values.redis.create }}
+{{- $component := dict "root" . "name" "meshq-redis" -}}
+{{- if include "meshq.bundlesRedis" . }}
+{{- if .Values.password }}
 apiVersion: v1
 kind: Secret
-metadata:
-  name: meshq-redis
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-redis, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
+  annotations: {helm.sh/resource-policy: keep} # the server's volume is kept too
 stringData:
   password: {{ toJson .Values.password }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: meshq-redis
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-redis, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 data:
   redis.conf: {{ toJson (.Files.Get "files/redis.conf") }}
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: meshq-redis
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-redis, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   selector: {app.kubernetes.io/name: meshq-redis}
   ports:
@@ -30,10 +25,7 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: meshq-redis
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-redis, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   replicas: 1
   serviceName: meshq-redis
@@ -44,14 +36,10 @@ spec:
       labels: {app.kubernetes.io/name: meshq-redis, app.kubernetes.io/part-of: meshq}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      # The image's user.
-      securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
+      {{- include "meshq.podDefaults" . | nindent 6 }}
+      securityContext: {{ toJson .Values.redis.podSecurityContext }}
       initContainers:
-        - name: users # sets the admin password from the Secret; `meshq policy apply` adds the service users
+        - name: users # sets the admin password from the Secret; the controller and `meshq policy` add the other users
           image: {{ toJson .Values.redis.image }}
           command:
             - sh
@@ -60,15 +48,13 @@ spec:
               set -eu # otherwise a full disk would make Redis start without users, and so without a password
               touch /data/users.acl
               sed '/^user default /d' /data/users.acl > /data/users.new
-              echo "user default on >$PASSWORD ~* &* +@all" >> /data/users.new
+              echo "user default on >$(cat /secret/password) ~* &* +@all" >> /data/users.new
               mv /data/users.new /data/users.acl
-          env:
-            - name: PASSWORD
-              valueFrom: {secretKeyRef: {name: meshq-redis, key: password}}
           securityContext: {{ toJson .Values.securityContext }}
           resources: {requests: {cpu: 50m, memory: 32Mi}, limits: {memory: 32Mi}}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: secret, mountPath: /secret, readOnly: true}
       containers:
         - name: redis
           image: {{ toJson .Values.redis.image }}
@@ -77,6 +63,7 @@ spec:
             - {name: redis, containerPort: 6379}
           readinessProbe:
             tcpSocket: {port: redis}
+            periodSeconds: 2
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.redis.resources }}
           volumeMounts:
@@ -85,6 +72,8 @@ spec:
       volumes:
         - name: config
           configMap: {name: meshq-redis}
+        - name: secret
+          secret: {secretName: meshq-redis}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
@@ -95,16 +84,7 @@ spec:
         resources: {requests: {storage: {{ .Values.redis.storage }}}}
 {{- if .Values.networkPolicies }}
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: meshq-redis
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-redis, app.kubernetes.io/part-of: meshq}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: meshq-redis}
-  policyTypes: [Ingress]
+{{ include "meshq.networkPolicy" $component }}
   ingress:
     - ports:
         - {port: redis}

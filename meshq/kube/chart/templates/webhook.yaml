@@ -1,52 +1,19 @@
+{{- $component := dict "root" . "name" "meshq-webhook" -}}
 {{- if .Values.webhook.enabled }}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 {{- if .Values.webhook.certManager }}
 automountServiceAccountToken: false
 {{- end }}
 ---
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
-spec:
-  replicas: {{ .Values.webhook.replicas }}
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-webhook}
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/name: meshq-webhook
-        app.kubernetes.io/part-of: meshq
-        app.kubernetes.io/version: {{ toJson .Chart.AppVersion }}
-    spec:
-      serviceAccountName: meshq-webhook
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext: {{ toJson .Values.podSecurityContext }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-webhook}}
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-webhook}}
+{{ include "meshq.deployment" (dict "root" . "name" $component.name "replicas" .Values.webhook.replicas) }}
       containers:
         - name: webhook
-          image: {{ toJson .Values.image }}
+          {{- include "meshq.container" . | nindent 10 }}
           command: [meshq, webhook]
           args:
-            - --sidecar-image={{ .Values.sidecarImage }}
+            - --sidecar-image={{ include "meshq.image" (dict "root" . "name" "meshq-sidecar" "override" .Values.sidecarImage) }}
             {{- if .Values.webhook.classic }}
             - --classic
             {{- end }}
@@ -57,19 +24,9 @@ spec:
           env: {{ toJson .Values.webhook.env }}
           ports:
             - {name: https, containerPort: 9443}
-          startupProbe: # ready once it has a certificate that the API server trusts
-            httpGet: {path: /readyz, port: https, scheme: HTTPS}
-            periodSeconds: 2
-            failureThreshold: 60
-          livenessProbe:
-            httpGet: {path: /livez, port: https, scheme: HTTPS}
-            timeoutSeconds: 5
-          readinessProbe:
-            httpGet: {path: /readyz, port: https, scheme: HTTPS}
-            timeoutSeconds: 5
+          {{- include "meshq.probes" (dict "port" "https" "scheme" "HTTPS" "live" "/livez" "ready" "/readyz") | nindent 10 }}
           lifecycle: # keep serving until the pod has been removed from the Service's endpoints
             preStop: {exec: {command: [sleep, "5"]}}
-          securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.webhook.resources }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
@@ -86,37 +43,16 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   selector: {app.kubernetes.io/name: meshq-webhook}
   ports:
     - {name: https, port: 443, targetPort: https}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: meshq-webhook}
+{{ include "meshq.disruptionBudget" $component }}
 {{- if .Values.networkPolicies }}
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: meshq-webhook}
-  policyTypes: [Ingress]
+{{ include "meshq.networkPolicy" $component }}
   ingress:
     - ports:
         - {port: https}
@@ -124,9 +60,7 @@ spec:
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
-metadata:
-  name: meshq-webhook
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.clusterMetadata" $component }}
   {{- if .Values.webhook.certManager }}
   annotations: {cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/meshq-webhook}
   {{- end }}
@@ -169,19 +103,13 @@ webhooks:
 ---
 apiVersion: cert-manager.io/v1
 kind: Issuer
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   selfSigned: {}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 spec:
   secretName: meshq-webhook
   dnsNames: [meshq-webhook.{{ .Release.Namespace }}.svc]
@@ -192,48 +120,17 @@ spec:
 # need permission to create Secrets.
 apiVersion: v1
 kind: Secret
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.metadata" $component }}
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.role" $component }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [meshq-webhook], verbs: [get, patch]}
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: meshq-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: meshq-webhook}
-subjects:
-  - {kind: ServiceAccount, name: meshq-webhook, namespace: {{ .Release.Namespace }}}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: meshq-webhook
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
+{{ include "meshq.clusterRole" $component }}
 rules:
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [meshq-webhook]
     verbs: [get, patch]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: meshq-webhook
-  labels: {app.kubernetes.io/name: meshq-webhook, app.kubernetes.io/part-of: meshq}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshq-webhook}
-subjects:
-  - {kind: ServiceAccount, name: meshq-webhook, namespace: {{ .Release.Namespace }}}
 {{- end }}
 {{- end }}

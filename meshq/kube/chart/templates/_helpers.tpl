@@ -1,0 +1,209 @@
+{{/*
+Definitions that the templates share. `meshq install` renders this chart without Helm, so use only what
+meshq/kube/template.py supports. Definitions for one component take `(dict "root" $ "name" "meshq-control")`.
+*/}}
+
+{{- define "meshq.labels" -}}
+labels: {app.kubernetes.io/name: {{ .name }}, app.kubernetes.io/part-of: meshq}
+{{- end }}
+
+{{- define "meshq.metadata" -}}
+metadata:
+  name: {{ .name }}
+  namespace: {{ .root.Release.Namespace }}
+  {{ include "meshq.labels" . }}
+{{- end }}
+
+{{- define "meshq.clusterMetadata" -}}
+metadata:
+  name: {{ .name }}
+  {{ include "meshq.labels" . }}
+{{- end }}
+
+{{/* The full name of one of meshq's images. Takes `(dict "root" $ "name" "meshq" "override" .Values.image)`. */}}
+{{- define "meshq.image" -}}
+{{- $repository := .root.Values.imageRepository }}
+{{- or .override (printf "%s%s%s:%s" $repository (ternary "" "/" (not $repository)) .name .root.Chart.AppVersion) }}
+{{- end }}
+
+{{/* Non-empty if the chart deploys the server. The schema rejects a `create` value that contradicts this. */}}
+{{- define "meshq.bundlesRabbitmq" }}{{ if not (or .Values.secret .Values.brokerUrl) }}true{{ end }}{{ end }}
+{{- define "meshq.bundlesRedis" }}{{ if not (or .Values.secret .Values.registryUrl) }}true{{ end }}{{ end }}
+
+{{/* A Deployment, up to the first fields of its pod spec. Also takes "replicas". */}}
+{{- define "meshq.deployment" -}}
+{{- $values := .root.Values -}}
+apiVersion: apps/v1
+kind: Deployment
+{{ include "meshq.metadata" . }}
+spec:
+  replicas: {{ .replicas }}
+  selector:
+    matchLabels: {app.kubernetes.io/name: {{ .name }}}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: {{ .name }}
+        app.kubernetes.io/part-of: meshq
+        app.kubernetes.io/version: {{ toJson .root.Chart.AppVersion }}
+      annotations: # restarts the pods when a value in the Secret meshq-servers changes
+        checksum/servers: {{ printf "%s %s %s %s %s" $values.brokerUrl $values.registryUrl $values.managementUrl $values.apiToken $values.controlSecret | sha256sum | toJson }}
+    spec:
+      serviceAccountName: {{ .name }}
+      securityContext: {{ toJson $values.podSecurityContext }}
+      {{- include "meshq.podDefaults" .root | nindent 6 }}
+      {{- include "meshq.antiAffinity" . | nindent 6 }}
+      topologySpreadConstraints: # breaks the tie during a rollout, when every node has an old or a new replica
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: {{ .name }}}}
+          matchLabelKeys: [pod-template-hash]
+{{- end }}
+
+{{- define "meshq.podDefaults" -}}
+enableServiceLinks: false
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- end }}
+
+{{/*
+Keeps a component's pods on different nodes and in different zones. With "required", a pod stays pending rather than
+share a node. A spread constraint cannot name the zone: on nodes without that label, the scheduler would ignore all of
+the pod's spread constraints.
+*/}}
+{{- define "meshq.antiAffinity" -}}
+{{- $selector := printf "labelSelector: {matchLabels: {app.kubernetes.io/name: %s}}" .name -}}
+affinity:
+  podAntiAffinity:
+    {{- if .required }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - {topologyKey: kubernetes.io/hostname, {{ $selector }}}
+    {{- end }}
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm: {topologyKey: kubernetes.io/hostname, {{ $selector }}}
+      - weight: 50
+        podAffinityTerm: {topologyKey: topology.kubernetes.io/zone, {{ $selector }}}
+{{- end }}
+
+{{/* The image and security context of a container that runs the `meshq` command. */}}
+{{- define "meshq.container" -}}
+image: {{ include "meshq.image" (dict "root" . "name" "meshq" "override" .Values.image) | toJson }}
+securityContext: {{ toJson .Values.securityContext }}
+{{- end }}
+
+{{/* HTTP probes. Takes "port", "live" and "ready" (paths), and optionally "scheme". */}}
+{{- define "meshq.probes" -}}
+{{- $target := printf "port: %s, scheme: %s" .port (or .scheme "HTTP") -}}
+startupProbe:
+  httpGet: {path: {{ .live }}, {{ $target }}}
+  periodSeconds: 2
+  timeoutSeconds: 5
+  failureThreshold: 150
+livenessProbe:
+  httpGet: {path: {{ .live }}, {{ $target }}}
+  timeoutSeconds: 5
+readinessProbe:
+  httpGet: {path: {{ .ready }}, {{ $target }}}
+  periodSeconds: 5
+  timeoutSeconds: 5
+{{- end }}
+
+{{/* An `env` entry with one key of a Secret. Takes "name" and "secret", and optionally "key" and "optional". */}}
+{{- define "meshq.secretEnv" -}}
+- {name: {{ .name }}, valueFrom: {secretKeyRef: {name: {{ .secret }}, key: {{ or .key .name }}{{ if .optional }}, optional: true{{ end }}}}}
+{{- end }}
+
+{{/* The `env` entries with which a component connects to RabbitMQ and Redis as the mesh's administrator. */}}
+{{- define "meshq.serverEnv" -}}
+{{- $secret := or .Values.secret "meshq-servers" -}}
+{{- if .Values.secret -}}
+{{ include "meshq.secretEnv" (dict "name" "MESHQ_MESH" "secret" $secret "optional" true) }}
+{{- else -}}
+- {name: MESHQ_MESH, value: {{ toJson .Values.mesh }}}
+{{- end }}
+{{- if include "meshq.bundlesRabbitmq" . }}
+{{ include "meshq.secretEnv" (dict "name" "RABBITMQ_PASSWORD" "secret" "meshq-rabbitmq" "key" "password") }}
+- {name: MESHQ_BROKER_URL, value: "amqp://meshq-control:$(RABBITMQ_PASSWORD)@meshq-rabbitmq.{{ .Release.Namespace }}/{{ .Values.mesh }}"}
+{{- else }}
+{{ include "meshq.secretEnv" (dict "name" "MESHQ_BROKER_URL" "secret" $secret) }}
+{{- end }}
+{{- if include "meshq.bundlesRedis" . }}
+{{ include "meshq.secretEnv" (dict "name" "REDIS_PASSWORD" "secret" "meshq-redis" "key" "password") }}
+- {name: MESHQ_REGISTRY_URL, value: "redis://:$(REDIS_PASSWORD)@meshq-redis.{{ .Release.Namespace }}"}
+{{- else }}
+{{ include "meshq.secretEnv" (dict "name" "MESHQ_REGISTRY_URL" "secret" $secret) }}
+{{- end }}
+{{ include "meshq.secretEnv" (dict "name" "MESHQ_MANAGEMENT_URL" "secret" $secret "optional" true) }}
+{{- include "meshq.caEnv" . }}
+{{- end }}
+
+{{/* An `env` entry that comes from `secret`, from "value" if that is set, or else from the generated Secret. */}}
+{{- define "meshq.tokenEnv" -}}
+{{- $secret := or .root.Values.secret (ternary "meshq-tokens" "meshq-servers" (not .value)) -}}
+{{ include "meshq.secretEnv" (dict "name" .name "secret" $secret "optional" .root.Values.secret) }}
+{{- end }}
+
+{{/* The next three are list items for `env`, `volumeMounts` and `volumes`. They are empty without `caSecret`. */}}
+{{- define "meshq.caEnv" }}{{ if .Values.caSecret }}
+- {name: MESHQ_TLS_CA, value: /etc/meshq-ca/ca.crt}
+{{- end }}{{ end }}
+
+{{- define "meshq.caMount" }}{{ if .Values.caSecret }}
+- {name: ca, mountPath: /etc/meshq-ca, readOnly: true}
+{{- end }}{{ end }}
+
+{{- define "meshq.caVolume" }}{{ if .Values.caSecret }}
+- name: ca
+  secret: {secretName: {{ .Values.caSecret }}, items: [{key: ca.crt, path: ca.crt}]}
+{{- end }}{{ end }}
+
+{{- define "meshq.disruptionBudget" -}}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+{{ include "meshq.metadata" . }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: {{ .name }}}
+{{- end }}
+
+{{/* A NetworkPolicy, up to its `ingress` rules. */}}
+{{- define "meshq.networkPolicy" -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "meshq.metadata" . }}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: {{ .name }}}
+  policyTypes: [Ingress]
+{{- end }}
+
+{{/* These two bind the component's service account to its role of the same name, and start that role, up to its `rules`. */}}
+{{- define "meshq.role" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+{{ include "meshq.metadata" . }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ .name }}, namespace: {{ .root.Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+{{ include "meshq.metadata" . }}
+{{- end }}
+
+{{- define "meshq.clusterRole" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+{{ include "meshq.clusterMetadata" . }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ .name }}, namespace: {{ .root.Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+{{ include "meshq.clusterMetadata" . }}
+{{- end }}
