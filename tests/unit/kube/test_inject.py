@@ -150,6 +150,8 @@ def test_annotations_override_sidecar_settings() -> None:
             ),
             "port_start is 1024, but the sidecar listens on port 80: set it to 80",
         ),
+        (ORDERS.replace("9090", "3601"), "move the sidecar's port with the annotation meshq.io/admin-port"),
+        (with_pod_field("os: {name: windows}"), "does not run on Windows"),
         (with_annotations(app_prot="80"), "unknown annotation meshq.io/app-prot; did you mean meshq.io/app-port?"),
         (with_annotations(app_port="eighty"), "annotation meshq.io/app-port: 'eighty' is not a whole number"),
         (with_annotations(drain_timeout="60s"), "set terminationGracePeriodSeconds to 65"),

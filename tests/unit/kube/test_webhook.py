@@ -17,7 +17,7 @@ from fastapi.testclient import TestClient
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.kube.admission import build_json_patch, get_workload
+from meshq.kube.admission import AdmissionRequest, admit, build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
 from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults
@@ -71,11 +71,64 @@ def test_uninjectable_pod_is_rejected_only_if_it_has_mesh_annotations() -> None:
     assert "did you mean meshq.io/app-port?" in response["status"]["message"]
 
 
+@pytest.mark.parametrize(("labels", "is_optional"), [({}, True), ({"meshq.io/inject": "enabled"}, False)])
+def test_secret_is_optional_unless_the_pod_asks_for_the_mesh(labels: dict[str, str], is_optional: bool) -> None:
+    patch = read_patch(review({"name": "batch", "labels": labels}))
+    assert patch["/spec/volumes"][0]["secret"].get("optional", False) == is_optional
+    assert (
+        {"name": "MESHQ_WAIT_FOR_CONFIG", "value": "true"} in patch["/spec/initContainers"][0]["env"]
+    ) == is_optional
+
+
+SERVICE = {"metadata": {"name": "prod-orders"}, "spec": {"selector": {"app": "orders"}, "ports": [{"port": 8080}]}}
+
+
+class ScriptedApi:
+    """Responds to each lookup of Services with the next list, and fails when there is none left."""
+
+    def __init__(self, *service_lists: list[Any]) -> None:
+        self._service_lists = list(service_lists)
+
+    async def list_objects(self, path: str) -> tuple[list[Any], str]:
+        if "/pods" in path:
+            return [], ""
+        if not self._service_lists:
+            raise KubernetesApiError("too many requests")
+        return self._service_lists.pop(0), ""
+
+
+def admit_with(api: ScriptedApi, port: int) -> dict[str, Any]:
+    """Admit a pod that listens on the port, and return the patch."""
+    spec = {"containers": [{"name": "app", "ports": [{"containerPort": port}]}]}
+    pod = {"kind": "Pod", "metadata": {"labels": {"app": "orders"}}, "spec": spec}
+
+    async def scenario() -> dict[str, Any]:
+        admission = asyncio.ensure_future(admit(AdmissionRequest(uid="7", object=pod), SidecarDefaults(), api))
+        await pass_time(2)
+        return read_patch(admission.result().model_dump())
+
+    return run(ManualClock(), scenario())
+
+
+@pytest.mark.parametrize(
+    ("api", "name"), [(ScriptedApi([], [], [SERVICE]), "prod-orders"), (ScriptedApi(*[[]] * 9), "orders")]
+)
+def test_webhook_waits_briefly_for_the_service(api: ScriptedApi, name: str) -> None:
+    assert admit_with(api, 8080)["/metadata/labels/meshq.io~1service"] == name
+
+
+def test_failed_lookup_does_not_guess_a_name_and_does_not_block_a_database() -> None:
+    with pytest.raises(KubernetesApiError, match="too many requests"):
+        admit_with(ScriptedApi(), 8080)
+    assert "PostgreSQL" in admit_with(ScriptedApi(), 5432)["/metadata/annotations"]["meshq.io/skipped"]
+
+
 @pytest.mark.parametrize(
     ("kind", "name", "expected"),
     [
         ("ReplicaSet", "orders-v2-5d8f6c7b9", Workload("Deployment", "orders-v2")),
         ("ReplicaSet", "orders-v2", Workload("ReplicaSet", "orders-v2")),
+        ("ReplicaSet", "orders-6c4f", Workload("Rollout", "orders")),
         ("StatefulSet", "orders", Workload("StatefulSet", "orders")),
         ("Job", "report-29423520", Workload("CronJob", "report")),
         ("Job", "report-2", Workload("Job", "report-2")),
@@ -83,7 +136,7 @@ def test_uninjectable_pod_is_rejected_only_if_it_has_mesh_annotations() -> None:
 )
 def test_workload_is_derived_from_owner_references(kind: str, name: str, expected: Workload) -> None:
     owners = [{"kind": "Node", "name": "x"}, {"kind": kind, "name": name, "controller": True}]
-    labels = {"pod-template-hash": "5d8f6c7b9"}
+    labels = {"pod-template-hash": "5d8f6c7b9", "rollouts-pod-template-hash": "6c4f"}
     assert get_workload({"metadata": {"ownerReferences": owners, "labels": labels}}) == expected
 
 
