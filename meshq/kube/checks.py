@@ -19,7 +19,7 @@ from meshq.core.diagnostics.findings import (
 )
 from meshq.core.units import pluralize
 from meshq.kube.pod import SETTINGS_VOLUME, is_disabled
-from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION
+from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SKIPPED_ANNOTATION, WARNINGS_ANNOTATION
 
 MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS = (1, 29)
 """The first Kubernetes version with native sidecar containers, which stop after the app."""
@@ -177,6 +177,7 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     injected_pods = list(filter(_is_active, facts.injected_pods))
     yield from _check_injected_pods(injected_pods, now)
     yield from _check_credentials(injected_pods, facts.secrets)
+    yield from _report_webhook_warnings([*injected_pods, *filter(_is_active, facts.uninjected_pods)])
     yield from _check_mesh_services(facts.mesh_services, now)
     pods_without_sidecar = [
         pod
@@ -330,6 +331,20 @@ def _check_credentials(pods: list[KubeResource], secrets: set[str] | None) -> It
     )
 
 
+def _report_webhook_warnings(pods: list[KubeResource]) -> Iterator[Finding]:
+    """Yield one finding for each distinct warning that the webhook has recorded on the pods."""
+    pods_by_warning: dict[tuple[str, str], list[KubeResource]] = defaultdict(list)
+    for pod in pods:
+        annotations = pod["metadata"].get("annotations") or {}
+        for warning in annotations.get(WARNINGS_ANNOTATION, "").splitlines():
+            pods_by_warning["the webhook has a warning for", warning].append(pod)
+        if reason := annotations.get(SKIPPED_ANNOTATION):
+            hint = f"{reason}. If it needs no sidecar, confirm that with the label {INJECT_METADATA_KEY}=disabled"
+            pods_by_warning["the webhook skipped", hint].append(pod)
+    for (summary, hint), affected_pods in pods_by_warning.items():
+        yield Finding(CheckStatus.WARNING, f"{summary} {_format_names(affected_pods)}", hint)
+
+
 def _check_mesh_services(mesh_services: list[KubeResource] | None, now: datetime) -> Iterator[Finding]:
     if mesh_services is None:
         yield Finding(CheckStatus.WARNING, "cannot check MeshServices", "you lack permission to list them")
@@ -393,7 +408,7 @@ def _is_stuck_pending(pod: KubeResource, now: datetime) -> bool:
 
 def _was_skipped(pod: KubeResource) -> bool:
     """Return whether the webhook saw the pod and decided against a sidecar."""
-    return "meshq.io/skipped" in (pod["metadata"].get("annotations") or {})
+    return SKIPPED_ANNOTATION in (pod["metadata"].get("annotations") or {})
 
 
 def _uses_host_network(pod: KubeResource) -> bool:

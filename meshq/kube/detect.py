@@ -111,7 +111,7 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
                 )
             name = DetectedValue(previous.service, "previous injection")
         if previous.port and not ports:
-            app_ports = [Port(previous.port, "", "", is_monitoring=False)]
+            app_ports = [Port(previous.port, "", "", is_internal=False)]
         app_ports = [port for port in ports if port.number == previous.port and not candidates][:1] or app_ports
     return DetectedApp(name, warning, app_ports, list(dict.fromkeys(ports)), bool(candidates))
 

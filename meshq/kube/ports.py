@@ -43,7 +43,9 @@ _PROTOCOL_BY_NAME = {
 }
 """Maps a pattern for one word of a port name or an `appProtocol` to its protocol. The first match applies."""
 _DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, "gRPC", "TLS", "HTTP/2", "WebSocket"}
-_MONITORING_NAME = re.compile(r"metrics|prom(etheus)?\b|exporter|monitoring|telemetry|stats|jmx|pprof|debug")
+_INTERNAL_NAME = re.compile(
+    r"metrics|prom(etheus)?\b|exporter|monitoring|telemetry|stats|jmx|pprof|debug|memberlist|gossip|peer"
+)
 
 
 class Port(NamedTuple):
@@ -53,8 +55,8 @@ class Port(NamedTuple):
     name: str
     protocol: str
     """`HTTP` for HTTP/1.1 without TLS, another protocol's name for display, or an empty string if it is unknown."""
-    is_monitoring: bool
-    """Whether the port serves only metrics or debugging tools."""
+    is_internal: bool
+    """Whether the port serves only metrics, debugging tools or the workload's other pods."""
 
     @property
     def is_unsupported(self) -> bool:
@@ -100,13 +102,15 @@ def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_
         *map(_parse_protocol, names),
         _PROTOCOL_BY_NUMBER.get(number),
     )
-    is_monitoring = bool(names) and all(map(_MONITORING_NAME.search, names))
-    return Port(number, next(iter(names), ""), str(next(filter(None, protocols), "")), is_monitoring)
+    # Some charts call the main port `http-metrics`. An exporter with such a port is never the first container.
+    is_main_port = "http-metrics" in names and find_readiness_probe(containers[:1], number) is not None
+    is_internal = bool(names) and all(map(_INTERNAL_NAME.search, names)) and not is_main_port
+    return Port(number, next(iter(names), ""), str(next(filter(None, protocols), "")), is_internal)
 
 
 def select_app_ports(ports: Sequence[Port]) -> list[Port]:
     """Return the ports that are equally likely to be the app's HTTP port, in their original order."""
-    candidates = list({port.number: port for port in ports if not (port.is_unsupported or port.is_monitoring)}.values())
+    candidates = list({port.number: port for port in ports if not (port.is_unsupported or port.is_internal)}.values())
     http_ports = [port for port in candidates if port.protocol == HTTP]
     if http_ports or any(port.protocol in _DATA_STORE_PROTOCOLS for port in ports):
         # A data store's other ports are for replication and clustering.

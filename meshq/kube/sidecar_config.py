@@ -157,7 +157,7 @@ def _resolve_app_port(
         assert number is not None
         port = next((port for port in app.ports if port.number == number), ports.describe_port(containers, number, {}))
         return port, [f"{_describe_unsupported_port(port)}: calls to it will fail"] if port.is_unsupported else []
-    unsupported_ports = {port.number: port for port in app.ports if port.is_unsupported and not port.is_monitoring}
+    unsupported_ports = {port.number: port for port in app.ports if port.is_unsupported and not port.is_internal}
     warnings = [
         f"{_describe_unsupported_port(port)}: its clients must connect directly" for port in unsupported_ports.values()
     ]

@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from meshq import logs, web
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.asgi import AsgiServer, Limits
+from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 from meshq.core.http import problem_response
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import ObjectLister, ReviewRequest, ReviewResponse, admit
@@ -129,8 +130,19 @@ def run(listen: str, port: int, defaults: SidecarDefaults, files: CertificateFil
 
 async def _run(host: str, port: int, defaults: SidecarDefaults, files: CertificateFiles | None) -> None:
     async with AsyncExitStack() as stack:
-        source = files or await _create_self_managed_certificate(stack)
-        webhook = Webhook(source, defaults)
+        client: KubernetesClient | None = None
+        try:
+            client = KubernetesClient(load_service_account(os.environ))
+            stack.push_async_callback(client.close)
+            source = files or _create_self_managed_certificate(client)
+        except (KubernetesApiError, OSError) as error:
+            if files is None:
+                raise InvalidSettingsError(
+                    [SettingError("--tls-cert", f"is not set, and meshq cannot manage the certificate itself: {error}")]
+                ) from error
+            logger.warning("cannot read Services, so service names come only from annotations and labels: %s", error)
+            source = files
+        webhook = Webhook(source, defaults, client)
         stack.push_async_callback(webhook.close)
         try:
             bound_port = await webhook.start(host, port)
@@ -144,17 +156,7 @@ async def _run(host: str, port: int, defaults: SidecarDefaults, files: Certifica
         logger.info("stopping the webhook")
 
 
-async def _create_self_managed_certificate(stack: AsyncExitStack) -> SelfManagedCertificate:
-    """Create the source of self-managed certificates, which needs access to the Kubernetes API."""
-    from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
-
-    try:
-        kubernetes_client = KubernetesClient(load_service_account(os.environ))
-        stack.push_async_callback(kubernetes_client.close)
-        namespace = (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
-        publish = partial(kubernetes_client.set_webhook_ca_bundle, WEBHOOK_NAME)
-        return SelfManagedCertificate(kubernetes_client, namespace, WEBHOOK_NAME, publish, SystemClock())
-    except (KubernetesApiError, OSError) as error:
-        raise InvalidSettingsError(
-            [SettingError("--tls-cert", f"is not set, and meshq cannot manage the certificate itself: {error}")]
-        ) from error
+def _create_self_managed_certificate(client: KubernetesClient) -> SelfManagedCertificate:
+    namespace = (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
+    publish = partial(client.set_webhook_ca_bundle, WEBHOOK_NAME)
+    return SelfManagedCertificate(client, namespace, WEBHOOK_NAME, publish, SystemClock())

@@ -73,6 +73,7 @@ webhook:
   env: []
   # What happens to new pods while the webhook is unavailable. Fail: creation fails and is retried, because the pod is
   # useless without a sidecar. Ignore: the pod starts without one. Pods that the label does not select are unaffected.
+  # In a labelled namespace, pods with a well-known database port always start.
   failurePolicy: Fail
   # The API server's timeout for the webhook, in seconds. A request normally takes milliseconds.
   timeoutSeconds: 5

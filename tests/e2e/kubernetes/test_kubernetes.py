@@ -33,6 +33,7 @@ from meshq.kube.generated_secrets import GENERATORS, create_missing_secrets
 from meshq.kube.inject import inject
 from meshq.kube.install import CHART_DIR, render_manifests
 from meshq.kube.pod import SidecarDefaults
+from meshq.kube.ports import DATA_STORE_PORTS
 from meshq.kube.serving_certificate import SelfManagedCertificate
 from meshq.kube.webhook import WEBHOOK_NAME, Webhook
 from meshq.settings import InvalidSettingsError
@@ -218,7 +219,7 @@ def replica(account: ServiceAccount, clock: Clock, image: str) -> Iterator[Repli
         cluster = KubernetesClient(account)
         publish = partial(cluster.set_webhook_ca_bundle, WEBHOOK_NAME)
         webhook = Webhook(
-            SelfManagedCertificate(cluster, "meshq", WEBHOOK_NAME, publish, clock), SidecarDefaults(image)
+            SelfManagedCertificate(cluster, "meshq", WEBHOOK_NAME, publish, clock), SidecarDefaults(image), cluster
         )
         try:
             port = await webhook.start(LOOPBACK, 0)
@@ -281,11 +282,11 @@ class PodRejectedError(Exception):
     """The API server rejected the pod. The message is the API server's."""
 
 
-def get_injected_image(kube: KubernetesCluster, namespace: str, **labels: str) -> str:
+def get_injected_image(kube: KubernetesCluster, namespace: str, port: int = 0, **labels: str) -> str:
     """Create a pod in a dry run and return the injected sidecar's image, or "" if there is none."""
     pod = {
         "metadata": {"generateName": "orders-", "labels": {"app": "orders", **labels}},
-        "spec": {"containers": [{"name": "app", "image": "app:1"}]},
+        "spec": {"containers": [{"name": "app", "image": "app:1", "ports": [{"containerPort": port}] if port else []}]},
     }
     headers = {"Authorization": f"Bearer {kube.token.read_text()}", "Content-Type": "application/json"}
     context = ssl.create_default_context(cafile=str(kube.ca))
@@ -332,6 +333,34 @@ def test_webhook_injects_same_sidecar_as_inject_command(kube: KubernetesCluster,
     assert pods[0] == pods[1]
 
 
+def test_service_names_new_workloads_and_does_not_split_running_ones(
+    kube: KubernetesCluster, account: ServiceAccount
+) -> None:
+    kube.start_controllers()
+    make_namespace(kube, "named", "enabled")
+    kubectl = partial(kube.kubectl, "--namespace=named")
+
+    def list_names(count: int) -> list[str]:
+        def read_names() -> list[str]:
+            return sorted(
+                kubectl("get", "pods", "-o", r"jsonpath={.items[*].metadata.labels.meshq\.io/service}").split()
+            )
+
+        wait_for(lambda: len(read_names()) == count, TIMEOUT_SECONDS, f"{count} pods")
+        return read_names()
+
+    with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
+        route_webhook_to(kube, webhook.port)
+        kubectl("apply", "-f", "-", text=ORDERS)
+        assert list_names(1) == ["orders"]
+        kubectl("expose", "deployment", "orders-v2", "--name=prod-orders")
+        kubectl("scale", "deployment", "orders-v2", "--replicas=2")
+        assert list_names(2) == ["orders", "orders"]
+        assert "Service prod-orders selects the pod" in kubectl("get", "pods", "-o", "json")
+        kubectl("rollout", "restart", "deployment", "orders-v2")
+        assert list_names(3) == ["orders", "orders", "prod-orders"]
+
+
 def test_post_install_check_reports_that_the_webhook_injects_the_sidecar(
     kube: KubernetesCluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -358,6 +387,8 @@ def test_unavailable_webhook_blocks_only_pods_that_need_injection(
     asks, refuses = {"meshq.io/inject": "enabled"}, {"meshq.io/inject": "disabled"}
     for namespace, labels in (("plain", {}), ("marked", refuses), ("kube-system", asks), ("meshq", asks)):
         assert get_injected_image(kube, namespace, **labels) == ""
+    for port in DATA_STORE_PORTS:
+        assert get_injected_image(kube, "marked", port) == ""
     for namespace, labels in (("marked", {}), ("plain", asks)):
         with pytest.raises(PodRejectedError, match="failed calling webhook"):
             get_injected_image(kube, namespace, **labels)

@@ -105,6 +105,18 @@ def test_healthy_cluster_passes_every_check() -> None:
             "cause",
         ),
         ({"mesh_services": [with_conditions()]}, CheckStatus.WARNING, "shop/orders is not ready", "meshq-controller"),
+        (
+            {"injected_pods": [replica("x", "a", annotations={"meshq.io/warnings": "two ports"})]},
+            CheckStatus.WARNING,
+            "a warning for shop/x-1",
+            "two ports",
+        ),
+        (
+            {"uninjected_pods": [replica("x", "a", annotations={"meshq.io/skipped": "a database"})]},
+            CheckStatus.WARNING,
+            "skipped shop/x-1",
+            "a database",
+        ),
         ({"secrets": None}, CheckStatus.WARNING, "cannot check the pods' credentials", "permission"),
         (
             {"injected_pods": [pod("orders-1", "Pending", "False")]},

@@ -86,6 +86,13 @@ DETECTION_CASES: dict[str, tuple[list[dict[str, Any]], str, str | None, str]] = 
     "Job": ([deployment({}) | {"apiVersion": "batch/v1", "kind": "Job"}, service("a", 80)], "orders", None, ""),
     "name includes component": ([deployment(labels={"app": "a-web", COMPONENT: "web"})], "a-web", "8080", ""),
     "component makes name too long": ([deployment(labels=LABELS | {COMPONENT: "x" * 40})], "prod-orders", "8080", ""),
+    "main port named http-metrics": (
+        [
+            deployment({"http-metrics": 81, "http-memberlist": 82}, readinessProbe={"httpGet": {"port": 81}}),
+            service("a", 82), service("b", 81),
+        ],
+        "b", "81", "",
+    ),
     "two unknown ports": ([deployment({"a": 81, "b": 82})], "orders", "81", "not to port 82 (b)"),
     "gRPC beside HTTP": ([deployment({"grpc": 81, "api": 82})], "orders", "82", "port 81 (grpc) uses gRPC"),
     "gRPC, confirmed": (

@@ -207,3 +207,11 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 {{ include "meshq.clusterMetadata" . }}
 {{- end }}
+
+{{/* A CEL expression for pods that probably get no sidecar. The ports are DATA_STORE_PORTS in meshq/kube/ports.py. */}}
+{{- define "meshq.isInfrastructurePod" -}}
+has(object.spec.hostNetwork) && object.spec.hostNetwork
+|| has(object.metadata.labels) && 'acme.cert-manager.io/http01-solver' in object.metadata.labels
+|| object.spec.containers.exists(c, has(c.ports) && c.ports.exists(p, p.containerPort in
+[1433, 1521, 1883, 2181, 3306, 4222, 5432, 5672, 6379, 9042, 9092, 11211, 26257, 27017]))
+{{- end }}

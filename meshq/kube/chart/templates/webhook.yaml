@@ -3,9 +3,6 @@
 apiVersion: v1
 kind: ServiceAccount
 {{ include "meshq.metadata" $component }}
-{{- if .Values.webhook.certManager }}
-automountServiceAccountToken: false
-{{- end }}
 ---
 {{ include "meshq.deployment" (dict "root" . "name" $component.name "replicas" .Values.webhook.replicas) }}
       containers:
@@ -67,14 +64,14 @@ kind: MutatingWebhookConfiguration
 webhooks:
   # In namespaces labelled meshq.io/inject=enabled: every pod that does not opt out.
   - name: namespaces.inject.meshq.io
-    namespaceSelector:
+    namespaceSelector: &enabledNamespaces
       matchExpressions:
         - {key: meshq.io/inject, operator: In, values: [enabled]}
         - &excludeSystemNamespaces
           key: kubernetes.io/metadata.name
           operator: NotIn
           values: [kube-system, kube-public, kube-node-lease, {{ .Release.Namespace }}]
-    objectSelector:
+    objectSelector: &undecidedPods
       matchExpressions:
         - {key: meshq.io/inject, operator: NotIn, values: [enabled, disabled]}
     clientConfig: &clientConfig
@@ -85,6 +82,25 @@ webhooks:
     sideEffects: None
     failurePolicy: {{ .Values.webhook.failurePolicy }}
     timeoutSeconds: {{ .Values.webhook.timeoutSeconds }}
+  {{- if not .Values.webhook.classic }}
+    matchConditions:
+      - name: not-infrastructure
+        expression: {{ include "meshq.isInfrastructurePod" . | printf "!(%s)" | toJson }}
+  # The databases and similar pods in those namespaces must start even while the webhook is unavailable. Old versions of
+  # Kubernetes, which need classic sidecars, do not support matchConditions.
+  - name: infrastructure.inject.meshq.io
+    namespaceSelector: *enabledNamespaces
+    objectSelector: *undecidedPods
+    matchConditions:
+      - name: infrastructure
+        expression: {{ include "meshq.isInfrastructurePod" . | toJson }}
+    clientConfig: *clientConfig
+    rules: *podRules
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: {{ .Values.webhook.timeoutSeconds }}
+  {{- end }}
   # In any namespace that does not opt out: pods labelled meshq.io/inject=enabled.
   - name: pods.inject.meshq.io
     namespaceSelector:
@@ -125,12 +141,16 @@ kind: Secret
 {{ include "meshq.role" $component }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [meshq-webhook], verbs: [get, patch]}
+{{- end }}
 ---
 {{ include "meshq.clusterRole" $component }}
 rules:
+  # A new pod takes its service name from the Service that selects it, or from the other pods of its workload.
+  - {apiGroups: [""], resources: [services, pods], verbs: [list]}
+  {{- if not .Values.webhook.certManager }}
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [meshq-webhook]
     verbs: [get, patch]
-{{- end }}
+  {{- end }}
 {{- end }}
