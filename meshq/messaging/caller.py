@@ -24,6 +24,7 @@ from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, DurableOptions, w
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.traffic.routing import (
     NoInstanceProblem,
     Route,
@@ -46,6 +47,7 @@ from meshq.messaging.mirror import TrafficMirror
 from meshq.messaging.pending_calls import CallTableFullError, PendingCall, ResponseCallback
 from meshq.messaging.queue_lookup import DurableQueueLookup
 from meshq.messaging.request_reply import MAX_REPLY_BYTES, RequestReplyClient
+from meshq.messaging.route_lookup import RouteLookup
 from meshq.messaging.sender import Sender
 from meshq.tasks import BackgroundTasks, noop
 
@@ -58,7 +60,7 @@ class Caller:
     Args:
         sender: The identity and connections of this instance.
         publisher: Publishes durable calls.
-        tasks: Runs queue lookups in the background.
+        tasks: Runs queue and route lookups in the background.
         on_accepted: Called with the call ID and target service of each accepted durable call within the mesh.
         activate: Called with each called topic that has no instance, to trigger scale from zero.
         has_app: Whether an app is connected that can receive callbacks.
@@ -96,6 +98,7 @@ class Caller:
         self._traffic_mirror = TrafficMirror(sender, self._queue_lookup)
         self.request_reply_client = RequestReplyClient(sender, max_reply_bytes)
         self._abandon_call = self.request_reply_client.abandon
+        self._route_lookup = RouteLookup(sender, self.request_reply_client, tasks, self._route_table.add_lookup_result)
 
     def call(self, call: Call, on_response: ResponseCallback) -> Callable[[], None]:
         """Send a call.
@@ -108,6 +111,9 @@ class Caller:
             A function to call if the client disconnects. `on_response` is then not called; a durable call is still
             delivered.
         """
+        snapshot = self._snapshot_source.snapshot
+        if snapshot is EMPTY_SNAPSHOT and self._route_table.needs_lookup(call.address):
+            return self._call_after_lookup(call, on_response)
         random_bytes = self._generate_random_bytes(16)
         now = self._clock.monotonic()
         durable_options = call.durable
@@ -119,7 +125,7 @@ class Caller:
             )
         if self.sender.tracer is not None:
             call = self.sender.tracer.start_call(call, call_id)
-        route = self._route_table.find(call, self._snapshot_source.snapshot, random_bytes)
+        route = self._route_table.find(call, snapshot, random_bytes)
         if isinstance(route, Problem):
             if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
                 self._activate_topic(route.topic_to_activate)
@@ -131,6 +137,28 @@ class Caller:
                 DurableCall(self, call, call_id, route, random_bytes, on_response, now), route.worker
             )
         return self._send_durable(call, durable_options, call_id, route, random_bytes, on_response, now)
+
+    def _call_after_lookup(self, call: Call, on_response: ResponseCallback) -> Callable[[], None]:
+        """Ask the called service for its routing data, then send the call, unless the client has disconnected."""
+        started_at, is_abandoned = self._clock.monotonic(), False
+        abandon_sent_call: Callable[[], None] = noop
+
+        def on_done(problem: Problem | None) -> None:
+            nonlocal abandon_sent_call
+            if is_abandoned:
+                return
+            if problem is None or self._snapshot_source.snapshot is not EMPTY_SNAPSHOT:
+                abandon_sent_call = self.call(call, on_response)
+            else:
+                self._reject(call, self._generate_random_bytes(16).hex(), problem, on_response, started_at)
+
+        def abandon() -> None:
+            nonlocal is_abandoned
+            is_abandoned = True
+            abandon_sent_call()
+
+        self._route_lookup.start(call.address.service, on_done)
+        return abandon
 
     def mirror(self, call: Call) -> None:
         """Send a mirrored request to `call.address`, like a route policy's `mirror`.

@@ -66,6 +66,7 @@ from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
 from meshq_sidecar.outbound.resolver import HostResolver, build_zone
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
+from meshq_sidecar.route_responder import RouteResponder
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
@@ -455,6 +456,8 @@ class Sidecar:
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
         self._tasks.start(self._capacity_controller.run(), "measure the app's service time")
+        route_responder = RouteResponder(self._sender, self.watcher, self._identity)
+        self._tasks.start(route_responder.run(self._serving_event), "answer route lookups")
         await self._broker.open()
         if self._spool_forwarder is not None:
             self._spool_forwarder.start()

@@ -118,6 +118,7 @@ ALLOWED_IMPORTS = {
     "meshq_sidecar.inbound": (*SHARED_LAYER, "meshq_sidecar.membership.health"),
     "meshq_sidecar.subscriptions": (*SHARED_LAYER, "meshq_sidecar.inbound"),
     "meshq_sidecar.drain": (*SHARED_LAYER, "meshq_sidecar.inbound"),
+    "meshq_sidecar.route_responder": (*SHARED_LAYER, "meshq_sidecar.inbound", "meshq_sidecar.membership"),
     "meshq_sidecar.api": (*SHARED_LAYER, "meshq_sidecar"),
     "meshq_sidecar.load_report": (*SHARED_LAYER, "meshq_sidecar.api.status", "meshq_sidecar.inbound"),
 }
@@ -137,6 +138,7 @@ COMPOSITION_ROOTS = (
     "meshq_sidecar.__main__",
     "meshq_sidecar.app",
     "meshq_sidecar.runner",
+    "meshq_sidecar.standby",
 )
 """Composition roots: they may import everything, and only other roots may import them."""
 

@@ -37,6 +37,7 @@ from meshq.core.protocol.topology import (
     reply_routing_key,
     results_queue,
     results_routing_key,
+    route_lookup_routing_key,
     work_queue,
     work_routing_key,
 )
@@ -311,6 +312,15 @@ def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
     queue = QueueSpec(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
     return Topology(
         queues=(queue,), bindings=(Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch)),)
+    )
+
+
+def route_lookup_topology(service: str, instance: str, epoch: str) -> Topology:
+    """Return the topology for an instance's route lookup queue, which is exclusive and named like a reply queue."""
+    name = reply_queue(service, instance, f"lookup-{epoch}")
+    return Topology(
+        queues=(QueueSpec(name, (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True),),
+        bindings=(Binding(CALLS_EXCHANGE, name, route_lookup_routing_key(service)),),
     )
 
 

@@ -65,6 +65,14 @@ def call_routing_key(topic: str) -> str:
     return f"{topic}.call"
 
 
+def route_lookup_routing_key(service: str) -> str:
+    """Return the routing key on the calls exchange that reaches every instance of a service in a registry outage.
+
+    `v00` is not a valid major version, but it matches the topic permissions for calling the service.
+    """
+    return f"{service}.v00.call"
+
+
 def work_queue(topic: str) -> str:
     return f"meshq.{topic}.work"
 

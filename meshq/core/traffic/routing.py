@@ -159,6 +159,17 @@ class RouteTable:
         self._worker_routes = {Address(worker.service): Route(worker.service, "", worker=worker) for worker in workers}
         self._snapshot: Snapshot | None = None
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
+        self._looked_up_snapshots: dict[str, Snapshot] = {}
+        """The result of each service's route lookup, which is used until the first registry snapshot arrives."""
+
+    def needs_lookup(self, address: Address) -> bool:
+        """Return whether routing `address` without a registry snapshot requires a route lookup first."""
+        names_major = address.selector is not None and address.selector.major is not None
+        return not (names_major or address in self._worker_routes or address.service in self._looked_up_snapshots)
+
+    def add_lookup_result(self, service: str, snapshot: Snapshot) -> None:
+        self._looked_up_snapshots[service] = snapshot
+        self._snapshot = None  # invalidates the cache
 
     def find(self, call: Call, snapshot: Snapshot, random_bytes: bytes) -> Route | Problem:
         """Return the route of `call`, or the error to respond with. `random_bytes` is the message id's 16 random bytes."""
@@ -166,6 +177,8 @@ class RouteTable:
             self._snapshot, self._cache = snapshot, {**self._worker_routes}
         resolved_route = self._cache.get(call.address)
         if resolved_route is None:
+            if snapshot is EMPTY_SNAPSHOT:
+                snapshot = self._looked_up_snapshots.get(call.address.service, snapshot)
             resolved_route = _check_access(call.address, snapshot, self._caller) or _resolve(call.address, snapshot)
             if len(self._cache) < MAX_CACHED_ROUTES:
                 self._cache[call.address] = resolved_route

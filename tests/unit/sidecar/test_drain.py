@@ -181,6 +181,41 @@ async def test_drain_wait_endpoint_responds_once_no_message_is_in_flight(harness
     assert (await orders.api("POST /v1/self/drain")).json()["drained"] is True
 
 
+@pytest.mark.parametrize(("is_healthy", "seconds"), [(True, 8), (False, 0)])
+async def test_prestop_hook_of_a_liveness_restart_does_not_wait_for_the_drain_timeout(
+    harness: Harness, is_healthy: bool, seconds: int
+) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    if not is_healthy:
+        orders.app.stop()
+        await asyncio.sleep(10)
+
+    started_at = harness.now
+    assert (await orders.admin("GET /drained?timeout=25s")).error == "deadline"
+    assert harness.now - started_at == pytest.approx(seconds, abs=0.1)
+
+    orders.app.stop()
+    orders.app.respond_with(200)
+    await orders.app.start()
+    assert (await checkout.call("orders")).status == 200
+
+
+async def test_prestop_hook_waits_for_durable_work_if_the_drain_begins_after_it(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await (await harness.start_client("checkout")).send("orders")
+    (request,) = await orders.app.next_requests(1)
+
+    hook = orders.admin("GET /drained?timeout=25s")
+    await asyncio.sleep(7)
+    await orders.api("POST /v1/self/drain")
+    await asyncio.sleep(15)
+    assert not hook.done()
+
+    request.respond(204)
+    assert (await hook).status == 200
+
+
 async def test_oldest_prestop_hook_request_is_rejected_if_too_many_are_waiting(harness: Harness) -> None:
     orders = await harness.start("orders")
     hooks = [orders.admin("GET /drained") for _ in range(17)]
