@@ -10,16 +10,14 @@ rely on.
   itself. It passes all other frames to pika.
 - pika's and meshq's frames share one write buffer, which preserves their order and is flushed once per event loop
   iteration.
-- An unresponsive broker is detected after one heartbeat timeout instead of up to three.
+- A dead host is detected from TCP acknowledgements, and a frozen broker independently of the negotiated heartbeat.
 
 An exception in a callback would close the connection for all of its users, so callbacks run in `call_logging_errors`.
 """
 
 import asyncio
 import logging
-import socket
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -27,14 +25,20 @@ import pika
 from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.heartbeat import HeartbeatChecker
 
+from meshq.adapters import tcp
 from meshq.adapters.amqp import frames
 from meshq.tasks import call_logging_errors, resolve_future, wait_for_event
 
 logger = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT_SECONDS, LOGIN_TIMEOUT_SECONDS = 5.0, 10.0
-"""Timeouts in seconds for the TCP and TLS handshakes, and for the AMQP handshake. They match RabbitMQ's
-`ssl_handshake_timeout` and `handshake_timeout`.
+TLS_TIMEOUT_SECONDS, LOGIN_TIMEOUT_SECONDS = 5.0, 10.0
+"""Timeouts in seconds for the TLS handshake and the AMQP handshake. They match RabbitMQ's `ssl_handshake_timeout` and
+`handshake_timeout`.
+"""
+FROZEN_BROKER_SECONDS = 10
+"""Time without incoming data after which a broker is considered frozen, although its host still acknowledges data.
+
+RabbitMQ's heartbeat guide recommends 5 to 20 s.
 """
 WRITE_HIGH_WATER_BYTES = 8 * 2**20
 """Write buffer size above which `is_writable` is false: enough for two maximum-size messages.
@@ -90,11 +94,19 @@ class _StreamProtocol(asyncio.Protocol):
 
 
 class _Heartbeat(HeartbeatChecker):
-    """A heartbeat checker that counts one-second intervals without incoming data.
+    """Sends a heartbeat every second, and closes the connection if the broker's host is dead or the broker is frozen.
 
-    The broker sends data at least twice per heartbeat timeout. Counting intervals instead of elapsed time avoids a
-    false timeout after this process was itself suspended.
+    The heartbeats give the host something to acknowledge. Counting one-second intervals without incoming data, instead
+    of elapsed time, avoids a false timeout after this process was itself suspended.
     """
+
+    def __init__(self, connection: "FastConnection") -> None:
+        self._socket = cast(asyncio.Transport, connection._transport).get_extra_info("socket")
+        super().__init__(connection, FROZEN_BROKER_SECONDS)
+
+    def _start_send_timer(self) -> None:
+        self._send_interval = 1
+        super()._start_send_timer()
 
     def _start_check_timer(self) -> None:
         self._check_interval = 1
@@ -102,7 +114,8 @@ class _Heartbeat(HeartbeatChecker):
 
     @property
     def connection_is_idle(self) -> bool:
-        return bool(self._idle_byte_intervals >= self._timeout)
+        idle_seconds = self._idle_byte_intervals
+        return bool(idle_seconds >= self._timeout or (idle_seconds and tcp.is_peer_dead(self._socket)))
 
 
 class FastConnection(AsyncioConnection):
@@ -150,27 +163,41 @@ class FastConnection(AsyncioConnection):
             OSError: The connection failed or timed out.
             pika.exceptions.AMQPError: The AMQP handshake failed.
         """
-        loop = asyncio.get_running_loop()
-        *other_addresses, last_address = await loop.getaddrinfo(
-            parameters.host, parameters.port, type=socket.SOCK_STREAM
-        )
-        for *_, address in other_addresses:
-            with suppress(OSError):
-                return await cls(parameters)._connect_to(str(address[0]))
-        return await cls(parameters)._connect_to(str(last_address[-1][0]))
+        attempts = tcp.ConnectAttempts(await tcp.resolve(parameters.host))
+        for ip, timeout in attempts:
+            connection = cls(parameters)
+            try:
+                transport = await connection._connect_to(ip, timeout)
+                break
+            except OSError as error:
+                attempts.error = error
+        return await connection._log_in(transport)
 
-    async def _connect_to(self, ip: str) -> "FastConnection":
-        options = self.params.ssl_options
-        context, server_hostname = (None, None) if options is None else (options.context, options.server_hostname)
+    async def _connect_to(self, ip: str, timeout: float) -> asyncio.Transport:
+        """Open the TCP connection. Without TLS, this also starts the AMQP handshake."""
+        protocol = asyncio.Protocol() if self.params.ssl_options else _StreamProtocol(self)
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                await self._loop.create_connection(
-                    lambda: _StreamProtocol(self), ip, self.params.port, ssl=context, server_hostname=server_hostname
-                )
+            async with asyncio.timeout(timeout):
+                return (await self._loop.create_connection(lambda: protocol, ip, self.params.port))[0]
+        except BaseException:
+            self.abort()
+            raise
+
+    async def _log_in(self, transport: asyncio.Transport) -> "FastConnection":
+        try:
+            if options := self.params.ssl_options:
+                protocol = _StreamProtocol(self)
+                async with asyncio.timeout(TLS_TIMEOUT_SECONDS):
+                    tls_transport = await self._loop.start_tls(
+                        transport, protocol, options.context, server_hostname=options.server_hostname
+                    )
+                if tls_transport is None or tls_transport.is_closing():
+                    raise ConnectionResetError("the connection was closed after the TLS handshake")
+                protocol.connection_made(tls_transport)
             if not await wait_for_event(self._handshake_done, LOGIN_TIMEOUT_SECONDS):
                 raise pika.exceptions.ConnectionOpenAborted
         except BaseException:
-            self.abort()
+            transport.abort()
             raise
         if self.closed.done():
             raise self.closed.result()
@@ -191,7 +218,7 @@ class FastConnection(AsyncioConnection):
             self._transport.abort()
 
     def _create_heartbeat_checker(self) -> HeartbeatChecker | None:
-        return _Heartbeat(self, self.params.heartbeat) if self.params.heartbeat else None
+        return _Heartbeat(self) if self.params.heartbeat else None
 
     @property
     def is_writable(self) -> bool:

@@ -3,15 +3,14 @@
 import asyncio
 import base64
 import http.client
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import closing
 from http import HTTPStatus
 from typing import TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 
+from meshq.adapters import tcp
 from meshq.adapters.amqp import url as amqp_url
 from meshq.core.names import format_host_port
 from meshq.interfaces import Clock
@@ -37,18 +36,7 @@ async def run_in_daemon_thread(func: Callable[[], T]) -> T:
 
     Unlike with `asyncio.to_thread`, a request to an unresponsive node does not delay the exit of the process.
     """
-    future = Future[T]()
-    # Make the future uncancellable, so that the thread can always set its result.
-    future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            future.set_result(func())
-        except BaseException as error:  # noqa: BLE001 - raised where it is awaited
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="rabbitmq-http", daemon=True).start()
-    return await asyncio.wrap_future(future)
+    return await asyncio.wrap_future(tcp.start_daemon_thread(func, "rabbitmq-http"))
 
 
 class BrokerHttpEndpoint:
@@ -117,6 +105,7 @@ class BrokerHttpEndpoint:
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
         try:
             with closing(self._connection_class(self._host, self._port, timeout=timeout)) as connection:
+                connection._create_connection = tcp.connect_blocking  # type: ignore[attr-defined]
                 connection.request(method, self._path + target, body, headers)
                 with connection.getresponse() as response:
                     if response.status in SUCCESS_STATUSES:

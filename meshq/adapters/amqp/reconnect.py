@@ -23,9 +23,10 @@ from meshq.tasks import wait_for_event
 logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_SECONDS = 3.0
-HEARTBEAT_TIMEOUT_SECONDS = 10
-"""Time without incoming data after which the broker is considered dead. A partitioned or frozen node sends no TCP
-reset. RabbitMQ's heartbeat guide recommends 5 to 20 s, and warns of false positives below 5 s.
+HEARTBEAT_TIMEOUT_SECONDS = 4
+"""The negotiated heartbeat timeout. RabbitMQ closes a connection after two to three such periods without data, so it
+redelivers the messages of a sidecar on a dead node after 8 to 12 s. This client has its own limits for the broker
+(`FROZEN_BROKER_SECONDS`).
 """
 INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 

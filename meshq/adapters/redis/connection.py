@@ -37,6 +37,7 @@ from redis.exceptions import (
     TryAgainError,
 )
 
+from meshq.adapters import tcp
 from meshq.adapters.redis.errors import CONNECTION_ERRORS, REDIS_ERRORS, NotAClusterError, is_generic_error
 from meshq.adapters.redis.url import Address, Password, RedisKind, RedisUrl
 
@@ -150,14 +151,31 @@ class ServerConnection:
 
 
 class _DynamicTlsConnection(Connection):
-    """A connection that fetches a fresh TLS context each time it connects. It is unencrypted if `tls` is None."""
+    """A connection that fetches a fresh TLS context each time it connects, and does not wait for unresponsive DNS.
+
+    It is unencrypted if `tls` is None.
+    """
 
     def __init__(self, *, tls: TlsContextFactory | None, **kwargs: Any) -> None:
         self._tls = tls
+        self._ip = ""
         super().__init__(**kwargs)
 
+    async def _connect(self) -> None:
+        async with asyncio.timeout(self.socket_connect_timeout):
+            *other_ips, last_ip = await tcp.resolve(self.host)
+            for ip in other_ips:
+                with suppress(OSError):
+                    return await self._connect_to(ip)
+            return await self._connect_to(last_ip)
+
+    async def _connect_to(self, ip: str) -> None:
+        self._ip = ip
+        await super()._connect()  # type: ignore[no-untyped-call]
+
     def _connection_arguments(self) -> Mapping[str, Any]:
-        return {**super()._connection_arguments(), "ssl": self._tls and self._tls()}
+        tls_arguments = {"ssl": self._tls(), "server_hostname": self.host} if self._tls else {}
+        return {"host": self._ip, "port": self.port, **tls_arguments}
 
     async def send_packed_command(self, command: bytes | str | Iterable[bytes], check_health: bool = True) -> None:
         try:
