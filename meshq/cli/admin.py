@@ -85,7 +85,7 @@ class ServerAdmin:
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
         return BrokerInfo(
             as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
-            broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions"),
+            broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions,net_ticktime"),
             vhosts,
             [*broker.get_json("policies"), *operator_policies],
             broker.get_json("vhost-limits"),

@@ -28,6 +28,8 @@ LENGTH_LIMIT_KEYS = ("max-length", "max-length-bytes")
 REDIS_CONNECTIONS_PER_SIDECAR = 5
 MAX_CLOCK_SKEW_SECONDS = 30
 """The maximum difference between the clocks of Redis and this machine."""
+MAX_NET_TICKTIME_SECONDS = 10
+"""The value in broker-config/rabbitmq.conf, with which the cluster drops a lost node within 15 s."""
 
 _NO_STATISTICS_HINT = "the management API does not report it: enable the broker's metrics collector"
 
@@ -141,6 +143,14 @@ def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
             alarmed_nodes,
             f"no {resource} alarm is active",
             Finding(CheckStatus.FAILED, f"a {resource} alarm is active", hint),
+        )
+    net_ticktime = max((node.get("net_ticktime") or 0 for node in nodes), default=0)
+    if len(nodes) > 1 and net_ticktime > MAX_NET_TICKTIME_SECONDS:
+        yield Finding(
+            CheckStatus.WARNING,
+            f"net_ticktime is {net_ticktime} s",
+            f"calls can stall for that long when a node becomes unreachable: set net_ticktime = "
+            f'{MAX_NET_TICKTIME_SECONDS} on all nodes (docs/how-to/configure-rabbitmq-and-redis.md, "Shorten the failover")',
         )
     partitioned_nodes = [node["name"] for node in nodes if node.get("partitions")]
     if partitioned_nodes:

@@ -96,6 +96,7 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
     ("overrides", "health", "message"),
     [
         ({"overview": {"rates_mode": "none"}}, CheckStatus.WARNING, "no message rates"),
+        ({"nodes": [{**NODE, "name": "a", "net_ticktime": 60}] * 3}, CheckStatus.WARNING, "net_ticktime is 60 s"),
         ({"nodes": HEALTHY_BROKER.nodes[:1]}, CheckStatus.WARNING, "there are fewer than three nodes"),
         (
             {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "running": False}]},
