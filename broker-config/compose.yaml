@@ -18,6 +18,7 @@ x-rabbitmq: &rabbitmq
     RABBITMQ_ERLANG_COOKIE: meshq  # shared secret with which the nodes authenticate each other
   configs:
     - {source: rabbitmq.conf, target: /etc/rabbitmq/rabbitmq.conf}
+    - {source: advanced.config, target: /etc/rabbitmq/advanced.config}
     - {source: cluster.conf, target: /etc/rabbitmq/conf.d/20-cluster.conf}
     - {source: enabled_plugins, target: /etc/rabbitmq/enabled_plugins}
     - {source: definitions.json, target: /etc/rabbitmq/definitions.d/mesh.json}
@@ -66,6 +67,7 @@ services:
 
 configs:
   rabbitmq.conf: {file: ./rabbitmq.conf}
+  advanced.config: {file: ./advanced.config}
   enabled_plugins: {file: ./enabled_plugins}
   definitions.json: {file: ./definitions.json}
   redis.conf: {file: ./redis.conf}

@@ -43,6 +43,7 @@ spec:
     storageClassName: {{ .Values.rabbitmq.storageClassName }}
     {{- end }}
   rabbitmq:
+    advancedConfig: {{ toJson (.Files.Get "files/advanced.config") }}
     additionalConfig: {{ printf "%sdefault_vhost = %s\n" (.Files.Get "files/rabbitmq.conf") .Values.mesh | toJson }}
 {{- else }}
 ---
@@ -51,6 +52,7 @@ kind: ConfigMap
 {{ include "meshq.metadata" $component }}
 data:
   rabbitmq.conf: {{ toJson (.Files.Get "files/rabbitmq.conf") }}
+  advanced.config: {{ toJson (.Files.Get "files/advanced.config") }}
   enabled_plugins: "[rabbitmq_management,rabbitmq_prometheus]."
   cluster.conf: |
     default_vhost = {{ .Values.mesh }}
@@ -146,6 +148,7 @@ spec:
             - {name: data, mountPath: /var/lib/rabbitmq}
             - {name: tmp, mountPath: /tmp}
             - {name: config, mountPath: /etc/rabbitmq/rabbitmq.conf, subPath: rabbitmq.conf}
+            - {name: config, mountPath: /etc/rabbitmq/advanced.config, subPath: advanced.config}
             - {name: config, mountPath: /etc/rabbitmq/enabled_plugins, subPath: enabled_plugins}
             - {name: config, mountPath: /etc/rabbitmq/conf.d/20-cluster.conf, subPath: cluster.conf}
             - {name: secret, mountPath: /etc/rabbitmq/conf.d/30-user.conf, subPath: default_user.conf}

@@ -26,7 +26,7 @@ from pika.adapters.base_connection import BaseConnection
 
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.amqp.connection import FastConnection
+from meshq.adapters.amqp.connection import FROZEN_BROKER_SECONDS, FastConnection
 from meshq.adapters.clock import SystemClock
 from tests.support import ROOT
 
@@ -133,10 +133,10 @@ class FrameFeeder:
 
 
 @asynccontextmanager
-async def open_feeder() -> AsyncIterator[FrameFeeder]:
+async def open_feeder(host: str = "127.0.0.1") -> AsyncIterator[FrameFeeder]:
     loop = asyncio.get_running_loop()
     server = await loop.create_server(HandshakeOnlyBroker, "127.0.0.1", 0)
-    parameters = pika.ConnectionParameters("127.0.0.1", server.sockets[0].getsockname()[1], heartbeat=60)
+    parameters = pika.ConnectionParameters(host, server.sockets[0].getsockname()[1], heartbeat=60)
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             connection = await FastConnection.open(parameters)
@@ -307,12 +307,12 @@ def test_connection_closes_after_heartbeat_timeout() -> None:
             checker = feed.connection._heartbeat_checker
             assert checker._check_interval == 1
             for _ in range(2):
-                for _ in range(59):
+                for _ in range(FROZEN_BROKER_SECONDS - 1):
                     checker._check_heartbeat()
                 assert feed.connection.is_open
                 feed.feed(HEARTBEAT)
                 checker._check_heartbeat()
-            for _ in range(60):
+            for _ in range(FROZEN_BROKER_SECONDS):
                 checker._check_heartbeat()
             assert isinstance(await feed.closed, pika.exceptions.AMQPHeartbeatTimeout)
 
@@ -329,7 +329,7 @@ def test_connect_tries_next_address_after_connection_refused(monkeypatch: pytest
         return [found for each in ("::1", "127.0.0.1") for found in resolve(each, *more)]
 
     async def test() -> None:
-        async with open_feeder() as feed:
+        async with open_feeder("broker.test") as feed:
             assert feed.connection.is_open
 
     monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
@@ -341,11 +341,7 @@ def test_connect_tries_next_address_after_connection_refused(monkeypatch: pytest
 def test_closing_during_handshake_with_unresponsive_broker_leaks_no_connection(
     new_loop: Callable[[], asyncio.AbstractEventLoop], scheme: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def resolve_without_a_thread(host: str, port: int, **more: Any) -> Any:
-        return socket.getaddrinfo(host, port, **more)
-
     async def close_after(turns: int, port: int) -> None:
-        asyncio.get_running_loop().getaddrinfo = resolve_without_a_thread  # type: ignore[method-assign,assignment]
         tls = partial(ssl.SSLContext, ssl.PROTOCOL_TLS_CLIENT)
         broker = AmqpBroker(f"{scheme}://127.0.0.1:{port}", name="test", clock=SystemClock(), tls=tls)
         opening = asyncio.create_task(broker.open())
