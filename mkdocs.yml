@@ -102,7 +102,7 @@ nav:
           - Connect the CLI: how-to/connect-the-cli.md
           - Release a canary: how-to/release-a-canary.md
           - Find and replay dead letters: how-to/replay-dead-letters.md
-          - Autoscale with KEDA or an HPA: how-to/autoscale.md
+          - Autoscale a service: how-to/autoscale.md
           - Monitor: how-to/monitor.md
           - Trace messages: how-to/trace-messages.md
           - Pause and drain: how-to/pause-and-drain.md

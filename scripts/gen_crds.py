@@ -32,6 +32,11 @@ CONDITIONS = {
         },
     },
 }
+SCALING = {
+    "type": "object",
+    "description": "What `meshq signals` does with the `scale` block. `state` is Active, Delegated, Pending or Failed.",
+    "properties": {"state": STRING, "message": STRING},
+}
 
 
 def to_structural(schema: Schema, definitions: Schema) -> Schema:
@@ -85,6 +90,7 @@ def _definition(kind: str, scope: str, column: Schema, root: Schema, spec: Schem
         column,
         _condition_column("Ready", "Ready", "status"),
         _condition_column("Reason", "Ready", "reason"),
+        *([_column("Scaling", ".status.scaling.state")] if "scaling" in status else []),
         _condition_column("Message", "Ready", "message", priority=1),
         _column("Age", ".metadata.creationTimestamp", type="date"),
     ]
@@ -126,7 +132,7 @@ def render_crds() -> dict[str, str]:
         _condition_column("Accepted", "Accepted", "status"),
         KEEP_UNKNOWN,
         _spec_schema(MeshServiceSpec),
-        {"conditions": CONDITIONS | {"description": accepted}},
+        {"conditions": CONDITIONS | {"description": accepted}, "scaling": SCALING},
     )
     claim_spec = _spec_schema(MeshServiceClaimSpec)
     claim_spec["properties"]["namespace"]["x-kubernetes-validations"] = [

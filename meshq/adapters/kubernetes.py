@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import httpx2
 
-from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod
+from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod, ScaleTarget, get_workloads_path
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 HOST_ENV_VAR, PORT_ENV_VAR = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
@@ -61,10 +61,8 @@ def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_
 REQUEST_TIMEOUT_SECONDS = 5.0
 """The timeout of one Kubernetes API request."""
 DELETION_COST_ANNOTATION = "controller.kubernetes.io/pod-deletion-cost"
-EXTERNAL_METRICS_API_SERVICE = "v1beta1.external.metrics.k8s.io"
 AUTOSCALER_APIS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": "keda.sh/v1alpha1"}
 """The API group and version of each autoscaler kind. ScaledObject exists only if KEDA is installed."""
-_SCALE_PATH = "/apis/apps/v1/namespaces/{}/deployments/{}/scale"
 _SECRET_PATH = "/api/v1/namespaces/{}/secrets/{}"
 JSON_MEDIA_TYPE = "application/json"
 MERGE_PATCH_MEDIA_TYPE = "application/merge-patch+json"
@@ -114,19 +112,19 @@ class KubernetesClient:
     async def close(self) -> None:
         await self._client.aclose()
 
-    async def get_scale(self, namespace: str, deployment: str) -> DeploymentScale:
-        with self._translate_errors(f"Deployment {namespace}/{deployment}"):
-            resource = await self._request("GET", _SCALE_PATH.format(namespace, deployment))
+    async def get_scale(self, target: ScaleTarget) -> DeploymentScale:
+        with self._translate_errors(target.description):
+            resource = await self._request("GET", _get_scale_path(target))
             replicas = int(resource.get("spec", {}).get("replicas", 0))  # the response omits a count of 0
             return DeploymentScale(
                 replicas, resource.get("status", {}).get("selector", ""), resource["metadata"]["resourceVersion"]
             )
 
-    async def set_replicas(self, namespace: str, deployment: str, replicas: int, resource_version: str) -> None:
-        """Set a Deployment's replica count. This fails if the Deployment was modified since `resource_version`."""
+    async def set_replicas(self, target: ScaleTarget, replicas: int, resource_version: str) -> None:
+        """Set a workload's replica count. This fails if the workload was modified since `resource_version`."""
         patch = {"metadata": {"resourceVersion": resource_version}, "spec": {"replicas": replicas}}
-        with self._translate_errors(f"Deployment {namespace}/{deployment}"):
-            await self._request("PATCH", _SCALE_PATH.format(namespace, deployment), patch, MERGE_PATCH_MEDIA_TYPE)
+        with self._translate_errors(target.description):
+            await self._request("PATCH", _get_scale_path(target), patch, MERGE_PATCH_MEDIA_TYPE)
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]:
         """Return the pods that match the label selector, except for those that have succeeded or failed."""
@@ -142,27 +140,26 @@ class KubernetesClient:
         with self._translate_errors(f"Pod {namespace}/{pod}"):
             await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", patch, MERGE_PATCH_MEDIA_TYPE)
 
-    async def list_autoscalers(self, namespace: str, deployment: str) -> Sequence[str]:
-        """Return the autoscalers that target the Deployment, such as `HorizontalPodAutoscaler orders`."""
-        names = []
+    async def list_autoscalers(self, target: ScaleTarget) -> Sequence[str]:
+        """Return the autoscalers that target the workload, such as `HorizontalPodAutoscaler orders`."""
+        names, namespace = [], target.namespace
         for kind, api_version in AUTOSCALER_APIS.items():
             with self._translate_errors(f"the {kind}s of {namespace}", ignored_statuses={404}):
                 resource = await self._request("GET", f"/apis/{api_version}/namespaces/{namespace}/{kind.lower()}s")
                 for item in resource["items"] or ():
-                    target = item["spec"]["scaleTargetRef"]
-                    if target.get("kind", "Deployment") == "Deployment" and target.get("name") == deployment:
+                    reference = item["spec"]["scaleTargetRef"]
+                    if (reference.get("kind", "Deployment"), reference.get("name")) == (target.kind, target.name):
                         names.append(f"{kind} {item['metadata']['name']}")
         return names
 
-    async def get_external_metrics_server(self) -> str | None:
-        """Return the `namespace/service` that serves the external metrics API, or None if it is not installed."""
-        with self._translate_errors(f"APIService {EXTERNAL_METRICS_API_SERVICE}", ignored_statuses={404}):
-            resource = await self._request(
-                "GET", f"/apis/apiregistration.k8s.io/v1/apiservices/{EXTERNAL_METRICS_API_SERVICE}"
-            )
-            service = resource["spec"].get("service")
-            return f"{service['namespace']}/{service['name']}" if service else "the Kubernetes API itself"
-        return None
+    async def get_object(self, path: str) -> Any:
+        with self._translate_errors(path):
+            return await self._request("GET", path)
+
+    async def patch_object(self, path: str, patch: Mapping[str, Any]) -> None:
+        """Apply a JSON merge patch. Does nothing if the object is gone, or has another version than the patch names."""
+        with self._translate_errors(path, ignored_statuses={404, 409}):
+            await self._request("PATCH", path, patch, MERGE_PATCH_MEDIA_TYPE)
 
     async def create_if_missing(self, path: str, manifest: Mapping[str, Any]) -> bool:
         """Create an object in the collection at `path`. Return False if one with its name already exists."""
@@ -321,6 +318,10 @@ def _strip_unused_fields(resource: Any) -> Any:
         **{key: value for key, value in resource.items() if key not in ("apiVersion", "kind")},
         "metadata": metadata,
     }
+
+
+def _get_scale_path(target: ScaleTarget) -> str:
+    return f"{get_workloads_path(target.kind, target.namespace)}/{target.name}/scale"
 
 
 def _parse_pod(resource: Any) -> Pod:

@@ -1,4 +1,4 @@
-"""The `meshq signals` server: samples the mesh, serves its decisions and optionally scales Deployments."""
+"""The `meshq signals` server: samples the mesh, serves its decisions and optionally scales workloads."""
 
 import asyncio
 import logging
@@ -6,13 +6,14 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import uvloop
+from starlette.types import ASGIApp
 
 from meshq import __version__, logs
 from meshq.adapters import factory
@@ -25,17 +26,17 @@ from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.adapters.tls import ServerTlsFiles, load_server_files
 from meshq.core.names import make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
-from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.core.scaling.deployment import KubernetesApiError, ScaleTarget
 from meshq.interfaces import Clock
-from meshq.scaling.direct import DirectScaler, ScaledDeployment, parse_targets
+from meshq.scaling.direct import DirectScaler, parse_targets
 from meshq.scaling.drain_tracker import DrainTracker
-from meshq.scaling.external_metrics import check_api_owner
 from meshq.scaling.http import create_app
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.sampler import ListQueues, Sampler
 from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
+from meshq.settings.loader import parse_flag
 from meshq.settings.servers import ServerSettings, tls_files
 from meshq.tasks import BackgroundTasks, create_shutdown_event
 
@@ -60,14 +61,16 @@ class SignalsSettings:
     """URL of the broker's management API. If empty, it is derived from the broker URL."""
     prometheus_urls: str
     """Comma-separated Prometheus URLs of all broker nodes, used instead of the management API if not empty."""
-    targets: tuple[ScaledDeployment, ...]
+    targets: tuple[ScaleTarget, ...]
     """The Deployments that this server scales itself, without KEDA or an HPA (direct mode)."""
+    scales_mesh_services: bool
+    """Whether this server also scales the workloads of every MeshService that has a `scale` block."""
     tls: ServerTlsFiles | None
-    """TLS files for the gRPC server and the External Metrics API."""
+    """TLS files for the gRPC server, and for the External Metrics API unless `service` is set."""
     service: str
     """This server's Kubernetes Service as `namespace/name`.
 
-    Used to check whether another Service provides the External Metrics API. If empty, the check is skipped.
+    If set, the server manages the certificate and the APIService of the External Metrics API itself.
     """
 
 
@@ -78,9 +81,12 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
         InvalidSettingsError: One or more settings are invalid. The error lists all of them.
     """
     errors: list[SettingError] = []
-    targets: tuple[ScaledDeployment, ...] = ()
+    targets: tuple[ScaleTarget, ...] = ()
     with collect_errors(errors, "MESHQ_SIGNALS_DIRECT"):
         targets = parse_targets(environment.get("MESHQ_SIGNALS_DIRECT", ""))
+    scales_mesh_services = False
+    with collect_errors(errors, "MESHQ_SIGNALS_MESH_SERVICES"):
+        scales_mesh_services = parse_flag(environment.get("MESHQ_SIGNALS_MESH_SERVICES") or "0")
     tls_file_variables = ("MESHQ_SIGNALS_CERT", "MESHQ_SIGNALS_KEY", "MESHQ_SIGNALS_CLIENT_CA")
     cert, key, client_ca = (Path(environment[name]) if environment.get(name) else None for name in tls_file_variables)
     if (cert is None) != (key is None):
@@ -102,6 +108,7 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
         environment.get("MESHQ_MANAGEMENT_URL", ""),
         environment.get("MESHQ_PROMETHEUS_URLS", ""),
         targets,
+        scales_mesh_services,
         None if cert is None or key is None else ServerTlsFiles(cert, key, client_ca),
         service,
     )
@@ -171,6 +178,7 @@ class SignalsServer:
         self._sampler = Sampler(
             list_queues, self._registry, clock, election=self._election, get_stats_error=get_stats_error
         )
+        self._tasks = BackgroundTasks()
         self._exit_stack = AsyncExitStack()
 
     async def start(self, host: str, ports: SignalsPorts) -> SignalsPorts:
@@ -184,23 +192,24 @@ class SignalsServer:
             The bound ports. `https` is 0 if HTTPS is not served.
 
         Raises:
-            InvalidSettingsError: A port cannot be bound, or direct scaling is misconfigured.
+            InvalidSettingsError: A port cannot be bound, or a setting needs the Kubernetes API outside a pod.
         """
-        tasks = BackgroundTasks()
         self._exit_stack.push_async_callback(self._store.close)
         self._exit_stack.push_async_callback(self._registry.close)
-        self._exit_stack.push_async_callback(tasks.close)
         await self._store.open()
         bound_ports = await self._serve(host, ports)
-        direct_scaler = await self._create_direct_scaler()
-        self.background_tasks.append(tasks.start(self._election.run(), "leader election"))
-        self.background_tasks.append(tasks.start(self._sampler.run(), "sample the mesh"))
-        if direct_scaler is not None:
-            self.background_tasks.append(tasks.start(direct_scaler.run(), "scale Deployments"))
+        self._start_task(self._election.run(), "leader election")
+        self._start_task(self._sampler.run(), "sample the mesh")
+        if self._settings.targets or self._settings.scales_mesh_services:
+            self._start_direct_scaling()
         return bound_ports
 
     async def close(self) -> None:
+        await self._tasks.close()  # first, because they use the Kubernetes clients
         await self._exit_stack.aclose()
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        self.background_tasks.append(self._tasks.start(coroutine, name))
 
     async def _serve(self, host: str, ports: SignalsPorts) -> SignalsPorts:
         sampler = self._sampler
@@ -208,7 +217,7 @@ class SignalsServer:
             GAUGES, LABELS, lambda: iter_gauge_rows(sampler), lambda: sampler.is_leader, __version__
         )
         sampler.on_evaluation(metrics.record_evaluation)
-        app = create_app(sampler, metrics.render, CONTENT_TYPE)
+        app: ASGIApp = create_app(sampler, metrics.render, CONTENT_TYPE)
         keda_server, http_server = KedaServer(KedaScaler(sampler)), AsgiServer()
         self._exit_stack.push_async_callback(keda_server.close)
         self._exit_stack.push_async_callback(http_server.close, SHUTDOWN_TIMEOUT_SECONDS)
@@ -216,67 +225,52 @@ class SignalsServer:
             grpc_port = await keda_server.start(host, ports.grpc, self._tls_credentials)
         with _reporting_bind_error("--http-port", ports.http):
             http_port = await http_server.listen(host, ports.http, app)
-        if self._tls_credentials is None or not await self._owns_external_metrics():
+        if self._settings.service:
+            cluster = self._connect_kubernetes("MESHQ_SIGNALS_SERVICE")
+            from meshq.scaling.api_service import AggregatedApi
+
+            aggregated_api = AggregatedApi(cluster, self._settings.service, self._clock)
+            self._start_task(aggregated_api.run(), "manage the APIService")
+            app, context = aggregated_api.restrict(app), aggregated_api.context
+        elif self._tls_credentials is not None:
+            context = self._tls_credentials.context
+        else:
             return SignalsPorts(grpc_port, http_port, 0)
         with _reporting_bind_error("--https-port", ports.https):
-            https_port = await http_server.listen(host, ports.https, app, self._tls_credentials.context)
+            https_port = await http_server.listen(host, ports.https, app, context)
         return SignalsPorts(grpc_port, http_port, https_port)
 
-    async def _create_direct_scaler(self) -> DirectScaler | None:
-        """Return a `DirectScaler` for the Deployments in MESHQ_SIGNALS_DIRECT, or None if there are none.
-
-        Raises:
-            InvalidSettingsError: No Kubernetes client can be created, or another autoscaler targets one of the
-                Deployments.
-        """
-        if not self._settings.targets:
-            return None
-        drain_tracker = DrainTracker(
-            lambda name: get_topic_instances(self._sampler.snapshot, name), self._registry.request_drain, self._clock
+    def _start_direct_scaling(self) -> None:
+        settings, sampler = self._settings, self._sampler
+        cluster = self._connect_kubernetes(
+            "MESHQ_SIGNALS_DIRECT" if settings.targets else "MESHQ_SIGNALS_MESH_SERVICES"
         )
-        try:
-            direct_scaler = DirectScaler(
-                self._sampler, self._connect_kubernetes(), self._settings.targets, drain_tracker
-            )
-        except KubernetesApiError as error:
-            raise InvalidSettingsError([SettingError("MESHQ_SIGNALS_DIRECT", str(error))]) from error
-        try:
-            conflicts = await direct_scaler.find_conflicts()
-        except KubernetesApiError as error:
-            logger.warning("failed to check for conflicting autoscalers: %s; checking again before scaling", error)
-            return direct_scaler
-        if conflicts:
-            raise InvalidSettingsError([SettingError("MESHQ_SIGNALS_DIRECT", conflict) for conflict in conflicts])
-        return direct_scaler
+        drain_tracker = DrainTracker(
+            lambda name: get_topic_instances(sampler.snapshot, name), self._registry.request_drain, self._clock
+        )
+        scaler = DirectScaler(sampler, cluster, settings.targets, drain_tracker)
+        self._start_task(scaler.run(), "scale workloads")
+        if settings.scales_mesh_services:
+            from meshq.scaling.mesh_services import MeshServiceScaling
 
-    def _connect_kubernetes(self) -> "KubernetesClient":
-        cluster = self._connect_cluster(self._environment)
+            self._start_task(MeshServiceScaling(cluster, sampler, scaler).run(), "find the workloads of MeshServices")
+
+    def _connect_kubernetes(self, variable: str) -> "KubernetesClient":
+        """Create a Kubernetes client, or raise InvalidSettingsError for the `variable` that requires it."""
+        try:
+            cluster = self._connect_cluster(self._environment)
+        except KubernetesApiError as error:
+            raise InvalidSettingsError([SettingError(variable, str(error))]) from error
         self._exit_stack.push_async_callback(cluster.close)
         return cluster
 
-    async def _owns_external_metrics(self) -> bool:
-        """Return whether this server should serve the cluster's External Metrics API.
-
-        The result is False only if another Kubernetes Service is known to provide that API.
-        """
-        own_service = self._settings.service
-        if not own_service:
-            return True
-        try:
-            reason = check_api_owner(await self._connect_kubernetes().get_external_metrics_server(), own_service)
-        except KubernetesApiError as error:
-            logger.warning(
-                "failed to check which Service provides the External Metrics API: %s; serving it anyway", error
-            )
-            return True
-        if reason:
-            logger.error("not serving the External Metrics API over HTTPS: %s", reason)
-        return not reason
-
 
 def get_topic_instances(snapshot: Snapshot, topic: str) -> Sequence[Instance]:
-    service, major = parse_topic(topic)
-    return snapshot.services[service].get_instances(major) if service in snapshot.services else []
+    """Return the instances of a topic, or of all major versions if `topic` is the name of a service."""
+    service = snapshot.services.get(topic.partition(".")[0])
+    if service is None:
+        return []
+    return service.instances if topic == service.name else service.get_instances(parse_topic(topic)[1])
 
 
 def _create_stats_source(settings: SignalsSettings, clock: Clock) -> tuple[ListQueues, Callable[[], str]]:
@@ -329,8 +323,6 @@ async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> boo
             bound_ports.http,
             https_suffix,
         )
-        for target in settings.targets:
-            logger.info("scaling Deployment %s directly, based on the load of topic %s", target.name, target.topic)
         for task in server.background_tasks:  # stop on a crash, rather than silently serving frozen values
             task.add_done_callback(lambda _: shutdown_event.set())
         await shutdown_event.wait()

@@ -1,17 +1,19 @@
-"""Direct mode: meshq scales Deployments itself, without KEDA or an HPA.
+"""Direct mode: meshq scales Deployments, Argo Rollouts and StatefulSets itself, without KEDA or an HPA.
 
 Only the leader among the server's replicas scales. An unknown decision changes nothing, and a stale one can only scale
 up. Scale-ups are applied immediately. To scale down, the least busy instances are drained, and their pods are deleted
 once they have finished their messages (see `meshq.core.scaling.deployment`). A failure is logged once and retried in
-the next pass, without affecting other Deployments.
+the next pass, without affecting other workloads.
 
-MESHQ_SIGNALS_DIRECT lists the Deployments and their topics: `shop/orders-v2=orders.v2,shop/billing=billing.v1`.
+The targets come from MeshServices (see `meshq.scaling.mesh_services`) and from MESHQ_SIGNALS_DIRECT, which lists
+Deployments and their topics: `shop/orders-v2=orders.v2,shop/billing=billing.v1`.
 """
 
 import asyncio
 import logging
 import re
 from collections.abc import Sequence
+from enum import StrEnum
 from typing import NamedTuple, Protocol
 
 from meshq.core.names import InvalidNameError, parse_topic, validate_service_name
@@ -20,6 +22,7 @@ from meshq.core.scaling.deployment import (
     KubernetesApiError,
     Pod,
     PodInstance,
+    ScaleTarget,
     ScalingSteps,
     plan_scaling,
     plan_without_drain,
@@ -37,19 +40,23 @@ _TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:\s]+)(:.*)?", re.ASCI
 _NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
 
 
-class ScaledDeployment(NamedTuple):
-    """A Deployment that meshq scales directly, and the topic that determines its replica count."""
+class ScalingState(StrEnum):
+    """Whether meshq scales a workload. The states are ordered by how urgently they need the user's attention."""
 
-    namespace: str
-    deployment: str
-    topic: str
-
-    @property
-    def name(self) -> str:
-        return f"{self.namespace}/{self.deployment}"
+    FAILED = "Failed"
+    PENDING = "Pending"
+    DELEGATED = "Delegated"
+    ACTIVE = "Active"
 
 
-def parse_target(text: str) -> ScaledDeployment:
+class Outcome(NamedTuple):
+    """What direct scaling does with a workload, or why it cannot scale it."""
+
+    state: ScalingState
+    message: str
+
+
+def parse_target(text: str) -> ScaleTarget:
     """Parse one `namespace/deployment=topic` entry of MESHQ_SIGNALS_DIRECT.
 
     Raises:
@@ -71,17 +78,17 @@ def parse_target(text: str) -> ScaledDeployment:
             f"{text[:120]!r}: remove {bounds_suffix[:20]!r}, and set scale.min and scale.max in the service's route policy "
             "(`meshq route set SERVICE --file FILE`)"
         )
-    return ScaledDeployment(namespace, deployment, topic)
+    return ScaleTarget(namespace, deployment, topic)
 
 
-def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:
+def parse_targets(text: str) -> tuple[ScaleTarget, ...]:
     """Parse the comma-separated entries of MESHQ_SIGNALS_DIRECT.
 
     Raises:
         ValueError: An entry is malformed, or a Deployment is listed twice.
     """
     targets = tuple(parse_target(part) for part in text.split(",") if part.strip())
-    names = [target.name for target in targets]
+    names = [f"{target.namespace}/{target.name}" for target in targets]
     duplicate_name = next((name for name in names if names.count(name) > 1), None)
     if duplicate_name is not None:
         raise ValueError(f"{duplicate_name} is listed twice, but a Deployment can be scaled by only one topic")
@@ -91,51 +98,56 @@ def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:
 class DeploymentApi(Protocol):
     """The Kubernetes operations that direct mode needs. Every method can raise `KubernetesApiError`."""
 
-    async def get_scale(self, namespace: str, deployment: str) -> DeploymentScale: ...
+    async def get_scale(self, target: ScaleTarget) -> DeploymentScale: ...
 
-    async def set_replicas(self, namespace: str, deployment: str, replicas: int, resource_version: str) -> None:
-        """Set the replica count. Fails if the Deployment's resource version is no longer `resource_version`."""
+    async def set_replicas(self, target: ScaleTarget, replicas: int, resource_version: str) -> None:
+        """Set the replica count. Fails if the workload's resource version is no longer `resource_version`."""
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]: ...
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None: ...
 
-    async def list_autoscalers(self, namespace: str, deployment: str) -> Sequence[str]:
-        """Return the kind and name of each other autoscaler that targets the Deployment."""
+    async def list_autoscalers(self, target: ScaleTarget) -> Sequence[str]:
+        """Return the kind and name of each other autoscaler that targets the workload."""
 
 
 class DirectScaler:
-    """A controller that reconciles Deployments with the scaling decisions.
+    """A controller that reconciles workloads with the scaling decisions.
 
     Args:
         signals: The source of the decisions.
         cluster: The Kubernetes API.
-        targets: The Deployments to scale, each listed at most once.
+        targets: The workloads to scale, each listed at most once.
         drains: Drains instances before their pods are deleted.
     """
 
     def __init__(
-        self, signals: SignalSource, cluster: DeploymentApi, targets: Sequence[ScaledDeployment], drains: DrainTracker
+        self, signals: SignalSource, cluster: DeploymentApi, targets: Sequence[ScaleTarget], drains: DrainTracker
     ) -> None:
         self._signals = signals
         self._cluster = cluster
-        self._targets = targets
+        self._explicit_targets = targets
+        self._targets = {target.description: target for target in targets}
         self._drain_tracker = drains
         self._last_replicas: dict[str, int] = {}
-        """The replica count of each Deployment after the last reconciliation pass."""
-        self._last_errors: dict[str, str] = {}
-        """The last logged error of each Deployment."""
+        """The replica count of each workload after the last reconciliation pass."""
+        self._outcomes: dict[str, Outcome] = {}
         self._changed_topics: set[str] = set()
-        """The topics that have new scaling decisions since the last reconciliation pass."""
+        """The topics and services that have new scaling decisions since the last reconciliation pass."""
         self._change_event = asyncio.Event()
 
-    async def find_conflicts(self) -> Sequence[str]:
-        """Return an error message for each Deployment that another autoscaler targets.
+    def set_discovered_targets(self, targets: Sequence[ScaleTarget]) -> None:
+        """Replace the workloads to scale in addition to the constructor's `targets`, which take precedence."""
+        previous = self._targets
+        self._targets = {target.description: target for target in (*targets, *self._explicit_targets)}
+        self._last_replicas = {key: value for key, value in self._last_replicas.items() if key in self._targets}
+        self._outcomes = {key: value for key, value in self._outcomes.items() if key in self._targets}
+        for key in self._targets.keys() - previous.keys():
+            self._on_change(self._targets[key].topic)
 
-        Raises:
-            KubernetesApiError: The autoscalers could not be listed.
-        """
-        return [conflict for target in self._targets if (conflict := await self._find_conflict(target))]
+    def get_outcome(self, target: ScaleTarget) -> Outcome | None:
+        """Return the result of the workload's last reconciliation, or None if there has been none."""
+        return self._outcomes.get(target.description)
 
     async def run(self) -> None:
         """Reconcile every 5 s, and immediately after each new decision, until cancelled."""
@@ -148,78 +160,94 @@ class DirectScaler:
             unsubscribe()
 
     async def reconcile(self) -> None:
-        """Run one reconciliation pass, which applies the scaling decisions to the Deployments.
+        """Run one reconciliation pass, which applies the scaling decisions to the workloads.
 
-        If any topics have new decisions, the pass covers only their Deployments and the Deployments whose topic has no
-        scaling signal. Otherwise it covers all Deployments.
+        If any topics have new decisions, the pass covers only their workloads and the workloads whose topic has no
+        scaling signal. Otherwise it covers all workloads.
         """
         changed_topics, self._changed_topics = self._changed_topics, set()
         self._change_event.clear()
-        for target in self._targets:
-            if not self._signals.is_leader:
-                self._last_replicas.clear()  # another leader may change the replica counts
-            elif not changed_topics or target.topic in changed_topics or self._signals.get_signal(target.topic) is None:
-                await self._reconcile_target(target)
+        for key, target in self._targets.items():
+            if not self._signals.is_leader:  # another leader may change the replica counts
+                self._last_replicas.clear()
+                self._outcomes.clear()
+            elif key in self._targets and (  # it may have been removed during this pass
+                not changed_topics or target.topic in changed_topics or self._signals.get_signal(target.topic) is None
+            ):
+                try:
+                    outcome = await self._reconcile_target(target)
+                except KubernetesApiError as error:
+                    message = f"failed to scale {key}: {error}; retrying every {SAMPLE_INTERVAL_SECONDS:g} s"
+                    outcome = Outcome(ScalingState.FAILED, message)
+                if outcome is not None and outcome != self._outcomes.get(key):
+                    self._outcomes[key] = outcome
+                    is_problem = outcome.state is ScalingState.FAILED or (
+                        outcome.state is ScalingState.DELEGATED and target in self._explicit_targets
+                    )
+                    logger.log(logging.WARNING if is_problem else logging.INFO, "%s", outcome.message)
 
     def _on_change(self, topic: str) -> None:
-        self._changed_topics.add(topic)
+        self._changed_topics |= {topic, topic.partition(".")[0]}
         self._change_event.set()
 
-    async def _reconcile_target(self, target: ScaledDeployment) -> None:
+    async def _reconcile_target(self, target: ScaleTarget) -> Outcome | None:
+        """Apply the target's decision, or return None if there is none yet. Raises KubernetesApiError."""
         signal = self._signals.get_signal(target.topic)
-        try:
-            if signal is None:
-                if needs_first_start(self._signals, target.topic, only_from_zero=True):
-                    await self._scale_to(target, 1, stale=True)
-            elif signal.decision.desired is not None:
-                await self._scale_to(target, signal.decision.desired, signal.decision.stale)
-            else:
-                return
-        except KubernetesApiError as error:
-            if self._last_errors.get(target.name) != str(error):
-                self._last_errors[target.name] = str(error)
-                logger.warning(
-                    "failed to scale Deployment %s: %s; retrying every %g s",
-                    target.name,
-                    error,
-                    SAMPLE_INTERVAL_SECONDS,
-                )
+        if signal is not None and signal.decision.desired is not None:
+            desired_replicas, stale = signal.decision.desired, signal.decision.stale
+        elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
+            desired_replicas, stale = 1, True
         else:
-            if self._last_errors.pop(target.name, None) is not None:
-                logger.info("resumed scaling Deployment %s", target.name)
+            return None
+        scale = await self._cluster.get_scale(target)
+        expected_replicas = self._last_replicas.pop(target.description, None)
+        is_steady = desired_replicas == scale.replicas == expected_replicas
+        if not is_steady and (autoscalers := ", ".join(await self._cluster.list_autoscalers(target))):
+            message = f"{target.description} is scaled by {autoscalers}, so meshq does not scale it directly"
+            return Outcome(ScalingState.DELEGATED, message)
+        if expected_replicas not in (None, scale.replicas):
+            logger.warning(
+                "%s was scaled externally from %d to %d replicas", target.description, expected_replicas, scale.replicas
+            )
+        if not stale or desired_replicas > scale.replicas:
+            await self._scale_to(target, scale, desired_replicas)
+        if signal is None:
+            message = f"{target.description} keeps at least one replica until an instance registers as {target.topic}"
+            return Outcome(ScalingState.PENDING, message)
+        return Outcome(ScalingState.ACTIVE, f"meshq scales {target.description} by the load of {target.topic}")
 
-    async def _scale_to(self, target: ScaledDeployment, desired_replicas: int, stale: bool) -> None:
-        scale = await self._cluster.get_scale(target.namespace, target.deployment)
-        if stale and desired_replicas <= scale.replicas:
-            return
-        if scale.replicas != self._last_replicas.get(target.name):
-            await self._on_external_change(target, scale.replicas)
+    async def _scale_to(self, target: ScaleTarget, scale: DeploymentScale, desired_replicas: int) -> None:
         plan = await self._plan_scaling_steps(target, scale, desired_replicas)
         for pod_instance in plan.instances_to_drain:
             await self._drain(target, pod_instance)
         for pod, cost in plan.deletion_costs.items():
             await self._cluster.set_deletion_cost(target.namespace, pod, cost)
         if plan.replicas != scale.replicas:
-            await self._cluster.set_replicas(target.namespace, target.deployment, plan.replicas, scale.resource_version)
+            await self._cluster.set_replicas(target, plan.replicas, scale.resource_version)
             logger.info(
-                "scaled Deployment %s to %d replicas (previous=%d, topic=%s)",
-                target.name,
+                "scaled %s to %d replicas (previous=%d, topic=%s)",
+                target.description,
                 plan.replicas,
                 scale.replicas,
                 target.topic,
             )
-        self._last_replicas[target.name] = plan.replicas
+        self._last_replicas[target.description] = plan.replicas
 
     async def _plan_scaling_steps(
-        self, target: ScaledDeployment, scale: DeploymentScale, desired_replicas: int
+        self, target: ScaleTarget, scale: DeploymentScale, desired_replicas: int
     ) -> ScalingSteps:
+        # A StatefulSet always deletes its last pod, whichever has drained. That pod drains when it is terminated.
+        if target.kind == "StatefulSet":
+            return plan_without_drain(desired_replicas)
         pod_instances = self._drain_tracker.get_pod_instances(target.topic)
         if desired_replicas >= scale.replicas and not any(instance.draining for instance in pod_instances):
             return plan_without_drain(desired_replicas)
+        if not scale.selector:  # it would match every pod in the namespace
+            raise KubernetesApiError("its status has no pod selector: is its controller running?")
         pods = await self._cluster.list_pods(target.namespace, scale.selector)
         return plan_scaling(pods, pod_instances, scale.replicas, desired_replicas)
 
-    async def _drain(self, target: ScaledDeployment, pod_instance: PodInstance) -> None:
+    async def _drain(self, target: ScaleTarget, pod_instance: PodInstance) -> None:
         try:
             await self._drain_tracker.start_drain(target.topic, pod_instance)
         except RegistryUnavailableError as error:
@@ -227,34 +255,8 @@ class DirectScaler:
                 f"failed to request a drain of instance {pod_instance.id}, so no pod is removed: {error}"
             ) from error
         logger.info(
-            "scaling down Deployment %s: draining instance %s (in_flight=%d)",
-            target.name,
+            "scaling down %s: draining instance %s (in_flight=%d)",
+            target.description,
             pod_instance.id,
             pod_instance.in_flight,
-        )
-
-    async def _on_external_change(self, target: ScaledDeployment, replicas: int) -> None:
-        """Handle a Deployment whose replica count this scaler has not seen before, or did not set itself.
-
-        A manual change is logged, and the caller then overwrites it.
-
-        Raises:
-            KubernetesApiError: Another autoscaler targets the Deployment, so the two would keep overwriting each other.
-        """
-        expected_replicas = self._last_replicas.pop(target.name, None)
-        if conflict := await self._find_conflict(target):
-            raise KubernetesApiError(conflict)
-        if expected_replicas is not None:
-            logger.warning(
-                "Deployment %s was scaled externally from %d to %d replicas", target.name, expected_replicas, replicas
-            )
-
-    async def _find_conflict(self, target: ScaledDeployment) -> str:
-        """Return an error message if another autoscaler targets the Deployment, otherwise an empty string."""
-        autoscalers = ", ".join(await self._cluster.list_autoscalers(target.namespace, target.deployment))
-        if not autoscalers:
-            return ""
-        return (
-            f"{target.name} is already scaled by {autoscalers}, and two autoscalers would conflict: "
-            f"delete that one, or remove {target.name} from MESHQ_SIGNALS_DIRECT"
         )

@@ -3,9 +3,6 @@
 A mesh has no namespaces, so every namespace sees all topics. An HPA sums the values that it receives, so a partial list
 would be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA
 keeps the current replica count.
-
-A cluster can have only one provider of this API, and KEDA installs its own. `meshq signals` first checks that no other
-provider is registered.
 """
 
 import math
@@ -213,18 +210,3 @@ _DISCOVERY_DOCUMENTS: dict[str, dict[str, Any]] = {
         ],
     },
 }
-
-
-def check_api_owner(owner: str | None, own_service: str) -> str:
-    """Return why this server must not serve external metrics, or an empty string if it can.
-
-    Args:
-        owner: The Service that currently provides the API, as `namespace/name`; None if there is none.
-        own_service: This server's Service, in the same form.
-    """
-    if owner is None or owner == own_service:
-        return ""
-    return (
-        f"{owner} serves the external metrics of this cluster, and a cluster can have only one such server: "
-        "use KEDA (`meshq scale manifest SERVICE --for keda`) or direct mode (`--for direct`)"
-    )

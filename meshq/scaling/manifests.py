@@ -155,7 +155,8 @@ def _validate(options: ManifestOptions, kind: str) -> None:
 def _policy_hint(options: ManifestOptions) -> str:
     return (
         f"meshq requests between `min` and `max` replicas (default: 0 and {DEFAULT_MAX_REPLICAS}). Set them and the "
-        f"target `wait` under `scale` in the route policy: `meshq route set {options.service} --file FILE`."
+        f"target `wait` under `scale` in the service's MeshService or, without one, in its route policy: "
+        f"`meshq route set {options.service} --file FILE`."
     )
 
 
@@ -164,7 +165,8 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
         raise ManifestOptionError("--version", f"specify the major version that {options.deployment} runs: --version 2")
     header = _format_header(
         f"Permissions for `meshq signals` to scale {options.workload_description} directly.",
-        "Set this variable for `meshq signals` (separate Deployments with commas): "
+        "A service whose MeshService has a `scale` block is scaled directly without these manifests.",
+        "Otherwise, also add this variable to the chart value signals.env (separate Deployments with commas): "
         f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={topic_name(options.service, options.major)}",
         _policy_hint(options),
         "To scale down, it drains the least busy instances and marks their pods for deletion when they are idle.",
@@ -186,7 +188,7 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
   resources: [scaledobjects]
   verbs: [list]
 """
-    return header + _render_rbac(options.name, rules, options.server, options.namespace)
+    return header + _render_role(options.name, rules, options.server, options.namespace)
 
 
 def _render_scaled_object(options: ManifestOptions) -> str:
@@ -196,7 +198,7 @@ def _render_scaled_object(options: ManifestOptions) -> str:
         f"Apply this once `meshq signals` is reachable at {options.scaler_address}. Otherwise KEDA may create and keep "
         f"an HPA for 80 % CPU (keda#7729); delete the HPA keda-hpa-{options.name} to have it recreated.",
         _OMIT_REPLICAS_NOTE,
-        f"No other autoscaler may target {options.deployment}: no HPA, other ScaledObject or direct scaling.",
+        f"No other autoscaler may target {options.deployment}: no HPA and no other ScaledObject.",
         "`fallback` is omitted on purpose. While its statistics are stale, meshq returns UNAVAILABLE and KEDA keeps "
         "the replica count; a fallback would replace it with a fixed number. A fallback does not apply when meshq is "
         "unreachable (keda#8056, keda#5525) and does not scale from zero (keda#7239).",
@@ -336,16 +338,9 @@ scaleDown:
 def _render_api_service(server: ObjectRef) -> str:
     header = _format_header(
         "Apply once per cluster: registers `meshq signals` as the server of the External Metrics API.",
-        f"`meshq install` creates the Service {server.namespace}/{server.name}. Its port 443 is open only if "
-        "MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY are set.",
+        "If the cluster runs KEDA or another metrics adapter, do not apply this: it would replace their APIService.",
+        "`meshq signals` adds its `caBundle`, and an owner reference so that uninstalling meshq deletes this object.",
     )
-    read_metrics_rules = '- apiGroups: [external.metrics.k8s.io]\n  resources: ["*"]\n  verbs: [get, list]\n'
-    read_api_service_rules = f"""\
-- apiGroups: [apiregistration.k8s.io]
-  resources: [apiservices]
-  resourceNames: [{API_SERVICE}]
-  verbs: [get]
-"""
     return f"""\
 {header}\
 apiVersion: apiregistration.k8s.io/v1
@@ -357,41 +352,32 @@ spec:
   version: v1beta1
   groupPriorityMinimum: 100
   versionPriority: 100
-  # To have the kube-apiserver verify the certificate, issue it for {server.name}.{server.namespace}.svc
-  # and replace this line with `caBundle: <the CA's PEM in base64>`.
-  insecureSkipTLSVerify: true
   service:
     name: {_format_scalar(server.name)}
     namespace: {_format_scalar(server.namespace)}
     port: 443
----
-# Lets the HPA controller read external metrics. Many clusters already allow this.
-{_render_rbac("meshq-external-metrics", read_metrics_rules, ObjectRef("horizontal-pod-autoscaler", "kube-system"))}\
----
-# Lets `meshq signals` check which Service serves the External Metrics API.
-{_render_rbac("meshq-signals", read_api_service_rules, server)}"""
+"""
 
 
-def _render_rbac(role: str, rules: str, account: ObjectRef, namespace: str = "") -> str:
-    """Render a Role and RoleBinding in `namespace`, or their cluster-wide equivalents if it is empty."""
-    kind_prefix, namespace_line = ("", f"  namespace: {_format_scalar(namespace)}\n") if namespace else ("Cluster", "")
+def _render_role(role: str, rules: str, account: ObjectRef, namespace: str) -> str:
+    """Render a Role in `namespace`, and a RoleBinding that grants it to a service account."""
     return f"""\
 apiVersion: rbac.authorization.k8s.io/v1
-kind: {kind_prefix}Role
+kind: Role
 metadata:
   name: {role}
-{namespace_line}\
+  namespace: {_format_scalar(namespace)}
 rules:
 {rules}\
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: {kind_prefix}RoleBinding
+kind: RoleBinding
 metadata:
   name: {role}
-{namespace_line}\
+  namespace: {_format_scalar(namespace)}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
-  kind: {kind_prefix}Role
+  kind: Role
   name: {role}
 subjects:
 - kind: ServiceAccount

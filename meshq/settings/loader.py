@@ -66,7 +66,7 @@ def _choice_rule(*choices: str) -> SettingRule:
     return SettingRule(", ".join(f"`{choice}`" for choice in choices), parse_value)
 
 
-def _parse_flag(value: Any) -> bool:
+def parse_flag(value: Any) -> bool:
     text = str(value).lower()
     if text not in ("0", "false", "no", "off", "1", "true", "yes", "on"):
         raise ValueError("expected 0 or 1")
@@ -203,7 +203,7 @@ def _parse_host(text: str) -> str:
 _parse_port = _integer_parser(1, 65535)
 _LISTEN_PORT_RULE = SettingRule("port", _integer_parser(0, 65535))
 _PATH_RULE = SettingRule("path", lambda value: Path(_parse_text(value)))
-_FLAG_RULE = SettingRule("`0` or `1`", _parse_flag)
+_FLAG_RULE = SettingRule("`0` or `1`", parse_flag)
 
 SETTING_RULES = {
     "service": SettingRule("text", lambda value: names.validate_service_name(_parse_text(value))),
@@ -289,6 +289,7 @@ OTHER_COMPONENT_VARIABLES = {
     "MESHQ_MANAGEMENT_URL",
     "MESHQ_PROMETHEUS_URLS",
     "MESHQ_SIGNALS_DIRECT",
+    "MESHQ_SIGNALS_MESH_SERVICES",
     "MESHQ_SIGNALS_CERT",
     "MESHQ_SIGNALS_KEY",
     "MESHQ_SIGNALS_CLIENT_CA",

@@ -56,8 +56,11 @@ NON_SIDECAR_VARIABLES = {
         "",
         "Deployments that `meshq signals` scales directly: `namespace/deployment=service.vN`.",
     ),
+    "MESHQ_SIGNALS_MESH_SERVICES": Variable(
+        "`0` or `1`", "`0`", "Whether `meshq signals` directly scales the workloads of MeshServices that have `scale`."
+    ),
     "MESHQ_SIGNALS_CERT": Variable(
-        "path", "", "The TLS certificate for gRPC and HTTPS. If unset, TLS and port 3593 are disabled."
+        "path", "", "The TLS certificate for gRPC, and for port 3593 unless `MESHQ_SIGNALS_SERVICE` is set."
     ),
     "MESHQ_SIGNALS_KEY": Variable("path", "", "The private key for `MESHQ_SIGNALS_CERT`."),
     "MESHQ_SIGNALS_CLIENT_CA": Variable(
@@ -66,7 +69,7 @@ NON_SIDECAR_VARIABLES = {
     "MESHQ_SIGNALS_SERVICE": Variable(
         "text",
         "",
-        "The Kubernetes Service of `meshq signals`, as `namespace/name`. If set, HTTPS stays disabled when another "
-        "Service already serves the cluster's external metrics.",
+        "The Kubernetes Service of `meshq signals`, as `namespace/name`. If set, it manages the certificate of "
+        "port 3593 itself, and accepts only the Kubernetes API server there. The chart sets it.",
     ),
 }

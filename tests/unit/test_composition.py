@@ -195,25 +195,19 @@ def test_signals_server_rejects_incomplete_settings(setting: str, value: str, pl
     assert [error.location for error in bad.value.errors] == [place]
 
 
-@pytest.mark.parametrize(("reason", "https"), [("", 8443), ("another Service has the external metrics", 0)])
-async def test_signals_server_serves_https_unless_another_service_owns_external_metrics_api(
-    harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch, reason: str, https: int
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("MESHQ_SIGNALS_DIRECT", "shop/orders=orders.v1"),
+        ("MESHQ_SIGNALS_MESH_SERVICES", "1"),
+        ("MESHQ_SIGNALS_SERVICE", "meshq/signals"),
+    ],
+)
+async def test_signals_server_names_the_setting_that_requires_a_cluster(
+    harness: Harness, adapters: Mock, setting: str, value: str
 ) -> None:
-    monkeypatch.setattr(signals, "check_api_owner", lambda _, own: reason if own == "meshq/signals" else "wrong name")
-    settings = signals.read_settings(SERVERS | SERVER_FILES | {"MESHQ_SIGNALS_SERVICE": "meshq/signals"})
-    server = signals.SignalsServer(settings, harness.clock, {}, lambda _: AsyncMock())
-    ports = await server.start("127.0.0.1", PORTS)
-    await server.close()
-    assert ports.https == https
-
-
-async def test_signals_server_does_not_start_if_another_autoscaler_targets_its_deployment(
-    harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(signals.DirectScaler, "find_conflicts", AsyncMock(return_value=["an HPA scales shop/orders"]))
-    settings = signals.read_settings(SERVERS | {"MESHQ_SIGNALS_DIRECT": "shop/orders=orders.v1"})
-    server = signals.SignalsServer(settings, harness.clock, {}, lambda _: AsyncMock())
-    with pytest.raises(InvalidSettingsError, match="an HPA"):
+    server = signals.SignalsServer(signals.read_settings(SERVERS | {setting: value}), harness.clock, {})
+    with pytest.raises(InvalidSettingsError, match=f"{setting}.*does not run in a Kubernetes pod"):
         await server.start("127.0.0.1", PORTS)
     await server.close()
 

@@ -31,9 +31,12 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
 from meshq.core.traffic.memory_budget import MemoryReservation
 
-__all__ = ["AsgiServer", "Limits"]
+__all__ = ["CLIENT_NAME_KEY", "AsgiServer", "Limits"]
 
 logger = logging.getLogger(__name__)
+
+CLIENT_NAME_KEY = "meshq.client_name"
+"""The ASGI scope key of the common name in the client's verified TLS certificate. The name is empty without one."""
 
 # The control API relays the responses of apps, which may use any three-digit status. uvicorn's table ends at 599.
 STATUS_PHRASES.update(dict.fromkeys(range(600, 1000), b""))
@@ -129,9 +132,12 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         """Set to resume a request that is waiting for the body memory budget."""
         self._is_half_closed = False
         self._awaits_disconnect = False
+        self._client_name = ""
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
+        subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
+        self._client_name = dict(attribute for part in subject for attribute in part).get("commonName", "")
         self._server.on_connection_made(self, "")
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -182,7 +188,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                     self.transport.close()
                 return await receive()
 
-            await self.config.loaded_app({**scope, RAW_REQUEST_KEY: request}, receive_buffered_request, send)
+            scope = {**scope, RAW_REQUEST_KEY: request, CLIENT_NAME_KEY: self._client_name}
+            await self.config.loaded_app(scope, receive_buffered_request, send)
         except (ClientDisconnect, asyncio.CancelledError):
             pass  # the connection is closed, and uvicorn would log either as a failure of the application
         except Exception:

@@ -302,7 +302,10 @@ MaxReplicasOption = Annotated[
 ]
 SignalsAddressOption = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Address of `meshq signals`. Default: meshq-signals.meshq:3591."),
+    typer.Option(
+        metavar="HOST:PORT",
+        help="Address of `meshq signals`, if meshq is not installed in the namespace meshq. Default: meshq-signals.meshq:3591.",
+    ),
 ]
 KubernetesVersionOption = Annotated[str, typer.Option(metavar="VERSION", help="Kubernetes version of the cluster.")]
 ScaleToZeroOption = Annotated[
@@ -312,7 +315,7 @@ WithApiserviceOption = Annotated[
     bool,
     typer.Option(
         "--with-apiservice",
-        help="Also print the manifests that register `meshq signals` for external metrics. Only for an HPA.",
+        help="Also print the APIService that registers `meshq signals` for external metrics. Only for an HPA.",
     ),
 ]
 
@@ -333,7 +336,8 @@ def manifest(
     """Print the Kubernetes manifests that autoscale a service.
 
     Pipe the output to `kubectl apply -f -`. The manifests do not contain the scaling policy: set that under `scale` in
-    the route policy, with `meshq route set`.
+    the service's MeshService, or in its route policy with `meshq route set`. A MeshService with `scale` needs no
+    manifests for direct scaling.
     """
     from meshq.scaling.manifests import ManifestOptionError, ManifestOptions, parse_kubernetes_version, render
 

@@ -159,10 +159,11 @@ def signals(
     MESHQ_MANAGEMENT_URL, or from MESHQ_PROMETHEUS_URLS, which must list every broker node.
 
     MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY (and optionally MESHQ_SIGNALS_CLIENT_CA) enable TLS. If
-    MESHQ_SIGNALS_SERVICE is set to this server's own Service (namespace/name), HTTPS stays disabled when another server
-    already provides the cluster's external metrics.
+    MESHQ_SIGNALS_SERVICE is set to this server's own Service (namespace/name), it manages the certificate of the
+    External Metrics API itself.
 
-    MESHQ_SIGNALS_DIRECT lists the Deployments to scale directly, such as shop/orders-v2=orders.v2.
+    With MESHQ_SIGNALS_MESH_SERVICES=1, it directly scales the workloads of every MeshService that has a `scale`
+    block. MESHQ_SIGNALS_DIRECT lists other Deployments to scale directly, such as shop/orders-v2=orders.v2.
     """
     try:
         from meshq.scaling.app import SignalsPorts, run

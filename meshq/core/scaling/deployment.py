@@ -22,14 +22,38 @@ DELETABLE_POD_BASE_COST = -1_000_000
 """Base deletion cost of a deletable pod. Its in-flight count is added, so the least busy pod is deleted first."""
 ASSUMED_IN_FLIGHT = 100_000
 """In-flight count assumed for a pod with no registered instance, so that it counts as busy."""
+SCALABLE_KINDS = MappingProxyType(
+    {"Deployment": "apps/v1", "StatefulSet": "apps/v1", "Rollout": "argoproj.io/v1alpha1"}
+)
+"""The API group and version of each workload kind that direct scaling supports."""
 
 
 class KubernetesApiError(Exception):
     """A request to the Kubernetes API failed. The message gives the cause and the fix."""
 
 
+class ScaleTarget(NamedTuple):
+    """A workload that meshq scales directly, and the topic that determines its replica count."""
+
+    namespace: str
+    name: str
+    topic: str
+    """The topic, or the name of the service to follow all the major versions that the workload is running."""
+    kind: str = "Deployment"
+
+    @property
+    def description(self) -> str:
+        """The workload's identity, such as `Deployment shop/orders`."""
+        return f"{self.kind} {self.namespace}/{self.name}"
+
+
+def get_workloads_path(kind: str, namespace: str) -> str:
+    """Return the API path of a namespace's workloads of one of the `SCALABLE_KINDS`."""
+    return f"/apis/{SCALABLE_KINDS[kind]}/namespaces/{namespace}/{kind.lower()}s"
+
+
 class DeploymentScale(NamedTuple):
-    """The `/scale` subresource of a Deployment."""
+    """The `/scale` subresource of a workload."""
 
     replicas: int
     selector: str

@@ -13,8 +13,9 @@ from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState, Snapshot
+from meshq.core.scaling.deployment import ScaleTarget
 from meshq.scaling.app import get_topic_instances
-from meshq.scaling.direct import DirectScaler, ScaledDeployment
+from meshq.scaling.direct import DirectScaler
 from meshq.scaling.drain_tracker import DrainTracker
 from tests.support.fakes.kube_api import FakeKubeApi, running_kube_api
 from tests.support.fakes.signals import FakeSignals, make_signal
@@ -46,7 +47,7 @@ class ScalerDriver:
         drains = DrainTracker(
             lambda topic: get_topic_instances(self._snapshot, topic), self.registry.request_drain, clock
         )
-        self._direct = DirectScaler(self.signals, kubernetes, [ScaledDeployment("shop", "orders", TOPIC)], drains)
+        self._direct = DirectScaler(self.signals, kubernetes, [ScaleTarget("shop", "orders", TOPIC)], drains)
 
     async def reconcile(self) -> None:
         self._snapshot = await self.registry.snapshot()

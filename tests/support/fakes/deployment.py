@@ -12,10 +12,10 @@ class FakeDeployment:
         self.replicas = len(names)
         self.costs: dict[str, int | None] = dict.fromkeys(names)
 
-    async def get_scale(self, namespace: str, name: str) -> deployment.DeploymentScale:
+    async def get_scale(self, target: deployment.ScaleTarget) -> deployment.DeploymentScale:
         return deployment.DeploymentScale(self.replicas, "app=orders", "1")
 
-    async def set_replicas(self, namespace: str, name: str, replicas: int, resource_version: str) -> None:
+    async def set_replicas(self, target: deployment.ScaleTarget, replicas: int, resource_version: str) -> None:
         self.replicas = replicas
 
     async def list_pods(self, namespace: str, selector: str) -> list[deployment.Pod]:
@@ -24,5 +24,5 @@ class FakeDeployment:
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         self.costs[pod] = cost
 
-    async def list_autoscalers(self, namespace: str, name: str) -> list[str]:
+    async def list_autoscalers(self, target: deployment.ScaleTarget) -> list[str]:
         return []

@@ -57,8 +57,6 @@ class FakeKubeApi:
     """HorizontalPodAutoscaler -> its Deployment."""
     scaled_objects: dict[str, str] | None = None
     """ScaledObject -> its Deployment; None: KEDA is not installed."""
-    external_metrics: tuple[str, str] | None = None
-    """Namespace and name of the service behind v1beta1.external.metrics.k8s.io."""
     forbidden: set[tuple[str, str]] = field(default_factory=set)
     """The (verb, resource) pairs that the token is not authorised for, such as ("patch", "deployments/scale")."""
     requests: list[tuple[str, str]] = field(default_factory=list)
@@ -126,8 +124,6 @@ class FakeKubeApi:
                 return self._list_autoscalers()
             case "GET", ["apis", "keda.sh", "v1alpha1", "namespaces", "shop", "scaledobjects"]:
                 return self._list_scaled_objects()
-            case "GET", ["apis", "apiregistration.k8s.io", "v1", "apiservices", name]:
-                return self._get_api_service(name)
         raise ApiStatusError(404, "the server could not find the requested resource")
 
     def _get_scale(self, name: str) -> dict[str, Any]:
@@ -187,24 +183,6 @@ class FakeKubeApi:
             for name, target in self.scaled_objects.items()
         ]
         return {"kind": "ScaledObjectList", "apiVersion": "keda.sh/v1alpha1", "metadata": {}, "items": items}
-
-    def _get_api_service(self, name: str) -> dict[str, Any]:
-        self._authorize("get", "apiservices", "apiregistration.k8s.io", name)
-        if name != "v1beta1.external.metrics.k8s.io" or self.external_metrics is None:
-            raise ApiStatusError(404, f'apiservices.apiregistration.k8s.io "{name}" not found')
-        namespace, service = self.external_metrics
-        return {
-            "kind": "APIService",
-            "apiVersion": "apiregistration.k8s.io/v1",
-            "metadata": {"name": name},
-            "spec": {
-                "group": "external.metrics.k8s.io",
-                "version": "v1beta1",
-                "groupPriorityMinimum": 100,
-                "versionPriority": 100,
-                "service": {"namespace": namespace, "name": service, "port": 443},
-            },
-        }
 
     def _get_deployment(self, name: str) -> Deployment:
         if name not in self.deployments:

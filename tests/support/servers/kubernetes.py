@@ -87,6 +87,12 @@ class KubernetesCluster:
                 "endpoint-reconciler-type": "none",
                 "authorization-mode": "RBAC",
                 "allow-privileged": "true",
+                "requestheader-client-ca-file": folder / "front-proxy-ca.crt",
+                "requestheader-allowed-names": "front-proxy-client",
+                "requestheader-username-headers": "X-Remote-User",
+                "requestheader-group-headers": "X-Remote-Group",
+                "proxy-client-cert-file": folder / "front-proxy.pem",
+                "proxy-client-key-file": folder / "front-proxy.pem",
                 "token-auth-file": folder / "tokens",
                 # Do not require a service account for pods, because only the controllers would create it.
                 "disable-admission-plugins": "ServiceAccount",
@@ -107,6 +113,11 @@ class KubernetesCluster:
         issued.private_key_pem.write_to_path(str(key))
         issued.cert_chain_pems[0].write_to_path(str(cert))
         authority.cert_pem.write_to_path(str(self.ca))
+        self.front_proxy_ca = trustme.CA()
+        """Issues the client certificate with which the API server calls aggregated APIs."""
+        self.front_proxy_ca.cert_pem.write_to_path(str(folder / "front-proxy-ca.crt"))
+        proxy_client = self.front_proxy_ca.issue_cert(common_name="front-proxy-client")
+        proxy_client.private_key_and_cert_chain_pem.write_to_path(str(folder / "front-proxy.pem"))
         self.token.write_text("administrator")
         (folder / "tokens").write_text('administrator,administrator,1,"system:masters"\n')
         cluster = {"server": self.url, "certificate-authority": str(self.ca)}

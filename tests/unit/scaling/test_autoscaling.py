@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol.declarations import Topology, call_topology
+from meshq.core.scaling.deployment import ScaleTarget
 from meshq.interfaces import Publication
 from meshq.scaling.app import get_topic_instances
-from meshq.scaling.direct import DirectScaler, ScaledDeployment
+from meshq.scaling.direct import DirectScaler
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.leader_election import LeaderElection
@@ -276,7 +277,7 @@ async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_
     drains = DrainTracker(
         lambda topic: get_topic_instances(sampler.snapshot, topic), harness.registry.request_drain, harness.clock
     )
-    scaler = DirectScaler(sampler, cluster, [ScaledDeployment("shop", "orders", "orders.v1")], drains)  # type: ignore[arg-type]
+    scaler = DirectScaler(sampler, cluster, [ScaleTarget("shop", "orders", "orders.v1")], drains)  # type: ignore[arg-type]
     for component in (leader, sampler, scaler):
         harness.spawn(component.run())
 

@@ -21,22 +21,22 @@ from meshq.core.scaling.deployment import (
     KubernetesApiError,
     Pod,
     PodInstance,
+    ScaleTarget,
     instance_prefix_for_pod,
     plan_scaling,
     strip_instance_suffix,
 )
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.interfaces import RegistryUnavailableError
-from meshq.scaling.direct import DirectScaler, ScaledDeployment, parse_target, parse_targets
+from meshq.scaling.direct import DirectScaler, parse_target, parse_targets
 from meshq.scaling.drain_tracker import DRAIN_TIMEOUT_SECONDS, DrainTracker
-from meshq.scaling.external_metrics import check_api_owner
 from meshq.scaling.signals import ScalingSignal
 from meshq.tasks import BackgroundTasks
 from tests.support.fakes.doubles import until
 from tests.support.fakes.kube_api import DELETION_COST_ANNOTATION, FakeKubeApi, running_kube_api
 
-ORDERS = ScaledDeployment("shop", "orders", "orders.v2")
-BILLING = ScaledDeployment("shop", "billing", "billing.v1")
+ORDERS = ScaleTarget("shop", "orders", "orders.v2")
+BILLING = ScaleTarget("shop", "billing", "billing.v1")
 EMPTY_SAMPLE = Sample(*[None] * 13)  # type: ignore[arg-type]
 HEARTBEAT_MS = 5000
 
@@ -80,7 +80,7 @@ class FakeSignals:
 
 
 class DirectScalerFixture:
-    def __init__(self, api: FakeKubeApi, cluster: KubernetesClient, targets: Sequence[ScaledDeployment]) -> None:
+    def __init__(self, api: FakeKubeApi, cluster: KubernetesClient, targets: Sequence[ScaleTarget]) -> None:
         self.api = api
         self.cluster = cluster
         self.signals = FakeSignals()
@@ -92,7 +92,7 @@ class DirectScalerFixture:
         self.clock = ManualClock()
         self.create_scaler(targets)
 
-    def create_scaler(self, targets: Sequence[ScaledDeployment]) -> None:
+    def create_scaler(self, targets: Sequence[ScaleTarget]) -> None:
         """Create a new scaler, as after a change of leader."""
         self.drains = DrainTracker(
             lambda topic: list(self.instances.values()) if topic == "orders.v2" else [], self._request_drain, self.clock
@@ -142,7 +142,7 @@ class DirectScalerFixture:
 
 @asynccontextmanager
 async def open_scaler(
-    folder: Path, replicas: int = 3, targets: Sequence[ScaledDeployment] = (ORDERS,)
+    folder: Path, replicas: int = 3, targets: Sequence[ScaleTarget] = (ORDERS,)
 ) -> AsyncIterator[DirectScalerFixture]:
     api = FakeKubeApi()
     api.add("orders", replicas)
@@ -476,7 +476,7 @@ def test_missing_rbac_permission_is_logged_once_and_scaling_resumes(
             shop.api.forbidden.clear()
             await shop.reconcile(2)
             assert shop.replicas == 2
-            assert "resumed scaling Deployment shop/orders" in caplog.messages
+            assert "meshq scales Deployment shop/orders by the load of orders.v2" in caplog.messages
 
     asyncio.run(scenario())
 
@@ -548,9 +548,9 @@ async def _token_rotation_scenario(folder: Path) -> None:
     async with open_scaler(folder) as shop:
         shop.api.token = "another"
         with pytest.raises(KubernetesApiError, match="does not accept the pod's token"):
-            await shop.cluster.get_scale("shop", "orders")
+            await shop.cluster.get_scale(ORDERS)
         (folder / "token").write_text("another\n")
-        assert (await shop.cluster.get_scale("shop", "orders")).replicas == 3
+        assert (await shop.cluster.get_scale(ORDERS)).replicas == 3
 
 
 def test_rotated_service_account_token_is_used(tmp_path: Path) -> None:
@@ -597,13 +597,12 @@ def test_manual_replica_change_is_logged_and_reverted(tmp_path: Path, caplog: py
 async def _other_autoscaler_scenario(folder: Path, set_up: Callable[[FakeKubeApi], None], name: str) -> None:
     async with open_scaler(folder) as shop:
         set_up(shop.api)
-        (reason,) = await shop.direct.find_conflicts()
-        assert reason.startswith(f"shop/orders is already scaled by {name}")
         await shop.reconcile(1)
+        message = f"Deployment shop/orders is scaled by {name}, so meshq does not scale it directly"
+        assert shop.direct.get_outcome(ORDERS) == ("Delegated", message)
         assert shop.replicas == 3
         shop.api.autoscalers.clear()
         shop.api.scaled_objects = {}
-        assert await shop.direct.find_conflicts() == []
         await shop.reconcile(1)
         assert shop.replicas == 1, "it is ours once that is gone"
 
@@ -629,41 +628,19 @@ async def _late_autoscaler_scenario(folder: Path) -> None:
     async with open_scaler(folder) as shop:
         await shop.reconcile(3)
         shop.api.autoscalers = {"orders": "orders"}
+        await shop.reconcile(5)
+        assert shop.replicas == 3
         shop.api.resize("orders", 6)
         await shop.reconcile(3)
         assert shop.replicas == 6
 
 
-def test_autoscaler_added_later_is_detected_when_it_changes_replicas(
+def test_autoscaler_added_later_is_detected_before_the_next_change(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     asyncio.run(_late_autoscaler_scenario(tmp_path))
     (message,) = warnings(caplog)
-    assert "is already scaled by HorizontalPodAutoscaler orders" in message
-
-
-@pytest.mark.parametrize(
-    ("owner", "expected_reason"),
-    [
-        (None, ""),
-        (("meshq", "meshq-signals"), ""),
-        (
-            ("keda", "keda-operator-metrics-apiserver"),
-            "keda/keda-operator-metrics-apiserver serves the external metrics",
-        ),
-    ],
-)
-def test_external_metrics_are_served_only_if_no_other_service_owns_the_apiservice(
-    tmp_path: Path, owner: tuple[str, str] | None, expected_reason: str
-) -> None:
-    async def scenario() -> str:
-        async with open_scaler(tmp_path) as shop:
-            shop.api.external_metrics = owner
-            return check_api_owner(await shop.cluster.get_external_metrics_server(), "meshq/meshq-signals")
-
-    reason = asyncio.run(scenario())
-    assert reason.startswith(expected_reason)
-    assert bool(reason) == bool(expected_reason)
+    assert "is scaled by HorizontalPodAutoscaler orders" in message
 
 
 # --- reconciliation loop ---
@@ -838,7 +815,7 @@ def test_instance_is_matched_to_pod_by_id_prefix(pod: str) -> None:
 def test_comma_separated_targets_are_parsed() -> None:
     assert parse_targets("shop/orders=orders.v2, shop/billing-v1=billing.v1,") == (
         ORDERS,
-        ScaledDeployment("shop", "billing-v1", "billing.v1"),
+        ScaleTarget("shop", "billing-v1", "billing.v1"),
     )
 
 

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from meshq.core.errors import ProblemError
+from meshq.core.scaling.deployment import ScaleTarget
 from meshq.scaling import external_metrics
 from meshq.scaling.app import get_topic_instances
-from meshq.scaling.direct import DirectScaler, ScaledDeployment
+from meshq.scaling.direct import DirectScaler
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.leader_election import LeaderElection
@@ -97,7 +98,7 @@ async def test_direct_scaling_keeps_existing_pods_of_an_unregistered_version_or_
     harness: Harness, pods: list[str], expected: int
 ) -> None:
     await harness.start("orders")  # its decisions must not crowd out the target that has none
-    cluster, targets = FakeDeployment(pods), [ScaledDeployment("shop", "mailer", "mailer.v2")]
+    cluster, targets = FakeDeployment(pods), [ScaleTarget("shop", "mailer", "mailer.v2")]
     with harness.faults.outage("registry"):
         sampler = run_sampler(harness)
         drains = DrainTracker(

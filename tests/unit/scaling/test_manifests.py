@@ -15,9 +15,9 @@ from kubernetes import client
 from ruamel.yaml import YAML
 from typer.testing import CliRunner, Result
 
-from meshq.adapters.kubernetes import EXTERNAL_METRICS_API_SERVICE
 from meshq.cli.commands.scale import manifest
-from meshq.scaling.direct import ScaledDeployment, parse_targets
+from meshq.core.scaling.deployment import ScaleTarget
+from meshq.scaling.direct import parse_targets
 from meshq.scaling.external_metrics import GROUP_VERSION
 from meshq.scaling.keda import Trigger, parse_trigger
 
@@ -26,8 +26,6 @@ MODELS = {
     "APIService": client.V1APIService,
     "Role": client.V1Role,
     "RoleBinding": client.V1RoleBinding,
-    "ClusterRole": client.V1ClusterRole,
-    "ClusterRoleBinding": client.V1ClusterRoleBinding,
 }
 SCALED_OBJECT = {
     "scaleTargetRef": {"name"},
@@ -203,8 +201,7 @@ def test_api_service_points_to_signals_service() -> None:
     found = find_document("APIService", text)["spec"]
     assert (found["group"], found["version"]) == ("external.metrics.k8s.io", "v1beta1")
     assert found["service"] == {"name": "sig", "namespace": "mesh", "port": 443}
-    subjects = [each["subjects"][0]["name"] for each in parse_documents(text) if each["kind"] == "ClusterRoleBinding"]
-    assert subjects == ["horizontal-pod-autoscaler", "sig"]
+    assert "insecureSkipTLSVerify" not in found
 
 
 # --- direct mode ---
@@ -228,7 +225,7 @@ def test_direct_scaling_manifest_grants_required_rbac_and_shows_the_setting_to_u
     assert binding["roleRef"]["name"] == role["metadata"]["name"]
     assert binding["subjects"] == [{"kind": "ServiceAccount", "name": "meshq-signals", "namespace": "meshq"}]
     setting = comments(text).partition("MESHQ_SIGNALS_DIRECT=")[2].split()[0]
-    assert parse_targets(setting) == (ScaledDeployment("shop", "o2", "orders.v2"),)
+    assert parse_targets(setting) == (ScaleTarget("shop", "o2", "orders.v2"),)
 
 
 # --- constants that are duplicated because the manifests must not import the servers ---
@@ -236,7 +233,7 @@ def test_direct_scaling_manifest_grants_required_rbac_and_shows_the_setting_to_u
 
 def test_api_service_name_and_version_match_server_constants() -> None:
     found = find_document("APIService", manifest_text("orders", "--for", "hpa", "--with-apiservice"))
-    assert found["metadata"]["name"] == EXTERNAL_METRICS_API_SERVICE
+    assert found["metadata"]["name"] == ".".join(reversed(GROUP_VERSION.split("/")))
     assert f"{found['spec']['group']}/{found['spec']['version']}" == GROUP_VERSION
     assert f"/apis/{GROUP_VERSION}/namespaces/" in comments(manifest_text("orders", "--for", "hpa"))
 
@@ -268,7 +265,7 @@ def test_service_at_version_syntax_and_version_option_give_the_same_manifest(kin
         (("orders", "--for", "keda", "--address", "there"), "is not a host and port"),
         (("orders", "--for", "keda", "--kubernetes", "new"), "is not a Kubernetes version"),
         (("orders", "--for", "keda", "--with-apiservice"), "applies only to --for hpa"),
-        (("orders@2", "--for", "direct", "--max", "5"), "under `scale` in the route policy"),
+        (("orders@2", "--for", "direct", "--max", "5"), "under `scale` in the service's MeshService"),
         (("orders", "--for", "direct"), "specify the major version that orders runs"),
     ],
 )

@@ -30,6 +30,9 @@ spec:
     - name: Reason
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].reason
+    - name: Scaling
+      type: string
+      jsonPath: .status.scaling.state
     - name: Message
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].message
@@ -343,3 +346,10 @@ spec:
                       format: date-time
                 description: '`Accepted`: the namespace owns the name, and the spec
                   is valid. `Ready`: the spec is in effect.'
+              scaling:
+                type: object
+                description: What `meshq signals` does with the `scale` block.
+                  `state` is Active, Delegated, Pending or Failed.
+                properties:
+                  state: *id001
+                  message: *id001

@@ -1,0 +1,118 @@
+"""Connects `meshq signals` to the Kubernetes API server's aggregation layer, as the External Metrics API.
+
+The API server and this server authenticate each other: the APIService's `caBundle` verifies a self-managed certificate,
+and the API server presents its front-proxy client certificate.
+"""
+
+import asyncio
+import json
+import logging
+import ssl
+from base64 import b64encode
+from contextlib import suppress
+
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshq import web
+from meshq.adapters.http.asgi import CLIENT_NAME_KEY
+from meshq.adapters.kubernetes import KubernetesClient
+from meshq.core.http import problem_response
+from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.interfaces import Clock
+from meshq.kube.certificates import PemPair
+from meshq.kube.serving_certificate import SelfManagedCertificate, ServingCertificate
+from meshq.kube.watch import ObjectCache
+from meshq.scaling.manifests import API_SERVICE
+
+logger = logging.getLogger(__name__)
+
+_API_SERVICES_PATH = "/apis/apiregistration.k8s.io/v1/apiservices"
+_RBAC_API = "rbac.authorization.k8s.io/v1"
+_AUTHENTICATION_PATH = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication"
+"""The ConfigMap in which the API server publishes how to verify its front-proxy client certificate."""
+
+
+class AggregatedApi:
+    """Manages the TLS context of the External Metrics API, and its APIService if that points to this server.
+
+    Args:
+        cluster: The Kubernetes API.
+        service: This server's Service, as `namespace/name`. The Secret that stores the CA and the ClusterRole that owns
+            the APIService have the same name.
+        clock: Source of the current time.
+    """
+
+    def __init__(self, cluster: KubernetesClient, service: str, clock: Clock) -> None:
+        self._cluster = cluster
+        self._namespace, _, self._name = service.partition("/")
+        self._issue = SelfManagedCertificate(cluster, self._namespace, self._name, self._publish, clock)
+        self._certificate = ServingCertificate(self._refresh)
+        self._changed = asyncio.Event()
+        self._api_services = ObjectCache(
+            cluster, f"{_API_SERVICES_PATH}?fieldSelector=metadata.name%3D{API_SERVICE}", lambda _: self._changed.set()
+        )
+        self._client_ca = ""
+        self._allowed_names: list[str] = []
+        self.context = self._certificate.context
+        """The TLS context. Handshakes fail until `run` has loaded the certificate and the client CA."""
+        self.context.verify_mode = ssl.CERT_REQUIRED
+        self.context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Kubernetes also trusts an intermediate CA
+
+    async def run(self) -> None:
+        """Keep the certificate, the client CA and the APIService up to date, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._api_services.run())
+            group.create_task(self._certificate.run())
+            while True:
+                await self._changed.wait()
+                self._changed.clear()
+                with suppress(KubernetesApiError, OSError):  # the periodic reload retries, and logs the error
+                    await self._certificate.reload()
+
+    def restrict(self, app: ASGIApp) -> ASGIApp:
+        """Wrap `app` so that it rejects other clients of the front-proxy CA than the API server, with status 403."""
+
+        async def restricted_app(scope: Scope, receive: Receive, send: Send) -> None:
+            if not self._allowed_names or scope[CLIENT_NAME_KEY] in self._allowed_names:
+                await app(scope, receive, send)
+            else:
+                detail = f"{scope[CLIENT_NAME_KEY]!r} is not in the API server's --requestheader-allowed-names"
+                await web.to_response(problem_response(403, "Forbidden", detail))(scope, receive, send)
+
+        return restricted_app
+
+    async def _refresh(self) -> PemPair:
+        pem = await self._issue()
+        settings = (await self._cluster.get_object(_AUTHENTICATION_PATH)).get("data", {})
+        client_ca = settings.get("requestheader-client-ca-file")
+        if not client_ca:
+            raise KubernetesApiError(
+                "the cluster has no front-proxy CA, so the External Metrics API rejects every client: to use it, "
+                "start kube-apiserver with --requestheader-client-ca-file and --proxy-client-cert-file"
+            )
+        self._allowed_names = json.loads(settings.get("requestheader-allowed-names", "[]"))
+        if client_ca != self._client_ca:
+            self.context.load_verify_locations(cadata=client_ca)
+            self._client_ca = client_ca
+        return pem
+
+    async def _publish(self, ca_pem: bytes) -> None:
+        """Set the APIService's CA bundle and owner, unless it is missing or belongs to another server such as KEDA."""
+        api_service = self._api_services.objects.get(("", API_SERVICE))
+        if api_service is None:
+            return
+        metadata, spec, bundle = api_service["metadata"], api_service["spec"], b64encode(ca_pem).decode()
+        service, owners = spec.get("service") or {}, metadata.get("ownerReferences", [])
+        if (service.get("namespace"), service.get("name")) == (self._namespace, self._name):
+            if spec.get("caBundle") == bundle and owners:
+                return
+            # An APIService without a server blocks the deletion of every namespace. With an owner, Kubernetes deletes
+            # it when meshq is uninstalled, whoever created it.
+            role = await self._cluster.get_object(f"/apis/{_RBAC_API}/clusterroles/{self._name}")
+            owner = {"apiVersion": _RBAC_API, "kind": "ClusterRole", "name": self._name, "uid": role["metadata"]["uid"]}
+            patch = {
+                "metadata": {"resourceVersion": metadata["resourceVersion"], "ownerReferences": owners or [owner]},
+                "spec": {"caBundle": bundle, "insecureSkipTLSVerify": None},
+            }
+            await self._cluster.patch_object(f"{_API_SERVICES_PATH}/{API_SERVICE}", patch)
+            logger.info("set the CA bundle and the owner of APIService %s", API_SERVICE)

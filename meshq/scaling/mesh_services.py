@@ -1,0 +1,179 @@
+"""Direct scaling for MeshServices: finds the workloads of each service with a `scale` block, and reports the outcome.
+
+Workloads are identified by their pod templates, so they are found at zero replicas too. They are polled in the
+namespaces that need it, because a watch would keep every workload of the cluster in memory.
+"""
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+from meshq.core.names import topic_name
+from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
+from meshq.kube.detect import Workload
+from meshq.kube.pod import identify_service, is_injected
+from meshq.kube.sidecar_config import INJECT_METADATA_KEY
+from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
+from meshq.scaling.direct import DirectScaler, Outcome, ScalingState
+from meshq.scaling.sampler import Sampler
+from meshq.tasks import wait_for_event
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_SECONDS = 10.0
+"""Interval at which workloads are listed, unless a MeshService changes sooner."""
+MIN_INTERVAL_SECONDS = 1.0
+"""The shortest time between two passes, which limits the load that frequent changes can cause."""
+_API_PATH = "/apis/meshq.io/v1alpha1"
+
+
+class ClusterApi(ObjectSource, Protocol):
+    """The Kubernetes operations that `MeshServiceScaling` needs. Every method can raise `KubernetesApiError`."""
+
+    async def get_object(self, path: str) -> Any: ...
+
+    async def patch_object(self, path: str, patch: Mapping[str, Any]) -> None: ...
+
+
+class MeshServiceScaling:
+    """Gives a `DirectScaler` the workloads of accepted MeshServices, and writes their `status.scaling`.
+
+    Only the leader does either. A MeshService selects workloads in its own namespace only.
+    """
+
+    def __init__(self, cluster: ClusterApi, sampler: Sampler, scaler: DirectScaler) -> None:
+        self._cluster = cluster
+        self._sampler = sampler
+        self._scaler = scaler
+        self._changed = asyncio.Event()
+        self._mesh_services = ObjectCache(cluster, f"{_API_PATH}/meshservices", lambda _: self._changed.set())
+        self._workloads: dict[str, Mapping[str, Sequence[ScaleTarget]]] = {}
+        """The last known workloads, by namespace and service name."""
+        self._is_status_failing = False
+
+    async def run(self) -> None:
+        """Follow the MeshServices and their workloads until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._mesh_services.run())
+            while True:
+                self._changed.clear()
+                if self._sampler.is_leader:
+                    await self._reconcile()
+                    await wait_for_event(self._changed, POLL_INTERVAL_SECONDS - MIN_INTERVAL_SECONDS)
+                else:
+                    self._scaler.set_discovered_targets(())  # they would be outdated when this replica takes over
+                await asyncio.sleep(MIN_INTERVAL_SECONDS)
+
+    async def _reconcile(self) -> None:
+        scaled = [name for name, resource in self._mesh_services.objects.items() if _asks_for_scaling(resource)]
+        previous, self._workloads, errors = self._workloads, {}, {}
+        for namespace in {namespace for namespace, _ in scaled}:
+            try:
+                self._workloads[namespace] = await self._find_workloads(namespace)
+            except KubernetesApiError as error:
+                self._workloads[namespace] = previous.get(namespace, {})
+                errors[namespace] = Outcome(ScalingState.FAILED, f"failed to list the workloads: {error}")
+        targets, outcomes = [], {}
+        for namespace, service in scaled:
+            service_targets, service_outcomes = self._select(service, self._workloads[namespace].get(service, ()))
+            targets += service_targets
+            outcomes[namespace, service] = [errors[namespace]] if namespace in errors else service_outcomes
+        self._scaler.set_discovered_targets(targets)
+        for (namespace, service), resource in list(self._mesh_services.objects.items()):
+            status = _build_status(outcomes.get((namespace, service), ()))
+            if status != resource.get("status", {}).get("scaling"):
+                await self._set_status(namespace, service, status)
+
+    def _select(self, service: str, workloads: Sequence[ScaleTarget]) -> tuple[list[ScaleTarget], list[Outcome]]:
+        """Return those of a service's workloads that can be scaled, and the outcomes to report."""
+        if not workloads:
+            message = (
+                f"no Deployment, StatefulSet or Rollout in this namespace runs {service}: enable injection for the "
+                "workload, and set the annotation meshq.io/service on its pods if they get another name"
+            )
+            return [], [Outcome(ScalingState.PENDING, message)]
+        snapshot = self._sampler.snapshot
+        if service in snapshot.services and snapshot.get_policy(service).scale is None:
+            # The decisions still follow the default policy, which could scale below this service's minimum.
+            return [], [Outcome(ScalingState.PENDING, "waiting for the scaling policy to reach the registry")]
+        targets, outcomes = [], []
+        for target in workloads:
+            rivals = [other.description for other in workloads if other.topic == target.topic]
+            if len(rivals) > 1:
+                message = (
+                    f"{' and '.join(rivals)} run {target.topic}, but meshq computes one replica count for each "
+                    "major version: remove all but one of them"
+                )
+                outcomes.append(Outcome(ScalingState.FAILED, message))
+            else:
+                targets.append(target)
+                waiting = Outcome(ScalingState.PENDING, f"{target.description} has no scaling decision yet")
+                outcomes.append(self._scaler.get_outcome(target) or waiting)
+        return targets, outcomes
+
+    async def _find_workloads(self, namespace: str) -> dict[str, list[ScaleTarget]]:
+        """Return the namespace's workloads whose pods get a sidecar, by service name. Raises KubernetesApiError."""
+        path = f"/api/v1/namespaces/{namespace}"
+        injects_all = _has_inject_label(await self._cluster.get_object(path))
+        services, _ = await self._cluster.list_objects(f"{path}/services")
+        resources = {
+            Workload(kind, resource["metadata"]["name"]): resource
+            for kind in SCALABLE_KINDS
+            for resource in (await self._cluster.list_objects(get_workloads_path(kind, namespace)))[0]
+        }
+        found = defaultdict(list)
+        for workload, template in _get_templates(resources).items():
+            is_meshed = injects_all or is_injected(template) or _has_inject_label(template)
+            if is_meshed and (identity := identify_service(workload, template, services)):
+                found[identity[0]].append(ScaleTarget(namespace, workload.name, topic_name(*identity), workload.kind))
+            await asyncio.sleep(0)  # a large namespace must not delay the servers
+        for service, (target, *others) in found.items():
+            # During a rollout to the next major version, most of the load may still be on the previous one.
+            if not others and _is_rolling_out(resources[Workload(target.kind, target.name)]):
+                found[service] = [target._replace(topic=service)]
+        return dict(found)
+
+    async def _set_status(self, namespace: str, service: str, status: Mapping[str, str] | None) -> None:
+        path = f"{_API_PATH}/namespaces/{namespace}/meshservices/{service}/status"
+        try:
+            await self._cluster.patch_object(path, {"status": {"scaling": status}})
+            self._is_status_failing = False
+        except KubernetesApiError as error:
+            if not self._is_status_failing:
+                logger.warning("failed to update the status of MeshService %s/%s: %s", namespace, service, error)
+            self._is_status_failing = True
+
+
+def _asks_for_scaling(mesh_service: KubeObject) -> bool:
+    conditions = mesh_service.get("status", {}).get("conditions", ())
+    return mesh_service.get("spec", {}).get("scale") is not None and any(
+        (condition["type"], condition["status"]) == ("Accepted", "True") for condition in conditions
+    )
+
+
+def _has_inject_label(resource: KubeObject) -> bool:
+    return bool(resource.get("metadata", {}).get("labels", {}).get(INJECT_METADATA_KEY) == "enabled")
+
+
+def _get_templates(resources: Mapping[Workload, KubeObject]) -> dict[Workload, dict[str, Any]]:
+    """Return each workload's pod template. A Rollout with a `workloadRef` takes the place of that workload."""
+    templates = {workload: resource.get("spec", {}).get("template") for workload, resource in resources.items()}
+    for workload, resource in resources.items():
+        if reference := resource.get("spec", {}).get("workloadRef"):
+            templates[workload] = templates.pop(Workload(reference.get("kind"), reference.get("name")), None)
+    return {workload: template for workload, template in templates.items() if template}
+
+
+def _is_rolling_out(resource: KubeObject) -> bool:
+    status = resource.get("status", {})
+    return bool(status.get("updatedReplicas", 0) < status.get("replicas", 0))
+
+
+def _build_status(outcomes: Sequence[Outcome]) -> dict[str, str] | None:
+    """Combine the outcomes of a service's workloads into its `status.scaling`, which is None if there are none."""
+    if not outcomes:
+        return None
+    state = min((outcome.state for outcome in outcomes), key=list(ScalingState).index)
+    return {"state": state.value, "message": "; ".join(dict.fromkeys(outcome.message for outcome in outcomes))}
