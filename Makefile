@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: test test-all test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
-.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-h2spec
+.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-h2spec need-keda
 
 ##@ Development
 
@@ -228,6 +228,15 @@ need-h2spec:
 
 build/h2spec: tests/h2spec/go.mod tests/h2spec/go.sum
 	@go build -C tests/h2spec -o $(CURDIR)/$@ github.com/summerwind/h2spec/cmd/h2spec && touch $@
+
+need-keda: build/keda/adapter  ## Build KEDA for its optional test (needs Go; slow)
+
+# KEDA's go.mod has replace directives, so it builds only as the main module. Optimization would slow the build.
+keda-module := github.com/kedacore/keda/v2@v2.20.2
+build/keda/adapter:
+	@mkdir -p $(@D)/crds && go mod download $(keda-module)
+	@cd "$$(go env GOMODCACHE)/$(keda-module)" && install -m 644 config/crd/bases/*.yaml $(CURDIR)/$(@D)/crds && \
+		CGO_ENABLED=0 go build -mod=readonly -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o $(CURDIR)/$(@D) ./cmd/operator ./cmd/adapter
 
 need-kubernetes: $(ready)  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)
 	@$(bin)/python -m tests.support.servers.kubernetes
