@@ -56,9 +56,14 @@ signals:
   replicas: 2
   # Additional environment variables.
   env: []
-  # Whether to mount a token for the Kubernetes API, which direct scaling (MESHQ_SIGNALS_DIRECT) and external metrics
-  # need. `meshq scale manifest` prints the required RBAC rules.
-  serviceAccountToken: false
+  # Whether to scale the workloads of every MeshService that has a `scale` block. This grants permission to scale
+  # workloads and to patch pods in all namespaces.
+  directScaling: true
+  # Whether to register as the cluster's External Metrics API, for HPAs. A cluster can have only one such server, so
+  # leave this off if it runs KEDA or another metrics adapter.
+  apiService: false
+  # Whether to mount a token for the Kubernetes API. Without it, there is no direct scaling and no External Metrics API.
+  serviceAccountToken: true
   # The container's resources.
   resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 512Mi}}
 

@@ -1,5 +1,18 @@
 {{- $component := dict "root" . "name" "meshq-signals" -}}
 {{- if .Values.signals.enabled }}
+{{- if .Values.signals.apiService }}
+# Must precede the ClusterRole that owns it: otherwise `kubectl delete` may find that Kubernetes has already deleted it.
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+{{ include "meshq.clusterMetadata" (dict "name" "v1beta1.external.metrics.k8s.io") }}
+spec: # `meshq signals` adds the caBundle
+  group: external.metrics.k8s.io
+  version: v1beta1
+  groupPriorityMinimum: 100
+  versionPriority: 100
+  service: {name: meshq-signals, namespace: {{ .Release.Namespace }}, port: 443}
+---
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 {{ include "meshq.metadata" $component }}
@@ -12,6 +25,12 @@ automountServiceAccountToken: {{ .Values.signals.serviceAccountToken }}
           command: [meshq, signals]
           env:
             {{- include "meshq.serverEnv" . | nindent 12 }}
+            {{- if .Values.signals.serviceAccountToken }}
+            - {name: MESHQ_SIGNALS_SERVICE, value: {{ .Release.Namespace }}/meshq-signals}
+            {{- if .Values.signals.directScaling }}
+            - {name: MESHQ_SIGNALS_MESH_SERVICES, value: "1"}
+            {{- end }}
+            {{- end }}
             {{- range .Values.signals.env }}
             - {{ toJson . }}
             {{- end }}
@@ -22,8 +41,11 @@ automountServiceAccountToken: {{ .Values.signals.serviceAccountToken }}
           {{- include "meshq.probes" (dict "port" "http" "live" "/livez" "ready" "/readyz") | nindent 10 }}
           resources: {{ toJson .Values.signals.resources }}
           volumeMounts:
+            - {name: tmp, mountPath: /tmp}
             {{- include "meshq.caMount" . | indent 12 }}
       volumes:
+        - name: tmp
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
         {{- include "meshq.caVolume" . | indent 8 }}
 ---
 apiVersion: v1
@@ -37,6 +59,39 @@ spec:
     - {name: external-metrics, port: 443, targetPort: metrics-api}
 ---
 {{ include "meshq.disruptionBudget" $component }}
+{{- if .Values.signals.serviceAccountToken }}
+---
+# `meshq signals` stores the CA of the External Metrics API here.
+apiVersion: v1
+kind: Secret
+{{ include "meshq.metadata" $component }}
+---
+{{ include "meshq.role" $component }}
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [meshq-signals], verbs: [get, patch]}
+---
+{{ include "meshq.clusterRole" $component }}
+rules:
+  - apiGroups: [apiregistration.k8s.io]
+    resources: [apiservices]
+    resourceNames: [v1beta1.external.metrics.k8s.io]
+    verbs: [list, watch, patch, delete] # some clusters require `delete` to set an owner reference
+  - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [meshq-signals], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [extension-apiserver-authentication], verbs: [get]}
+  {{- if .Values.signals.directScaling }}
+  - {apiGroups: [meshq.io], resources: [meshservices], verbs: [list, watch]}
+  - {apiGroups: [meshq.io], resources: [meshservices/status], verbs: [patch]}
+  - {apiGroups: [""], resources: [namespaces], verbs: [get]}
+  - {apiGroups: [""], resources: [services], verbs: [list]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # to mark drained pods with pod-deletion-cost
+  - {apiGroups: [apps], resources: [deployments, statefulsets], verbs: [list]}
+  - {apiGroups: [apps], resources: [deployments/scale, statefulsets/scale], verbs: [get, patch]}
+  - {apiGroups: [argoproj.io], resources: [rollouts], verbs: [list]}
+  - {apiGroups: [argoproj.io], resources: [rollouts/scale], verbs: [get, patch]}
+  - {apiGroups: [autoscaling], resources: [horizontalpodautoscalers], verbs: [list]}
+  - {apiGroups: [keda.sh], resources: [scaledobjects], verbs: [list]}
+  {{- end }}
+{{- end }}
 {{- if .Values.networkPolicies }}
 ---
 {{ include "meshq.networkPolicy" $component }}
