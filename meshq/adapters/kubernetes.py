@@ -67,6 +67,9 @@ _SECRET_PATH = "/api/v1/namespaces/{}/secrets/{}"
 JSON_MEDIA_TYPE = "application/json"
 MERGE_PATCH_MEDIA_TYPE = "application/merge-patch+json"
 APPLY_PATCH_MEDIA_TYPE = "application/apply-patch+yaml"
+_METADATA_MEDIA_TYPE = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1"
+LIST_PAGE_SIZE = 500
+"""The number of objects per list request, as in kubectl. It bounds the size of a response."""
 LIST_TIMEOUT_SECONDS = 30.0
 """The timeout for listing all objects of a kind."""
 WATCH_TIMEOUT_SECONDS = 300
@@ -91,10 +94,19 @@ class KubernetesClient:
     """An asynchronous Kubernetes API client.
 
     Every method may raise `KubernetesApiError`, whose message states the cause and the fix.
+
+    Args:
+        account: The API server's address and the credentials.
+        metadata_only: Whether `list_objects` and `watch` return only the `metadata` of objects.
     """
 
-    def __init__(self, account: ServiceAccount) -> None:
+    def __init__(self, account: ServiceAccount, *, metadata_only: bool = False) -> None:
         self._account = account
+        self._list_type, self._watch_type = (
+            (_METADATA_MEDIA_TYPE.format("List"), _METADATA_MEDIA_TYPE.format(""))
+            if metadata_only
+            else (JSON_MEDIA_TYPE, JSON_MEDIA_TYPE)
+        )
         with self._translate_errors("the service account"):
             tls = ssl.create_default_context(cafile=account.ca_path)
         # The CA certificates of many clusters lack extensions that Python 3.13 and later require. The chain and the
@@ -194,14 +206,25 @@ class KubernetesClient:
                 }
                 await self._request("PATCH", path, patch, STRATEGIC_MERGE_PATCH_MEDIA_TYPE)
 
+    async def send(self, method: str, path: str, body: object = None, ignored_statuses: Container[int] = ()) -> Any:
+        """Send a request and return the JSON response, or None for an ignored status. PATCH is a merge patch."""
+        media_type = MERGE_PATCH_MEDIA_TYPE if method == "PATCH" else JSON_MEDIA_TYPE
+        with self._translate_errors(path, ignored_statuses):
+            return await self._request(method, path, body, media_type)
+        return None
+
     # The following methods implement meshq.gateway.kube.controller.KubernetesApi.
 
     async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
         with self._translate_errors(path, ignored_statuses={404}):
-            resource = await self._request("GET", path, timeout=LIST_TIMEOUT_SECONDS)
-            return [_strip_unused_fields(item) for item in resource["items"] or ()], resource["metadata"][
-                "resourceVersion"
-            ]
+            url = httpx2.URL(path).copy_set_param("limit", LIST_PAGE_SIZE)
+            objects: list[Any] = []
+            while True:
+                page = await self._request("GET", str(url), timeout=LIST_TIMEOUT_SECONDS, accept=self._list_type)
+                objects += map(_strip_unused_fields, page["items"] or ())
+                if not page["metadata"].get("continue"):
+                    return objects, page["metadata"]["resourceVersion"]
+                url = url.copy_set_param("continue", page["metadata"]["continue"])
         return [], ""
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
@@ -209,7 +232,7 @@ class KubernetesClient:
             {"watch": 1, "allowWatchBookmarks": 1, "resourceVersion": version, "timeoutSeconds": WATCH_TIMEOUT_SECONDS}
         )
         with self._translate_errors(path):
-            async with self._client.stream("GET", url) as response:
+            async with self._client.stream("GET", url, headers={"Accept": self._watch_type}) as response:
                 if not response.is_success:
                     await response.aread()
                     response.raise_for_status()
@@ -268,6 +291,7 @@ class KubernetesClient:
         body: object = None,
         media_type: str = JSON_MEDIA_TYPE,
         timeout: float = REQUEST_TIMEOUT_SECONDS,
+        accept: str = JSON_MEDIA_TYPE,
     ) -> Any:
         """Send a request and return the decoded JSON response.
 
@@ -275,7 +299,9 @@ class KubernetesClient:
         write.
         """
         async with asyncio.timeout(timeout):
-            response = await self._client.request(method, path, json=body, headers={"Content-Type": media_type})
+            response = await self._client.request(
+                method, path, json=body, headers={"Content-Type": media_type, "Accept": accept}
+            )
         return response.raise_for_status().json()
 
     def _authenticate(self, request: httpx2.Request) -> httpx2.Request:

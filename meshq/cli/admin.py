@@ -21,7 +21,7 @@ from meshq.adapters.redis.probe import probe_redis
 from meshq.adapters.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.control.checks import BrokerInfo, MeshSize, ServerCertificate, check_broker, check_certificates, check_redis
-from meshq.core.acl.definitions import as_object
+from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX, as_object, get_tags
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
@@ -154,6 +154,16 @@ class AccessChanges:
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
         self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, "")))
+        self._redis_prefix, self._services = redis_user(access_policy, ""), access_policy.services
+
+    def list_controller_services(self) -> list[str]:
+        """Return the policy's services whose users `meshq controller` manages. Raises OSError."""
+        broker_users = self._broker.get_json("users")
+        markers = [(user["name"], " ".join(get_tags(user))) for user in broker_users]
+        for user, rules in asyncio.run(self._redis.list_users()).items():
+            if user.startswith(self._redis_prefix):
+                markers.append((user.removeprefix(self._redis_prefix), " ".join(rules)))
+        return sorted({name for name, text in markers if name in self._services and CLAIM_MARKER_PREFIX in text})
 
     def to_rows(self) -> list[dict[str, str]]:
         """Return one output row per change, with the keys `change`, `server`, `kind` and `name`."""

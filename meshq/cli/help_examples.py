@@ -54,6 +54,7 @@ EXAMPLES = {
     "signals": ("signals --listen 0.0.0.0",),
     "webhook": ("webhook",),
     "generate-secrets": ("generate-secrets meshq-tokens",),
+    "controller": ("controller --default-access deny",),
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
     "sidecar": ("sidecar",),
 }

@@ -1,6 +1,6 @@
 """The access policy: the file of `meshq policy`, which lists the calls, events and subscriptions of each service."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from typing import Annotated, Any
 from urllib.parse import unquote, urlsplit
@@ -126,6 +126,23 @@ class ServiceAccess(StrictModel):
     namespace: Namespace | None = None
     """The Kubernetes namespace of this service's pods. Default: the `namespace` at the top of the file."""
 
+    def to_permissions(
+        self, service: str, called_by: Sequence[str] | None, may_not_call: Sequence[str] = ()
+    ) -> UserPermissions:
+        """Build the service's RabbitMQ permissions. See `build_permissions` for the arguments."""
+        return build_permissions(
+            service,
+            may_call=self.calls,
+            may_not_call=may_not_call,
+            called_by=called_by,
+            may_publish=self.publishes,
+            may_subscribe=self.subscribes,
+            logged_events=self.logs or (),
+            external_sources=self.sources,
+            external_destinations=self.destinations,
+            replies_externally=self.replies,
+        )
+
 
 class Network(StrictModel):
     """The destinations that pods with a sidecar may reach, each as a list of NetworkPolicy peers."""
@@ -169,17 +186,7 @@ class AccessPolicy(StrictModel):
             callers = [
                 caller for caller, access in self.services.items() if access.calls is None or name in access.calls
             ]
-            yield build_permissions(
-                name,
-                may_call=service.calls,
-                called_by=[*callers, OPERATOR_NAME],
-                may_publish=service.publishes,
-                may_subscribe=service.subscribes,
-                logged_events=service.logs or (),
-                external_sources=service.sources,
-                external_destinations=service.destinations,
-                replies_externally=service.replies,
-            )
+            yield service.to_permissions(name, called_by=[*callers, OPERATOR_NAME])
 
 
 def parse_access_policy(document: YamlDocument) -> AccessPolicy:

@@ -40,6 +40,10 @@ class PasswordDeriver:
         """Return one password for each root secret, the current one first."""
         return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._root_secrets]
 
+    def for_claim(self, uid: str) -> "PasswordDeriver":
+        """Return the deriver for the MeshServiceClaim with this UID. Each claim of a name has different passwords."""
+        return PasswordDeriver([_derive_secret(secret, f"meshq claim\0{uid}") for secret in self._root_secrets])
+
     def derive_control_settings(self) -> dict[str, str]:
         """Return the control API's settings: the operator token and the secrets that sign registration tokens."""
         token = _derive_secret(self._root_secrets[0], "meshq operators")
@@ -82,15 +86,19 @@ def build_redis_acls(
     }
     rules_by_name[OPERATOR_NAME] = mesh_acl_rules(access_policy.mesh, cluster=cluster)
     users = {redis_user(access_policy, name): rules for name, rules in rules_by_name.items()}
-    return {
-        name: (
-            "reset",
-            "on",
-            *(f"#{sha256(password.encode()).hexdigest()}" for password in password_deriver.derive_all(name)),
-            *rules,
-        )
-        for name, rules in users.items()
-    }
+    return {name: build_redis_user_rules(name, password_deriver, rules) for name, rules in users.items()}
+
+
+def build_redis_user_rules(user: str, password_deriver: PasswordDeriver, rules: Sequence[str]) -> tuple[str, ...]:
+    """Return the arguments of `ACL SETUSER <user>` that replace the user's passwords and rules."""
+    password_hashes = (f"#{sha256(password.encode()).hexdigest()}" for password in password_deriver.derive_all(user))
+    return ("reset", "on", *password_hashes, *rules)
+
+
+def build_sidecar_settings(access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver) -> str:
+    """Return the settings file in a service's Secret."""
+    broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver)
+    return f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
 
 
 def build_cluster_resources(
@@ -102,8 +110,7 @@ def build_cluster_resources(
     """
     resources = []
     for name, service in access_policy.services.items():
-        broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver)
-        settings = f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
+        settings = build_sidecar_settings(access_policy, name, password_deriver)
         resources.append(
             build_secret(f"meshq-{name}", service.namespace or access_policy.namespace, {SETTINGS_FILE: settings})
         )

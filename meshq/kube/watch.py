@@ -41,14 +41,20 @@ class ObjectCache:
         source: The Kubernetes API client.
         path: The API path that lists the objects, optionally with a selector.
         on_change: Called with the names of the objects that were added, changed or deleted.
+        select: Reduces an object to the parts that are kept. A change to other parts does not call `on_change`.
     """
 
     def __init__(
-        self, source: ObjectSource, path: str, on_change: Callable[[Sequence[NamespacedName]], None] = lambda _: None
+        self,
+        source: ObjectSource,
+        path: str,
+        on_change: Callable[[Sequence[NamespacedName]], None] = lambda _: None,
+        select: Callable[[KubeObject], KubeObject] = lambda obj: obj,
     ) -> None:
         self._source = source
         self._path = path
         self._on_change = on_change
+        self._select = select
         self.objects: dict[NamespacedName, KubeObject] = {}
         self.is_listed = False
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
@@ -56,7 +62,7 @@ class ObjectCache:
     async def refresh(self) -> str:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
         items, version = await self._source.list_objects(self._path)
-        old, self.objects = self.objects, {get_namespaced_name(obj): obj for obj in items}
+        old, self.objects = self.objects, {get_namespaced_name(obj): self._select(obj) for obj in items}
         self.is_listed = bool(version)
         if changed := [name for name in old.keys() | self.objects.keys() if old.get(name) != self.objects.get(name)]:
             self._on_change(changed)
@@ -75,8 +81,10 @@ class ObjectCache:
                     name = get_namespaced_name(obj)
                     if event_type == "DELETED":
                         self.objects.pop(name, None)
+                    elif (selected := self._select(obj)) != self.objects.get(name):
+                        self.objects[name] = selected
                     else:
-                        self.objects[name] = obj
+                        continue
                     self._on_change([name])
                 last_error = ""
             except KubernetesApiError as error:

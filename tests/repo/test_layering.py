@@ -115,6 +115,10 @@ ALLOWED_IMPORTS = {
     "meshq.kube": ("meshq.core", "meshq.formats", "meshq.settings"),
     "meshq.kube.serving_certificate": (*BASE_LAYER, "meshq.adapters.kubernetes", "meshq.adapters.tls", "meshq.kube"),
     "meshq.kube.generated_secrets": (*BASE_LAYER, "meshq.adapters.kubernetes", "meshq.kube"),
+    "meshq.kube.controller": (
+        *SHARED_LAYER,
+        *("meshq.adapters.amqp", "meshq.adapters.redis.administration", "meshq.formats", "meshq.gateway", "meshq.kube"),
+    ),
     "meshq_sidecar.membership": SHARED_LAYER,
     "meshq_sidecar.outbound": SHARED_LAYER,
     "meshq_sidecar.inbound": (*SHARED_LAYER, "meshq_sidecar.membership.health"),
@@ -134,6 +138,7 @@ COMPOSITION_ROOTS = (
     "meshq.gateway.app",
     "meshq.gateway.listeners",
     "meshq.gateway.tls",
+    "meshq.kube.controller.app",
     "meshq.kube.webhook",
     "meshq.scaling.api_service",
     "meshq.scaling.app",

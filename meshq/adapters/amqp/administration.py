@@ -5,12 +5,19 @@ It uses the management API, because managed brokers do not offer `rabbitmqctl`.
 
 import json
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp.http_endpoint import create_management_endpoint
-from meshq.core.acl.definitions import IDENTITY_KEYS, DefinitionChange, Definitions, as_object, diff_definitions
+from meshq.core.acl.definitions import (
+    IDENTITY_KEYS,
+    DefinitionChange,
+    Definitions,
+    as_object,
+    diff_definitions,
+    get_tags,
+)
 from meshq.interfaces import Clock
 
 WRITE_REQUEST_TIMEOUT_SECONDS = 60.0
@@ -59,6 +66,42 @@ class BrokerAdmin:
             for difference in diff_definitions(desired_definitions, actual_definitions)
             if difference.kind != "users" or difference.item["name"] != current_user
         ]
+
+    def list_users(self, vhost: str) -> Definitions:
+        """Return all users, and their permissions in `vhost`. The key `vhosts` is empty if that does not exist.
+
+        Raises:
+            PermissionError: This client's user is not an administrator.
+        """
+        current_user = as_object(self.get_json("whoami"))
+        if "administrator" not in get_tags(current_user):
+            raise PermissionError(f"the RabbitMQ user {current_user.get('name')} is not an administrator")
+        vhosts = [item for item in self.get_json("vhosts?columns=name") if item["name"] == vhost]
+        path = f"vhosts/{quote(vhost, safe='')}"
+        return {
+            "vhosts": vhosts,
+            "users": self.get_json("users"),
+            "permissions": self.get_json(f"{path}/permissions") if vhosts else [],
+            "topic_permissions": self.get_json(f"{path}/topic-permissions") if vhosts else [],
+        }
+
+    def update_user(self, user: str, changes: Sequence[DefinitionChange]) -> None:
+        """Add or change one user and its permissions. If permissions change, close its connections.
+
+        A busy channel caches the permission checks that it has passed, so only a new one loses a permission. Topic
+        permissions are written first, because an exchange without them is unrestricted.
+        """
+        for kind in ("users", "topic_permissions", "permissions"):
+            for item in (change.item for change in changes if change.kind == kind):
+                scope = "users" if kind == "users" else f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
+                body = item | {"tags": ",".join(item["tags"])} if kind == "users" else item
+                self._endpoint.request(f"/api/{scope}/{quote(user, safe='')}", "PUT", json.dumps(body).encode())
+        if any(change.change == "change" and change.kind != "users" for change in changes):
+            self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")
+
+    def delete_user(self, user: str) -> None:
+        """Delete a user and its permissions. The broker closes its connections."""
+        self._endpoint.request(f"/api/users/{quote(user, safe='')}", "DELETE")
 
     def apply(self, changes: Iterable[DefinitionChange]) -> None:
         """Apply all additions and changes in one definitions import.

@@ -84,7 +84,8 @@ class BrokerHttpEndpoint:
             timeout: Time allowed for each attempt, in seconds. Defaults to `REQUEST_TIMEOUT_SECONDS`.
 
         Raises:
-            OSError: The request failed or the status is not 2xx; the message states the cause.
+            OSError: The request failed or the status is not 2xx; the message states the cause. It is a
+                `PermissionError` for the statuses 401 and 403.
         """
         for delay in (0, *RETRY_DELAYS_SECONDS):
             time.sleep(delay)
@@ -98,7 +99,8 @@ class BrokerHttpEndpoint:
             if status in (401, 403)
             else f"returned {status} {response_body.decode(errors='replace')}"
         )
-        raise OSError(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting_name}")
+        error_class = PermissionError if status in (401, 403) else OSError
+        raise error_class(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting_name}")
 
     def _request_once(self, target: str, method: str, body: bytes | None, timeout: float) -> tuple[int, bytes]:
         """Send one request and return (status, body). The body of an error response to GET is not read."""

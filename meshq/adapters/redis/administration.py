@@ -7,11 +7,12 @@ from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
 from redis.asyncio import Redis
-from redis.exceptions import AuthenticationError, ResponseError
+from redis.exceptions import AuthenticationError, NoPermissionError, ResponseError
 
 from meshq.adapters.redis.connection import SentinelClient, ServerConnection, TlsContextFactory, create_pool
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.url import Address, RedisKind, parse_redis_url
+from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX
 from meshq.core.names import format_host_port
 
 OPERATION_TIMEOUT_SECONDS = 10.0
@@ -54,7 +55,8 @@ class RedisUserAdmin:
 
         Args:
             desired_users: User name to its rules, in the format of ACL SETUSER.
-            prefix: Only users whose names start with this prefix are reported for removal.
+            prefix: Only users whose names start with this prefix are reported for removal, except for those of
+                `meshq controller`.
         """
         differences: list[UserDifference] = []
         async with self._operation_timeout():
@@ -62,6 +64,20 @@ class RedisUserAdmin:
                 async with self._create_client(address) as client:
                     differences += await _diff_server_users(client, format_host_port(*address), desired_users, prefix)
         return differences
+
+    async def list_users(self) -> dict[str, list[str]]:
+        """Return the ACL rules of each user on each server, with "" for a server that lacks the user.
+
+        Raises:
+            PermissionError: This client's user may not manage users.
+        """
+        users_by_server = []
+        async with self._operation_timeout():
+            for address in await self._discover_servers():
+                async with self._create_client(address) as client:
+                    users_by_server.append(await _list_server_users(client))
+        names = {name for users in users_by_server for name in users}
+        return {name: [users.get(name, "") for users in users_by_server] for name in names}
 
     async def get_info(self) -> tuple[dict[str, Any], bool]:
         """Return the master's INFO fields, and whether it accepts clients without a password."""
@@ -107,7 +123,11 @@ class RedisUserAdmin:
             async with asyncio.timeout(OPERATION_TIMEOUT_SECONDS):
                 yield
         except REDIS_ERRORS as error:
-            raise OSError(describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)) from error
+            # Managed servers hide the ACL command altogether.
+            is_denied = isinstance(error, NoPermissionError) or "unknown command" in str(error).lower()
+            raise (PermissionError if is_denied else OSError)(
+                describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)
+            ) from error
 
     def _create_client(self, address: Address) -> Redis:
         return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))
@@ -152,17 +172,25 @@ async def _diff_server_users(
     try:
         for temporary_user, rules in temporary_users.items():
             await _execute(client, "ACL", "SETUSER", temporary_user, *rules, "off")
-        acl_lines = await _execute(client, "ACL", "LIST")
+        actual_users = await _list_server_users(client)
     finally:
         await _execute(client, "ACL", "DELUSER", *temporary_users)
-    actual_users = {name: rules for _, name, rules in (line.decode().split(" ", 2) for line in acl_lines)}
     changes = [
         UserDifference("change" if user in actual_users else "add", server, user)
         for user in desired_users
         if actual_users.get(user) != actual_users[f"{TEMPORARY_USER_PREFIX}{user}"].replace("off", "on", 1)
     ]
-    obsolete_users = (user for user in actual_users if user.startswith(prefix) and user not in desired_users)
+    obsolete_users = (
+        user
+        for user, rules in actual_users.items()
+        if user.startswith(prefix) and user not in desired_users and CLAIM_MARKER_PREFIX not in rules
+    )
     return [*changes, *(UserDifference("remove", server, user) for user in obsolete_users)]
+
+
+async def _list_server_users(client: Redis) -> dict[str, str]:
+    acl_lines = await _execute(client, "ACL", "LIST")
+    return {name: rules for _, name, rules in (line.decode().split(" ", 2) for line in acl_lines)}
 
 
 async def _save_acl_file(client: Redis) -> bool:

@@ -118,18 +118,28 @@ def apply(
     prune: Annotated[
         bool, typer.Option("--prune", help="Remove users and permissions that are not in the file.")
     ] = False,
+    adopt: Annotated[
+        bool, typer.Option("--adopt", help="Take over services in the file whose users `meshq controller` manages.")
+    ] = False,
     output: FormatOption = OutputFormat.TABLE,
 ) -> None:
     """Apply an access policy to RabbitMQ and Redis.
 
     Creates or updates each service's user and permissions, and lists the changes. Use `meshq policy diff` for a
-    preview. Existing connections stay open, and the broker user that applies the changes is not modified.
+    preview. Existing connections stay open, and the broker user that applies the changes is not modified. The
+    users of `meshq controller` are never pruned.
 
     MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL and MESHQ_REGISTRY_URL must contain administrator credentials. Service
     passwords are derived from MESHQ_CONTROL_SECRET.
     """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()
+        if not adopt and (services := " ".join(changes.list_controller_services())):
+            exit_with_error(
+                EXIT_FAILURE,
+                f"nothing was changed, because `meshq controller` manages these services: {services}",
+                "remove them from the file, or take them over with --adopt: see docs/how-to/assign-service-names.md",
+            )
         redis_users_not_persisted = not changes.apply(prune)
     write_output(rows, _changes_table, output)
     if not prune and any(row["change"] == "remove" for row in rows):

@@ -1,8 +1,9 @@
-"""The long-running commands: `meshq dev`, `meshq signals`, `meshq gateway` and `meshq sidecar`."""
+"""The long-running commands: `meshq dev`, `meshq signals`, `meshq controller`, `meshq gateway` and `meshq sidecar`."""
 
 import os
 import resource
 import sys
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -23,6 +24,7 @@ from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
 from meshq.extras import describe_missing_package, require_extra
 from meshq.gateway import DEFAULT_SERVICE_NAME
+from meshq.kube.controller import HEALTH_PORT
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 
 if TYPE_CHECKING:
@@ -177,6 +179,50 @@ def signals(
             EXIT_FAILURE,
             "`meshq signals` can no longer read the state of the mesh: see its log for the cause, and restart it",
         )
+
+
+class DefaultAccess(StrEnum):
+    """The values of `meshq controller --default-access`."""
+
+    ALLOW = "allow"
+    DENY = "deny"
+
+
+def controller(
+    default_access: Annotated[
+        DefaultAccess,
+        typer.Option(help="Whether a service may call, publish and subscribe if no MeshService defines its access."),
+    ] = DefaultAccess.ALLOW,
+    gateway: Annotated[
+        bool, typer.Option("--gateway", help="Provision the service `gateway` in the controller's namespace.")
+    ] = False,
+    port: Annotated[int, port_option("Port for /livez and /readyz.")] = HEALTH_PORT,
+    listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
+) -> None:
+    """Run the Kubernetes controller.
+
+    It assigns each service name to one namespace, provisions the service's RabbitMQ user, Redis user and Secret, and
+    applies MeshService resources. It must run in a pod; `meshq install` deploys it. Any number of replicas may run; one
+    of them is the leader. It stops on SIGTERM.
+
+    MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL, MESHQ_REGISTRY_URL and MESHQ_MESH select the mesh. Provisioning requires
+    administrator credentials in these URLs, and MESHQ_CONTROL_SECRET, from which passwords are derived.
+    """
+    import uvloop
+
+    with require_extra("webhook", "meshq controller"):
+        from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, load_service_account
+        from meshq.kube.controller.app import run
+        from meshq.kube.controller.provisioner import ControllerOptions
+
+    try:
+        account = load_service_account(os.environ)
+        namespace = (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
+    except (KubernetesApiError, OSError) as error:
+        exit_with_error(EXIT_INVALID_SETTINGS, str(error))
+    options = ControllerOptions(namespace, default_access is DefaultAccess.ALLOW, gateway)
+    with exit_on_invalid_settings():
+        uvloop.run(run(account, options, listen, port))
 
 
 def gateway(

@@ -15,7 +15,9 @@ Definitions = dict[str, list[dict[str, Any]]]
 """Maps an object kind, such as "queues", to the objects of that kind."""
 
 MESHQ_USER_TAG = "meshq"
-"""The tag on users that meshq created. meshq never removes a user without it."""
+"""The tag on users that `meshq policy` created. It never removes a user without this tag."""
+CLAIM_MARKER_PREFIX = "meshq-claim:"
+"""The start of the RabbitMQ tag and the Redis channel that mark the users of `meshq controller`."""
 
 IDENTITY_KEYS = {
     "vhosts": ("name",),
@@ -133,7 +135,7 @@ def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Defi
             elif not _is_up_to_date(item, existing_item):
                 yield DefinitionChange("change", kind, item)
         if kind == "permissions":  # removing these is enough: topic permissions alone allow nothing
-            managed_users = {entry["name"] for entry in actual.get("users", ()) if MESHQ_USER_TAG in _get_tags(entry)}
+            managed_users = {entry["name"] for entry in actual.get("users", ()) if MESHQ_USER_TAG in get_tags(entry)}
             obsolete_permissions = (
                 item for item in unmatched_items.values() if item["vhost"] == vhost and item["user"] in managed_users
             )
@@ -144,7 +146,7 @@ def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:
     """Return whether the `actual` definition has every value of the `desired` one. Its extra keys are ignored."""
     for name, value in desired.items():
         if name == "tags":
-            if set(value) != set(_get_tags(actual)):
+            if set(value) != set(get_tags(actual)):
                 return False
         elif isinstance(value, dict):
             if not _is_up_to_date(value, as_object(actual.get(name))):
@@ -154,7 +156,7 @@ def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:
     return True
 
 
-def _get_tags(user: dict[str, Any]) -> list[str]:
+def get_tags(user: dict[str, Any]) -> list[str]:
     """Return a user's tags, which RabbitMQ 3.8 exports as one comma-separated string."""
     tags = user.get("tags") or []
     return tags.split(",") if isinstance(tags, str) else list(tags)

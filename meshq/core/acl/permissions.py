@@ -76,6 +76,7 @@ def build_permissions(
     service: str,
     *,
     may_call: Sequence[str] | None = None,
+    may_not_call: Sequence[str] = (),
     called_by: Sequence[str] | None = None,
     may_publish: Sequence[str] | None = None,
     may_subscribe: Sequence[str] | None = None,
@@ -89,6 +90,7 @@ def build_permissions(
     Args:
         service: The service name, which is also the user name.
         may_call: Services that it may call, by request-reply or durably, in addition to itself. None allows all.
+        may_not_call: Services that it may not call, even if `may_call` allows them.
         called_by: Services that may call it, and to which it may therefore reply, in addition to itself. None allows
             all.
         may_publish: Event names or patterns (`payments.*`, `payments.#`) that it may publish. None allows all.
@@ -106,6 +108,8 @@ def build_permissions(
     """
     service_name = validate_service_name(service)
     callee_regex, caller_regex = _services_regex(service_name, may_call), _services_regex(service_name, called_by)
+    if excluded_callees := sorted(name for name in may_not_call if may_call is None or name in may_call):
+        callee_regex = rf"(?!({'|'.join(map(re.escape, excluded_callees))})\.){callee_regex}"
     publish_regex = _events_regex(may_publish, _LABEL_REGEX, _LABEL_REGEX)
     subscribe_regex = _events_regex(may_subscribe, r"([a-z0-9-]+|\*)", "[a-z0-9*#-]+")
     logged_event_regex = _events_regex(logged_events, _LABEL_REGEX, _LABEL_REGEX)

@@ -162,6 +162,10 @@ class KubernetesCluster:
         text = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
         self.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
 
+    def can(self, user: str, *arguments: str) -> bool:
+        """Return whether `user` may do something, given as arguments of `kubectl auth can-i`."""
+        return self._kubectl_output("auth", "can-i", f"--as={user}", *arguments).strip() == "yes"
+
     def make_namespaces(self, *names: str) -> None:
         """Create the namespaces that do not exist yet. Several test files share one cluster."""
         self.apply(*({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in names))

@@ -1,0 +1,140 @@
+"""Composition root of `meshq controller`."""
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack
+from secrets import token_hex
+from typing import Any
+
+from meshq import logs
+from meshq.adapters import factory
+from meshq.adapters.amqp.administration import BrokerAdmin
+from meshq.adapters.clock import SystemClock
+from meshq.adapters.http.asgi import AsgiServer
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+from meshq.adapters.redis.administration import RedisUserAdmin
+from meshq.adapters.tls import ReloadingTlsContext
+from meshq.control.app import load_settings
+from meshq.kube.access_policy import PasswordDeriver
+from meshq.kube.controller.cluster import Cluster, ErrorLog
+from meshq.kube.controller.election import LeaderElection
+from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
+from meshq.kube.controller.services import ServiceReconciler
+from meshq.kube.controller.users import ServerUsers
+from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
+from meshq.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
+
+logger = logging.getLogger(__name__)
+
+DEBOUNCE_SECONDS = 0.1
+"""Time to wait for further changes before reconciling."""
+LIST_POLL_INTERVAL_SECONDS = 0.5
+MISSING_OBJECTS_WARNING_SECONDS = 10.0
+
+
+class Controller:
+    """One replica of the controller.
+
+    Raises:
+        InvalidSettingsError: Lists every invalid setting in `environment`.
+    """
+
+    def __init__(self, environment: Mapping[str, str], account: ServiceAccount, options: ControllerOptions) -> None:
+        control_settings = load_settings(environment)
+        self.settings = settings = control_settings.server
+        self._account, self._options, self._clock = account, options, SystemClock()
+        tls_files = servers.tls_files(environment)
+        errors: list[SettingError] = []
+        with collect_errors(errors, "MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL"):
+            broker = BrokerAdmin(settings.broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), self._clock)
+        with collect_errors(errors, "MESHQ_REGISTRY_URL"):
+            tls = ReloadingTlsContext(tls_files) if settings.registry_url.startswith("rediss") else None
+            redis = RedisUserAdmin(settings.registry_url, tls)
+            self._registry = factory.create_registry(settings.registry_url, settings.mesh, self._clock, tls_files)
+        if errors:
+            raise InvalidSettingsError(errors)
+        passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None
+        self._users = ServerUsers(settings, broker, redis, passwords)
+
+    async def run(self) -> None:
+        """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._registry.close)
+            api, metadata_api = KubernetesClient(self._account), KubernetesClient(self._account, metadata_only=True)
+            stack.push_async_callback(api.close)
+            stack.push_async_callback(metadata_api.close)
+            election = LeaderElection(api, self._options.namespace, f"{socket.gethostname()}-{token_hex(4)}")
+            await election.run(lambda: self._lead(api, metadata_api))
+
+    async def _lead(self, api: KubernetesClient, metadata_api: KubernetesClient) -> None:
+        """Reconcile until cancelled. Each term lists all objects afresh, so it sees the previous leader's writes."""
+        provisioning_due, services_due = asyncio.Event(), asyncio.Event()
+
+        def on_change(_: object) -> None:
+            provisioning_due.set()
+            services_due.set()
+
+        cluster = Cluster(api, metadata_api, on_change)
+        provisioner = Provisioner(cluster, self._users, self._options, self._clock)
+        services = ServiceReconciler(cluster, self._registry, self._clock, provisioner.get_result)
+
+        async def provision() -> float:
+            delay = await provisioner.reconcile()
+            services_due.set()  # their status includes the result
+            return delay
+
+        async with asyncio.TaskGroup() as tasks:
+            for cache in cluster.caches:
+                tasks.create_task(cache.run())
+            # Separate tasks, so that an unresponsive broker does not delay route policies.
+            tasks.create_task(_repeat(cluster, provision, provisioning_due))
+            tasks.create_task(_repeat(cluster, services.reconcile, services_due))
+            await asyncio.sleep(MISSING_OBJECTS_WARNING_SECONDS)
+            if not cluster.is_complete:
+                logger.warning("waiting for the Kubernetes API, or for meshq's CRDs, which `meshq install` prints")
+
+
+async def _repeat(cluster: Cluster, reconcile: Callable[[], Awaitable[float]], is_due: asyncio.Event) -> None:
+    errors = ErrorLog()
+    while True:
+        is_due.clear()
+        delay = LIST_POLL_INTERVAL_SECONDS
+        if cluster.is_complete:
+            with errors.isolate("reconciliation"):
+                delay = await reconcile()
+            errors.flush()
+        await wait_for_event(is_due, delay)
+        await asyncio.sleep(DEBOUNCE_SECONDS)
+
+
+async def _serve_health(scope: Any, receive: Any, send: Any) -> None:
+    """Report health as long as the event loop runs. A restart would not repair the servers or the Kubernetes API."""
+    status = 200 if scope["path"] in ("/livez", "/readyz") else 404
+    await send({"type": "http.response.start", "status": status, "headers": [(b"content-length", b"0")]})
+    await send({"type": "http.response.body"})
+
+
+async def run(account: ServiceAccount, options: ControllerOptions, listen_address: str, port: int) -> None:
+    """Run the controller until SIGTERM.
+
+    Raises:
+        InvalidSettingsError: A setting is invalid, or the port cannot be opened.
+    """
+    controller = Controller(os.environ, account, options)
+    logs.configure_logging(controller.settings.log_level, controller.settings.log_format)
+    servers.warn_about_unused(os.environ, "meshq controller")
+    shutdown_event, health_server, tasks = create_shutdown_event(), AsgiServer(), BackgroundTasks()
+    try:
+        await health_server.listen(listen_address, port, _serve_health)
+    except OSError as error:
+        raise InvalidSettingsError(
+            [SettingError("--port", f"{listen_address} port {port}: {error.strerror or error}")]
+        ) from error
+    logger.info("controller for mesh %s started", controller.settings.mesh)
+    tasks.start(controller.run(), "run the controller").add_done_callback(lambda _: shutdown_event.set())
+    await shutdown_event.wait()
+    await tasks.close()
+    await health_server.close(0.5)

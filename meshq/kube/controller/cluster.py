@@ -1,0 +1,258 @@
+"""The Kubernetes objects that the controller watches, the rules of name ownership, and status conditions."""
+
+import logging
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from hashlib import sha256
+from typing import Any, NamedTuple, Protocol
+
+from pydantic import ValidationError
+
+from meshq.core.names import InvalidNameError, validate_service_name
+from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.formats.mesh_service import MeshServiceSpec
+from meshq.formats.model import did_you_mean
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, SERVICE_METADATA_KEY
+from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
+
+logger = logging.getLogger(__name__)
+
+API_VERSION = "meshq.io/v1alpha1"
+CLAIMS_PATH = f"/apis/{API_VERSION}/meshserviceclaims"
+CREDENTIALS_ANNOTATION = f"{ANNOTATION_PREFIX}credentials"
+BUILT_IN_USERS = frozenset({"guest", "default"})
+"""The default users of RabbitMQ and Redis, which their administrators may have deleted."""
+MAX_MESSAGE_CHARS = 1000
+"""Maximum length of the message of a condition or Event. Kubernetes accepts 1024 characters in an Event."""
+
+
+class KubernetesApi(ObjectSource, Protocol):
+    """The Kubernetes API operations that the controller uses. Every method may raise KubernetesApiError."""
+
+    async def send(self, method: str, path: str, body: object = None, ignored_statuses: Container[int] = ()) -> Any:
+        """Send a request and return the JSON response, or None for an ignored status. PATCH is a merge patch."""
+
+    async def set_status(self, path: str, version: str, status: KubeObject) -> None:
+        """Set the object's status, unless its resource version has changed from `version`."""
+
+
+class Condition(NamedTuple):
+    """The value of a status condition."""
+
+    is_true: bool
+    reason: str
+    message: str
+    is_transient: bool = False
+    """Whether the state is only unknown for now. A true condition then stays true, so that it does not flap."""
+
+
+PENDING = Condition(False, "Pending", "waiting for the controller", is_transient=True)
+
+
+class Pod(NamedTuple):
+    """The parts of a pod that the controller needs."""
+
+    namespace: str
+    name: str
+    uid: str
+    created: str
+    """The creation time in RFC 3339, which sorts chronologically."""
+    service: str
+    credentials: str
+    """The UID of the last Secret that the controller announced to this pod."""
+
+
+class ErrorLog:
+    """Logs the errors of a repeated operation, except those that its previous run had too."""
+
+    def __init__(self) -> None:
+        self._previous: set[str] = set()
+        self._current: set[str] = set()
+
+    def add(self, message: str) -> None:
+        if message not in self._previous and message not in self._current:
+            logger.warning("%s", message)
+        self._current.add(message)
+
+    @contextmanager
+    def isolate(self, subject: str) -> Iterator[None]:
+        """Log an error in the block instead of raising it, so that one object cannot block the others."""
+        try:
+            yield
+        except (KubernetesApiError, OSError) as error:
+            self.add(f"{subject}: {error}; retrying")
+        except Exception as error:  # noqa: BLE001 - logged
+            self.add(f"{subject}: unexpected error, which is a bug in meshq: {error!r}")
+
+    def flush(self) -> None:
+        """End one run of the operation."""
+        self._previous, self._current = self._current, set()
+
+
+def check_name(name: str) -> Condition | None:
+    """Return the reason why no namespace may own this name, if there is one."""
+    try:
+        validate_service_name(name)
+    except InvalidNameError as error:
+        return Condition(False, "InvalidName", str(error))
+    if name in BUILT_IN_USERS or name.partition("-")[0] == "meshq":
+        return Condition(
+            False, "NameReserved", f"the name {name} is reserved for meshq and its servers: choose another"
+        )
+    return None
+
+
+class Cluster:
+    """The watched objects.
+
+    Args:
+        api: The Kubernetes API client.
+        metadata_source: A client that returns only the metadata of objects.
+        on_change: Called when an object has changed.
+    """
+
+    def __init__(self, api: KubernetesApi, metadata_source: ObjectSource, on_change: Callable[[object], None]) -> None:
+        self.api = api
+        self._claims = ObjectCache(api, CLAIMS_PATH, on_change)
+        self._services = ObjectCache(api, f"/apis/{API_VERSION}/meshservices", on_change)
+        self._namespaces = ObjectCache(metadata_source, "/api/v1/namespaces", on_change)
+        self._pods = ObjectCache(
+            metadata_source, f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}", on_change, _select_pod_fields
+        )
+        self.caches = (self._claims, self._services, self._namespaces, self._pods)
+        self._specs: dict[tuple[str, int], MeshServiceSpec | Condition] = {}
+        """The parsed MeshServices, by (UID, generation)."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all kinds have been listed. Until then, a missing claim does not mean that its name was released."""
+        return all(cache.is_listed for cache in self.caches)
+
+    @property
+    def id(self) -> str:
+        """Identifies this cluster among several that share a mesh. `kube-system` lives as long as its cluster."""
+        return sha256(self._namespaces.objects["", "kube-system"]["metadata"]["uid"].encode()).hexdigest()[:12]
+
+    def list_claims(self) -> dict[str, KubeObject]:
+        return {name: claim for _, name in self._claims.objects if (claim := self.get_claim(name))}
+
+    def get_claim(self, name: str) -> KubeObject | None:
+        claim = self._claims.objects.get(("", name))
+        return None if claim is None or "deletionTimestamp" in claim["metadata"] else claim
+
+    def list_services(self) -> list[KubeObject]:
+        services = list(self._services.objects.values())
+        self._specs = {key: self._specs[key] for key in map(get_revision, services) if key in self._specs}
+        return services
+
+    def get_service(self, namespace: str, name: str) -> KubeObject | None:
+        return self._services.objects.get((namespace, name))
+
+    def list_pods(self) -> list[Pod]:
+        """Return the pods that expect their credentials from the controller."""
+        return [obj["pod"] for obj in self._pods.objects.values() if obj["pod"]]
+
+    def is_active(self, namespace: str) -> bool:
+        """Return whether the namespace exists and is not being deleted."""
+        obj = self._namespaces.objects.get(("", namespace))
+        return obj is not None and "deletionTimestamp" not in obj["metadata"]
+
+    def is_enabled(self, namespace: str) -> bool:
+        """Return whether the namespace has injection enabled, which only a cluster operator can change."""
+        obj = self._namespaces.objects.get(("", namespace))
+        return obj is not None and (obj["metadata"].get("labels") or {}).get(INJECT_METADATA_KEY) == "enabled"
+
+    def check_conflict(self, namespace: str, name: str) -> Condition | None:
+        """Return the reason why the name is reserved or belongs to another namespace, if it does."""
+        claim = self.get_claim(name)
+        if claim is None or claim["spec"]["namespace"] == namespace:
+            return check_name(name)
+        return Condition(
+            False,
+            "NameTaken",
+            f"the service name {name} belongs to the namespace {claim['spec']['namespace']}: choose another name, or "
+            f"ask an operator to release it with `kubectl delete meshserviceclaim {name}`",
+        )
+
+    def get_spec(self, service: KubeObject, claim: KubeObject) -> MeshServiceSpec | Condition:
+        """Return the spec of a MeshService whose namespace holds `claim`, or the reason why it is not accepted."""
+        revision = get_revision(service)
+        if revision not in self._specs:
+            self._specs[revision] = _parse_spec(service)
+        spec = self._specs[revision]
+        keys = spec.access.list_privileged_keys() if isinstance(spec, MeshServiceSpec) and spec.access else ()
+        if keys and not claim["spec"].get("privileged"):
+            return Condition(
+                False,
+                "PrivilegeRequired",
+                f"spec.access: {', '.join(keys)} can reach other services' messages: remove that, or ask an operator "
+                f"to set `spec.privileged: true` in the MeshServiceClaim {claim['metadata']['name']}",
+            )
+        return spec
+
+    async def set_status(self, obj: KubeObject, conditions: Mapping[str, Condition], **fields: object) -> None:
+        """Write the conditions and other status fields of a MeshService or a claim, if they have changed."""
+        metadata, old_status = obj["metadata"], obj.get("status") or {}
+        old_conditions = {item["type"]: item for item in old_status.get("conditions") or ()}
+        status = {
+            "conditions": [
+                _build_condition(kind, condition, metadata["generation"], old_conditions.get(kind, {}))
+                for kind, condition in conditions.items()
+            ],
+            **fields,
+        }
+        if any(old_status.get(key) != value for key, value in status.items()):
+            namespace = metadata.get("namespace")
+            path = f"/apis/{API_VERSION}/namespaces/{namespace}/meshservices" if namespace else CLAIMS_PATH
+            await self.api.set_status(f"{path}/{metadata['name']}", metadata["resourceVersion"], status)
+
+
+def get_revision(obj: KubeObject) -> tuple[str, int]:
+    """Return a value that changes whenever the object's spec changes, or the object is replaced."""
+    return obj["metadata"]["uid"], obj["metadata"]["generation"]
+
+
+def _select_pod_fields(obj: KubeObject) -> KubeObject:
+    metadata = obj["metadata"]
+    annotations = metadata.get("annotations") or {}
+    if f"{ANNOTATION_PREFIX}secret" in annotations or "deletionTimestamp" in metadata:
+        return {"pod": None}
+    identity = (metadata[key] for key in ("namespace", "name", "uid", "creationTimestamp"))
+    service = (metadata.get("labels") or {}).get(SERVICE_METADATA_KEY, "")
+    return {"pod": Pod._make((*identity, service, annotations.get(CREDENTIALS_ANNOTATION, "")))}
+
+
+def _parse_spec(service: KubeObject) -> MeshServiceSpec | Condition:
+    errors = [
+        f"{key}: no such key{did_you_mean(key, ['spec'])}"
+        for key in service
+        if key not in ("metadata", "spec", "status")
+    ]
+    try:
+        spec = MeshServiceSpec.model_validate(service.get("spec") or {})
+        if not errors:
+            return spec
+    except ValidationError as error:
+        errors += [f"{'.'.join(map(str, ('spec', *item['loc'])))}: {item['msg']}" for item in error.errors()]
+    except (TypeError, RecursionError) as error:
+        errors.append(f"spec: {error}")
+    return Condition(False, "InvalidSpec", "; ".join(errors))
+
+
+def _build_condition(kind: str, condition: Condition, generation: int, old: KubeObject) -> KubeObject:
+    if condition.is_transient and (old.get("status"), old.get("observedGeneration")) == ("True", generation):
+        return old
+    status = str(condition.is_true)
+    return {
+        "type": kind,
+        "status": status,
+        "reason": condition.reason,
+        "message": condition.message[:MAX_MESSAGE_CHARS],
+        "observedGeneration": generation,
+        "lastTransitionTime": (old.get("status") == status and old.get("lastTransitionTime")) or format_now(),
+    }
+
+
+def format_now() -> str:
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

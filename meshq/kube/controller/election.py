@@ -1,0 +1,93 @@
+"""Leader election with a Kubernetes Lease, following the algorithm of client-go.
+
+A candidate takes over when it has seen no renewal for the lease duration. It measures that on its own clock, so the
+election depends neither on synchronised clocks nor on the leader's node shutting down in an orderly way.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.kube.controller.cluster import ErrorLog, KubernetesApi
+from meshq.tasks import BackgroundTasks, run_with_timeout
+
+logger = logging.getLogger(__name__)
+
+LEASE_NAME = "meshq-controller"
+LEASE_DURATION_SECONDS = 12
+"""Time without a renewal after which another replica takes over."""
+RENEW_DEADLINE_SECONDS = 8.0
+"""Time without a renewal after which the leader stops. The margin to the lease duration covers requests in flight."""
+RENEW_INTERVAL_SECONDS = 2.0
+RELEASE_TIMEOUT_SECONDS = 2.0
+
+
+class LeaderElection:
+    """One replica's part in the election. `identity` must be unique to this process."""
+
+    def __init__(self, api: KubernetesApi, namespace: str, identity: str) -> None:
+        self._api = api
+        self._collection_path = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
+        self._path = f"{self._collection_path}/{LEASE_NAME}"
+        self._identity = identity
+        self._observed_spec: object = None
+        self._observed_at = 0.0
+        self._errors = ErrorLog()
+
+    async def run(self, lead: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `lead` whenever this replica is the leader, until cancelled. Then release the lease."""
+        now = asyncio.get_running_loop().time
+        while True:
+            attempted_at = now()
+            if await self._try_acquire():
+                logger.info("this replica is now the leader")
+                tasks = BackgroundTasks()
+                leader_task = tasks.start(lead(), "run the controller")
+                try:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout_at(attempted_at + RENEW_DEADLINE_SECONDS) as deadline:
+                            while not leader_task.done():
+                                await asyncio.sleep(RENEW_INTERVAL_SECONDS)
+                                attempted_at = now()
+                                if await self._try_acquire():
+                                    deadline.reschedule(attempted_at + RENEW_DEADLINE_SECONDS)
+                    logger.warning("this replica is no longer the leader")
+                finally:
+                    await tasks.close()
+                    await run_with_timeout(self._release(), RELEASE_TIMEOUT_SECONDS)
+            await asyncio.sleep(RENEW_INTERVAL_SECONDS)
+
+    async def _try_acquire(self) -> bool:
+        """Acquire or renew the lease, and return whether this replica holds it."""
+        spec = {
+            "holderIdentity": self._identity,
+            "leaseDurationSeconds": LEASE_DURATION_SECONDS,
+            "renewTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+        }
+        try:
+            lease = await self._api.send("GET", self._path, ignored_statuses={404})
+            if lease is None:
+                new_lease = {"metadata": {"name": LEASE_NAME}, "spec": spec}
+                return await self._api.send("POST", self._collection_path, new_lease, {409}) is not None
+            now = asyncio.get_running_loop().time()
+            if lease.get("spec") != self._observed_spec:
+                self._observed_spec, self._observed_at = lease.get("spec"), now
+            holder = lease.get("spec", {}).get("holderIdentity")
+            if holder and holder != self._identity and now < self._observed_at + LEASE_DURATION_SECONDS:
+                return False
+            return await self._api.send("PUT", self._path, lease | {"spec": spec}, {409}) is not None
+        except KubernetesApiError as error:
+            self._errors.add(f"leader election failed: {error}")
+            return False
+        finally:
+            self._errors.flush()
+
+    async def _release(self) -> None:
+        with suppress(KubernetesApiError):  # the lease then expires
+            lease = await self._api.send("GET", self._path)
+            if lease.get("spec", {}).get("holderIdentity") == self._identity:
+                await self._api.send("PUT", self._path, lease | {"spec": {}})

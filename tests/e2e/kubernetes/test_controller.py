@@ -1,0 +1,507 @@
+"""`meshq controller` against a real API server, RabbitMQ and Redis, with the chart's RBAC rules."""
+
+import asyncio
+import json
+import threading
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pika
+import pytest
+import redis
+import yaml
+from pika.exceptions import AMQPError, ChannelClosedByBroker
+from typer.testing import CliRunner, Result
+
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+from meshq.cli.main import app
+from meshq.kube.controller import election, provisioner
+from meshq.kube.controller.app import Controller
+from meshq.kube.controller.provisioner import ControllerOptions
+from meshq.kube.install import CHART_DIR, render_manifests
+from tests.support.servers import find
+from tests.support.servers.kubernetes import KubernetesCluster
+from tests.support.servers.processes import wait_for
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisServer
+
+pytestmark = [pytest.mark.kubernetes, pytest.mark.long]
+
+TIMEOUT = 120
+HOME, SHOP, EVIL, PLAIN = "controller-home", "controller-shop", "controller-evil", "controller-plain"
+"""meshq's namespace, two namespaces with injection enabled, and one without."""
+VHOST = MESH = "controlled"
+
+
+class World:
+    """The servers and the cluster, seen as an operator, and a controller that runs in a thread."""
+
+    def __init__(self, kube: KubernetesCluster, broker: Cluster, registry: RedisServer, token_file: Path) -> None:
+        self.kube, self.broker, self.registry = kube, broker, registry
+        self.redis = redis.Redis(registry.host, registry.port, decode_responses=True)
+        self.account = ServiceAccount(kube.url, token_file, kube.ca)
+        host, port = broker.addresses[0]
+        self.environment = {
+            "MESHQ_MESH": MESH,
+            "MESHQ_BROKER_URL": f"amqp://{broker.user}:{broker.password}@{host}:{port}/{VHOST}",
+            "MESHQ_MANAGEMENT_URL": broker.management_url,
+            "MESHQ_REGISTRY_URL": f"redis://{registry.host}:{registry.port}",
+            "MESHQ_CONTROL_SECRET": "s" * 64,
+        }
+        self.running = ExitStack()
+
+    def start(self, *, default_allow: bool = True, **environment: str) -> None:
+        self.running.close()
+        options = ControllerOptions(HOME, default_allow, gateway=True)
+        self.running.enter_context(in_thread(Controller(self.environment | environment, self.account, options).run))
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        self.running.close()
+        try:
+            yield
+        finally:
+            self.start()
+
+    def meshq(self, command: str, text: str = "") -> Result:
+        return CliRunner().invoke(app, command.split(), input=text, env=self.environment)
+
+    def add_pod(self, namespace: str, service: str, name: str = "", **annotations: str) -> None:
+        metadata = {
+            "namespace": namespace,
+            "name": name or service,
+            "labels": {"meshq.io/service": service},
+            "annotations": {f"meshq.io/{key}": value for key, value in annotations.items()},
+        }
+        spec = {"containers": [{"name": "app", "image": "app"}]}
+        self.kube.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+
+    def put_service(self, namespace: str, name: str, **spec: Any) -> dict[str, str]:
+        """Apply a MeshService, and return its settled `Ready` condition."""
+        metadata = {"namespace": namespace, "name": name}
+        self.kube.apply({"apiVersion": "meshq.io/v1alpha1", "kind": "MeshService", "metadata": metadata, "spec": spec})
+        return self.ready("meshservice", name, namespace)
+
+    def put_claim(self, namespace: str, name: str, **spec: Any) -> dict[str, str]:
+        """Apply a claim, and return its settled `Ready` condition."""
+        claim = {"metadata": {"name": name}, "spec": {"namespace": namespace, **spec}}
+        self.kube.apply({"apiVersion": "meshq.io/v1alpha1", "kind": "MeshServiceClaim", **claim})
+        return self.ready("meshserviceclaim", name)
+
+    def put_secret(self, namespace: str, name: str, **metadata: Any) -> None:
+        metadata |= {"namespace": namespace, "name": name}
+        self.kube.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"a": FOREIGN_DATA}})
+
+    def find(self, kind: str, name: str, namespace: str = HOME) -> Any:
+        return json.loads(self.kube.kubectl("get", kind, name, "-n", namespace, "--ignore-not-found", "-ojson") or "{}")
+
+    def delete(self, kind: str, name: str, namespace: str = HOME) -> None:
+        self.kube.kubectl("delete", kind, name, "-n", namespace, f"--timeout={TIMEOUT}s")
+
+    def ready(self, kind: str, name: str, namespace: str = HOME, reason: str = "") -> dict[str, str]:
+        def read() -> Any:
+            obj = self.find(kind, name, namespace)
+            condition = obj.get("status", {}).get("conditions", [{}])[-1]
+            is_current = obj and condition.get("observedGeneration") == obj["metadata"]["generation"]
+            return is_current and condition["reason"] != "Pending" and reason in condition["reason"] and condition
+
+        return dict(eventually(read))
+
+    def warnings(self, namespace: str, pod: str) -> set[str]:
+        events = self.kube.get("events", "-n", namespace, f"--field-selector=involvedObject.name={pod},type=Warning")
+        return {event["reason"] for event in events["items"] if event["source"].get("component") == "meshq-controller"}
+
+    def credentials(self, namespace: str, service: str) -> dict[str, str]:
+        secret = eventually(lambda: self.find("secret", f"meshq-{service}", namespace))
+        return dict(yaml.safe_load(b64decode(secret["data"]["sidecar.yaml"])))
+
+    def provision(self, service: str, namespace: str = SHOP) -> dict[str, str]:
+        self.add_pod(namespace, service)
+        return self.credentials(namespace, service)
+
+    def policy(self, service: str) -> Any:
+        stored = str(self.redis.get(f"mq:{{{MESH}:{service}}}/policy") or "")
+        return json.loads(stored.partition(" ")[2] or "null")
+
+    def assert_denied(self, namespace: str, service: str, reason: str) -> None:
+        """Check that a pod with this service's label is warned, and gets no Secret."""
+        self.add_pod(namespace, service)
+        assert eventually(lambda: self.warnings(namespace, service)) == {reason}
+        assert not self.find("secret", f"meshq-{service}", namespace)
+
+
+FOREIGN_DATA = b64encode(b"foreign").decode()
+
+
+def eventually(read: Callable[[], Any]) -> Any:
+    """Return the first true result of `read`."""
+    results = []
+    wait_for(lambda: results.append(read()) or results[-1], TIMEOUT, "the controller", poll=0.3)
+    return results[-1]
+
+
+@contextmanager
+def in_thread(run: Callable[[], Any]) -> Iterator[None]:
+    loop = asyncio.new_event_loop()
+    task = loop.create_task(run())
+    thread = threading.Thread(target=lambda: loop.run_until_complete(asyncio.wait({task})))
+    thread.start()
+    try:
+        yield
+    finally:
+        loop.call_soon_threadsafe(task.cancel)
+        thread.join()
+        loop.run_until_complete(loop.shutdown_asyncgens())
+        loop.close()
+
+
+def connect(credentials: dict[str, str]) -> pika.BlockingConnection:
+    return pika.BlockingConnection(pika.URLParameters(credentials["brokerUrl"]))
+
+
+def logins(credentials: dict[str, str]) -> set[str]:
+    """Return the servers that accept these credentials."""
+    servers = set()
+    with suppress(AMQPError), connect(credentials):
+        servers.add("broker")
+    with suppress(redis.AuthenticationError), redis.Redis.from_url(credentials["registryUrl"]) as client:
+        client.ping()
+        servers.add("registry")
+    return servers
+
+
+def may_publish(credentials: dict[str, str], key: str, exchange: str = "meshq.calls") -> bool:
+    with connect(credentials) as connection, suppress(ChannelClosedByBroker):
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.basic_publish(exchange, key, b"")
+        return True
+    return False
+
+
+def wait_until_closed(connection: pika.BlockingConnection) -> None:
+    with pytest.raises(AMQPError):
+        connection.sleep(TIMEOUT)
+
+
+BOTH = {"broker", "registry"}
+
+
+@pytest.fixture(scope="module")
+def world(kube: KubernetesCluster, rabbitmq: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    kube.start_controllers()
+    kube.make_namespaces(HOME, SHOP, EVIL, PLAIN)
+    kube.kubectl("apply", "--server-side", "--force-conflicts", "-f", str(CHART_DIR / "crds"))
+    kube.kubectl("wait", "--for=condition=Established", "-f", str(CHART_DIR / "crds"))
+    kube.kubectl("label", "namespace", SHOP, EVIL, "meshq.io/inject=enabled")
+    access = [
+        obj
+        for obj in yaml.safe_load_all(render_manifests(HOME))
+        if obj
+        and obj["metadata"].get("labels", {}).get("app.kubernetes.io/name") == "meshq-controller"
+        and ("Role" in obj["kind"] or obj["kind"] == "ServiceAccount")
+    ]
+    kube.kubectl("apply", "-f", "-", text=yaml.safe_dump_all(access))
+    token_file = tmp_path_factory.mktemp("controller") / "token"
+    token_file.write_text(kube.kubectl("create", "token", "meshq-controller", "-n", HOME))
+    with find.dedicated_redis() as registry, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(provisioner, "RESYNC_INTERVAL_SECONDS", 1.0)
+        patch.setattr(provisioner, "RECHECK_AFTER_SECONDS", 2.0)
+        world = World(kube, rabbitmq, registry, token_file)
+        with closing(world.redis), world.running:
+            world.start()
+            yield world
+    for permission in rabbitmq.management.request("GET", f"vhosts/{VHOST}/permissions"):
+        if permission["user"] != rabbitmq.user:
+            rabbitmq.management.delete_user(permission["user"])
+    rabbitmq.delete_vhost(VHOST)
+    kube.kubectl("delete", "-f", "-", text=yaml.safe_dump_all(access))
+    kube.kubectl("delete", "meshservices,meshserviceclaims", "--all", "--all-namespaces")
+
+
+# --- Provisioning -----------------------------------------------------------------------------------------------------
+
+
+def test_new_pod_gets_working_credentials_for_its_own_service_only(world: World) -> None:
+    credentials = world.provision("cart")
+
+    assert logins(credentials) == BOTH
+    assert may_publish(credentials, "anything.v1.call")
+    assert may_publish(credentials, "any.event.v1.0", "meshq.events")
+    with connect(credentials) as connection, pytest.raises(ChannelClosedByBroker, match="403"):
+        connection.channel().queue_declare("meshq.other.v1.call", durable=True)
+    with redis.Redis.from_url(credentials["registryUrl"]) as client:
+        assert world.redis.function_list()
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            client.set(f"mq:{{{MESH}:cart}}/policy", "1 {}")
+    eventually(lambda: "meshq.io/credentials" in world.find("pod", "cart", SHOP)["metadata"].get("annotations", {}))
+    assert world.ready("meshserviceclaim", "cart")["status"] == "True"
+    assert logins(world.credentials(HOME, "gateway")) == BOTH
+
+
+def test_lost_users_and_deleted_secret_are_restored(world: World) -> None:
+    credentials = world.provision("restored")
+
+    world.registry.kill()
+    world.broker.management.delete_user("restored")
+    world.delete("secret", "meshq-restored", SHOP)
+    world.registry.start()
+
+    assert world.credentials(SHOP, "restored") == credentials
+    assert logins(credentials) == BOTH
+
+
+def test_release_revokes_credentials_even_if_the_name_is_reassigned_while_the_controller_is_down(world: World) -> None:
+    old_credentials = world.provision("moved")
+    connection = connect(old_credentials)
+    with world.stopped():
+        world.delete("meshserviceclaim", "moved")
+        claim = {"metadata": {"name": "moved"}, "spec": {"namespace": PLAIN}}
+        world.kube.apply({"apiVersion": "meshq.io/v1alpha1", "kind": "MeshServiceClaim", **claim})
+
+    new_credentials = world.credentials(PLAIN, "moved")
+    wait_until_closed(connection)
+    assert (logins(old_credentials), logins(new_credentials)) == (set(), BOTH)
+    eventually(lambda: not world.find("secret", "meshq-moved", SHOP))
+
+    world.delete("meshserviceclaim", "moved")
+    eventually(lambda: not logins(new_credentials))
+
+
+# --- Attacks ----------------------------------------------------------------------------------------------------------
+
+
+def test_other_namespace_cannot_get_an_owned_name_even_after_the_owner_has_gone(world: World) -> None:
+    world.kube.make_namespaces("controller-gone")
+    world.kube.kubectl("label", "namespace", "controller-gone", "meshq.io/inject=enabled")
+    world.provision("owned", "controller-gone")
+    world.assert_denied(EVIL, "owned", "NameTaken")
+    assert world.put_service(EVIL, "owned", route={"allow": []})["reason"] == "NameTaken"
+
+    world.delete("namespace", "controller-gone")
+
+    world.ready("meshserviceclaim", "owned", reason="NamespaceMissing")
+    assert not world.find("secret", "meshq-owned", EVIL)
+    assert world.policy("owned") is None
+    patch = ("patch", "meshserviceclaim", "owned", "--type=merge", "-p", json.dumps({"spec": {"namespace": EVIL}}))
+    assert "cannot be changed" in world.kube.kubectl(*patch, expect_error=True)
+
+
+@pytest.mark.parametrize(
+    ("namespace", "name", "reason"),
+    [
+        *((EVIL, name, "NameReserved") for name in ("meshq-control", "guest", "default")),
+        *((EVIL, name, "InvalidName") for name in ("delay", "log", "lost", "dead", "a.b")),
+        (PLAIN, "squatted", "NamespaceNotEnabled"),
+    ],
+)
+def test_name_cannot_be_claimed(world: World, namespace: str, name: str, reason: str) -> None:
+    world.assert_denied(namespace, name, reason)
+    assert not world.find("meshserviceclaim", name)
+
+
+def test_reserved_names_stay_reserved_without_a_claim_and_with_one(world: World) -> None:
+    assert world.put_claim(EVIL, "meshq-signals")["reason"] == "NameReserved"
+    with world.stopped():
+        world.delete("meshserviceclaim", "gateway")
+        world.add_pod(EVIL, "gateway")
+    assert eventually(lambda: world.find("meshserviceclaim", "gateway"))["spec"]["namespace"] == HOME
+    assert eventually(lambda: world.warnings(EVIL, "gateway")) <= {"NameReserved", "NameTaken"}
+
+
+def test_users_that_the_controller_did_not_create_are_neither_handed_out_nor_changed(world: World) -> None:
+    world.broker.add_user("legacy", "legacy", VHOST, ("", "", ""))
+    world.redis.execute_command("ACL", "SETUSER", f"{MESH}.cached", "on", ">cached")
+    other_cluster = {"password": "x", "tags": f"meshq-claim:{MESH}:0123456789ab:uid"}
+    world.broker.management.request("PUT", "users/remote", other_cluster)
+    world.broker.users[VHOST].append("remote")
+
+    def read_users() -> object:
+        users = [world.broker.management.request("GET", f"users/{name}") for name in ("legacy", "remote")]
+        return users, world.redis.acl_getuser(f"{MESH}.cached")
+
+    users = read_users()
+    for name in ("legacy", "cached", "remote"):
+        world.assert_denied(EVIL, name, "UserConflict")
+        assert world.put_claim(EVIL, name)["reason"] == "UserConflict"
+        world.delete("meshserviceclaim", name)
+    world.provision("after-conflicts")
+    assert read_users() == users
+
+
+def test_look_alike_secret_is_never_filled(world: World) -> None:
+    world.put_secret(SHOP, "meshq-early")
+    world.add_pod(SHOP, "early")
+    assert eventually(lambda: world.warnings(SHOP, "early")) == {"SecretConflict"}
+    assert world.put_claim(SHOP, "early")["reason"] == "SecretConflict"
+
+    world.provision("copied")
+    world.ready("meshserviceclaim", "copied")
+    metadata = world.find("secret", "meshq-copied", SHOP)["metadata"]
+    with world.stopped():
+        world.delete("secret", "meshq-copied", SHOP)
+        world.put_secret(SHOP, "meshq-copied", labels=metadata["labels"], ownerReferences=metadata["ownerReferences"])
+
+    world.ready("meshserviceclaim", "copied", reason="SecretConflict")
+    for name in ("meshq-early", "meshq-copied"):
+        assert world.find("secret", name, SHOP)["data"] == {"a": FOREIGN_DATA}
+
+
+def test_secret_annotation_does_not_redirect_credentials(world: World) -> None:
+    world.put_secret(EVIL, "target")
+    world.add_pod(EVIL, "redirected", secret="target")
+    world.provision("after-redirect", EVIL)
+
+    assert world.find("secret", "target", EVIL)["data"] == {"a": FOREIGN_DATA}
+    assert not world.find("meshserviceclaim", "redirected")
+
+
+def test_policy_and_controller_leave_each_others_users_alone(world: World) -> None:
+    credentials = world.provision("mine")
+    host, port = world.broker.addresses[0]
+    urls = {"broker": f"amqp://{host}:{port}", "registry": world.environment["MESHQ_REGISTRY_URL"]}
+    policy = {"mesh": MESH, "namespace": SHOP, **urls, "services": {"ledger": {}}}
+    assert world.meshq("policy apply - --prune", json.dumps(policy)).exit_code == 0
+    world.kube.kubectl(
+        "apply", "-f", "-", text=world.meshq(f"policy render - --control-namespace {HOME}", json.dumps(policy)).stdout
+    )
+
+    world.add_pod(SHOP, "ledger")
+    world.assert_denied(EVIL, "ledger", "ManagedByPolicy")
+    assert world.put_service(EVIL, "ledger", route={"allow": []})["reason"] == "ManagedByPolicy"
+    assert not world.warnings(SHOP, "ledger")
+    assert not may_publish(credentials, "ledger.v1.work")
+    assert may_publish(credentials, "ledger-two.v1.work")
+
+    world.put_claim(SHOP, "ledger")
+    assert world.put_service(SHOP, "ledger", route={"timeout": "3s"})["status"] == "True"
+    assert world.policy("ledger")["timeout"] == "3s"
+    assert world.meshq("policy diff -", json.dumps(policy)).exit_code == 0
+    assert logins(world.credentials(SHOP, "ledger")) == BOTH
+
+    takeover = json.dumps(policy | {"services": {"ledger": {}, "mine": {}}})
+    assert "`meshq controller` manages these services: mine" in world.meshq("policy apply -", takeover).stderr
+    assert logins(credentials) == BOTH
+    with world.stopped():
+        assert world.meshq("policy apply - --adopt", takeover).exit_code == 0
+    world.ready("meshserviceclaim", "mine", reason="ManagedByPolicy")
+    assert world.meshq("policy diff -", takeover).exit_code == 0
+
+
+def test_access_beyond_the_services_own_queues_needs_a_privileged_claim(world: World) -> None:
+    for access in ({"replies": True}, {"to": {"queue": "x"}}, {"from": {"queue": "x"}}, {"logs": ["#"]}):
+        assert world.put_service(EVIL, "greedy", access=access)["reason"] == "PrivilegeRequired"
+    world.put_service(EVIL, "greedy", access={"replies": True})
+    credentials = world.credentials(EVIL, "greedy")
+    assert not may_publish(credentials, "meshq.cart.v1.work", "")
+
+    world.put_claim(EVIL, "greedy", privileged=True)
+    assert may_publish(credentials, "external", "")
+    world.put_claim(EVIL, "greedy", privileged=False)
+    assert not may_publish(credentials, "external", "")
+
+
+def test_roles_allow_no_more_than_needed(world: World) -> None:
+    def can(user: str, action: str) -> bool:
+        return world.kube.can(user, *action.split(), "-n", EVIL)
+
+    world.kube.kubectl("create", "rolebinding", "tenant", "--clusterrole=admin", "--user=tenant", "-n", EVIL)
+    eventually(lambda: can("tenant", "create meshservices") and can("tenant", "list meshservices"))
+    assert not can("tenant", "create meshserviceclaims")
+    assert not can("tenant", "patch meshservices --subresource=status")
+    for action in ("get secrets", "list secrets", "patch secrets", "patch pods", "delete meshserviceclaims"):
+        assert not can(f"system:serviceaccount:{HOME}:meshq-controller", action)
+
+
+# --- MeshService ------------------------------------------------------------------------------------------------------
+
+
+def test_access_follows_the_resource_and_survives_a_typo(world: World) -> None:
+    credentials = world.provision("narrow")
+    connection = connect(credentials)
+
+    assert world.put_service(SHOP, "narrow", access={"calls": ["cart"]})["status"] == "True"
+    wait_until_closed(connection)
+    assert (may_publish(credentials, "cart.v1.call"), may_publish(credentials, "other.v1.call")) == (True, False)
+
+    condition = world.put_service(SHOP, "narrow", acess={"calls": ["cart"]})
+    assert condition["message"] == "spec.acess: no such key; did you mean access?"
+    world.provision("after-typo")
+    assert (may_publish(credentials, "cart.v1.call"), may_publish(credentials, "other.v1.call")) == (True, False)
+
+
+def test_route_and_scale_are_managed_until_their_resource_is_deleted(world: World) -> None:
+    route = {"weights": {"1": 90, "2": 10}, "deprecated": {"1": None}, "retry": 3}
+    assert world.put_service(SHOP, "routed", route=route, scale={"max": 10})["status"] == "True"
+    policy = world.policy("routed")
+    assert (policy["weights"], policy["scale"], list(policy["deprecated"])) == (route["weights"], {"max": 10}, ["1"])
+    assert f"MeshService {SHOP}/routed" in world.meshq("route set routed --timeout 1s").stderr
+
+    assert world.put_service(SHOP, "routed", route={"timeout": "soon"})["reason"] == "InvalidSpec"
+    assert world.policy("routed") == policy
+    world.put_service(SHOP, "routed")
+    assert world.policy("routed") is None
+    assert world.meshq("route set routed --timeout 1s").exit_code == 0
+
+    world.put_service(SHOP, "routed", scale={"min": 1})
+    with world.stopped():
+        world.delete("meshservice", "routed", SHOP)
+    eventually(lambda: world.policy("routed") is None)
+
+
+def test_default_deny(world: World) -> None:
+    with world.stopped():
+        world.start(default_allow=False)
+        credentials = world.provision("denied")
+        assert not may_publish(credentials, "cart.v1.call")
+        assert not may_publish(credentials, "any.event.v1.0", "meshq.events")
+
+
+def test_route_works_for_an_assigned_name_if_meshq_may_not_administer_the_servers(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    world.broker.management.request("PUT", "users/limited", {"password": "limited", "tags": "management"})
+    world.broker.users[VHOST].append("limited")
+    with world.stopped():
+        world.start(MESHQ_MANAGEMENT_URL=f"http://limited:limited@{world.broker.management_url.rpartition('@')[2]}")
+        assert world.put_service(SHOP, "external", route={"timeout": "2s"})["reason"] == "ProvisioningUnavailable"
+        assert world.policy("external") is None
+
+        assert world.put_claim(SHOP, "external")["reason"] == "ProvisioningUnavailable"
+        world.ready("meshservice", "external", SHOP, reason="Applied")
+        assert world.policy("external")["timeout"] == "2s"
+        assert sum("not an administrator" in message for message in caplog.messages) == 1
+
+
+def test_replica_takes_over_only_after_the_leader_has_stopped_renewing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leaders: list[str] = []
+
+    def replica(name: str) -> Callable[[], Any]:
+        async def lead() -> None:
+            leaders.append(name)
+            await asyncio.Event().wait()
+
+        async def run() -> None:
+            api = KubernetesClient(ServiceAccount(world.kube.url, world.kube.token, world.kube.ca))
+            try:
+                await election.LeaderElection(api, PLAIN, name).run(lead)
+            finally:
+                await api.close()
+
+        return run
+
+    monkeypatch.setattr(election, "RELEASE_TIMEOUT_SECONDS", 0)  # as after a power loss, the lease is not released
+    with ExitStack() as first:
+        first.enter_context(in_thread(replica("first")))
+        eventually(lambda: leaders)
+        with in_thread(replica("second")):
+            lease = world.find("lease", election.LEASE_NAME, PLAIN)
+            eventually(lambda: world.find("lease", election.LEASE_NAME, PLAIN) != lease)
+            assert leaders == ["first"]
+            first.close()
+            eventually(lambda: leaders == ["first", "second"])
