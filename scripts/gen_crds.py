@@ -131,7 +131,7 @@ def render_crds() -> dict[str, str]:
         "Namespaced",
         _condition_column("Accepted", "Accepted", "status"),
         KEEP_UNKNOWN,
-        _spec_schema(MeshServiceSpec),
+        _spec_schema(MeshServiceSpec) | {"nullable": True},  # server-side apply turns an emptied map into null
         {"conditions": CONDITIONS | {"description": accepted}, "scaling": SCALING},
     )
     claim_spec = _spec_schema(MeshServiceClaimSpec)

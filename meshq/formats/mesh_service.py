@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any
 
-from pydantic import BeforeValidator, GetPydanticSchema, StrictBool
+from pydantic import BeforeValidator, GetPydanticSchema, StrictBool, field_validator
 
 from meshq.formats.access_policy import NAMES_OR_WILDCARD, Namespace, ServiceAccess
 from meshq.formats.model import StrictModel
@@ -62,6 +62,12 @@ class MeshServiceSpec(StrictModel):
     """The route policy: which version gets which calls, and who may call. It replaces `meshq route set`."""
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
+
+    @field_validator("access", mode="before")
+    @classmethod
+    def _deny_if_empty(cls, access: Any) -> Any:
+        """Treat null as an empty block, not as a missing one: server-side apply turns an emptied map into null."""
+        return {} if access is None else access
 
 
 class MeshServiceClaimSpec(StrictModel):

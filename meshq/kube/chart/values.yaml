@@ -48,6 +48,22 @@ control:
   # The container's resources. There is no CPU limit, because throttling would delay responses.
   resources: {requests: {cpu: 50m, memory: 96Mi}, limits: {memory: 512Mi}}
 
+# `meshq controller`: provisions each service's users and Secret, and applies MeshServices
+# (docs/how-to/manage-services.md).
+controller:
+  # Whether to deploy this component. Without it, manage credentials with `meshq policy`.
+  enabled: true
+  # The number of replicas. One is the leader, and the others stand by.
+  replicas: 2
+  # Additional environment variables.
+  env: []
+  # The container's resources.
+  resources: {requests: {cpu: 20m, memory: 96Mi}, limits: {memory: 512Mi}}
+
+# The permissions of a service whose MeshService has no `access` block. With `allow`, it may call any service that does
+# not restrict its callers, and publish and subscribe to any event. With `deny`, it may only receive calls.
+defaultAccess: allow
+
 # `meshq signals`: the autoscaling service. It computes replica counts for KEDA, an HPA or direct scaling.
 signals:
   # Whether to deploy this component.
@@ -91,8 +107,8 @@ webhook:
   # The container's resources.
   resources: {requests: {cpu: 50m, memory: 192Mi}, limits: {memory: 512Mi}}
 
-# `meshq gateway`: the ingress gateway (docs/how-to/run-the-gateway.md). `meshq policy` creates its user and Secret if
-# the policy has a service `gateway` in meshq's namespace: `{calls: [orders], namespace: meshq}`.
+# `meshq gateway`: the ingress gateway (docs/how-to/run-the-gateway.md). The controller creates its users and Secret,
+# unless `meshq policy` already manages a service `gateway`: `{calls: [orders], namespace: meshq}`.
 gateway:
   # Whether to deploy this component.
   enabled: false

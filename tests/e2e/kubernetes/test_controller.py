@@ -30,7 +30,7 @@ from tests.support.servers.redis import RedisServer
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.long]
 
-TIMEOUT = 120
+TIMEOUT = 90
 HOME, SHOP, EVIL, PLAIN = "controller-home", "controller-shop", "controller-evil", "controller-plain"
 """meshq's namespace, two namespaces with injection enabled, and one without."""
 VHOST = MESH = "controlled"
@@ -191,7 +191,7 @@ BOTH = {"broker", "registry"}
 
 
 @pytest.fixture(scope="module")
-def world(kube: KubernetesCluster, rabbitmq: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     kube.start_controllers()
     kube.make_namespaces(HOME, SHOP, EVIL, PLAIN)
     kube.kubectl("apply", "--server-side", "--force-conflicts", "-f", str(CHART_DIR / "crds"))
@@ -207,17 +207,13 @@ def world(kube: KubernetesCluster, rabbitmq: Cluster, tmp_path_factory: pytest.T
     kube.kubectl("apply", "-f", "-", text=yaml.safe_dump_all(access))
     token_file = tmp_path_factory.mktemp("controller") / "token"
     token_file.write_text(kube.kubectl("create", "token", "meshq-controller", "-n", HOME))
-    with find.dedicated_redis() as registry, pytest.MonkeyPatch.context() as patch:
+    with find.any_rabbitmq(1) as rabbitmq, find.dedicated_redis() as registry, pytest.MonkeyPatch.context() as patch:
         patch.setattr(provisioner, "RESYNC_INTERVAL_SECONDS", 1.0)
         patch.setattr(provisioner, "RECHECK_AFTER_SECONDS", 2.0)
         world = World(kube, rabbitmq, registry, token_file)
         with closing(world.redis), world.running:
             world.start()
             yield world
-    for permission in rabbitmq.management.request("GET", f"vhosts/{VHOST}/permissions"):
-        if permission["user"] != rabbitmq.user:
-            rabbitmq.management.delete_user(permission["user"])
-    rabbitmq.delete_vhost(VHOST)
     kube.kubectl("delete", "-f", "-", text=yaml.safe_dump_all(access))
     kube.kubectl("delete", "meshservices,meshserviceclaims", "--all", "--all-namespaces")
 
@@ -317,7 +313,6 @@ def test_users_that_the_controller_did_not_create_are_neither_handed_out_nor_cha
     world.redis.execute_command("ACL", "SETUSER", f"{MESH}.cached", "on", ">cached")
     other_cluster = {"password": "x", "tags": f"meshq-claim:{MESH}:0123456789ab:uid"}
     world.broker.management.request("PUT", "users/remote", other_cluster)
-    world.broker.users[VHOST].append("remote")
 
     def read_users() -> object:
         users = [world.broker.management.request("GET", f"users/{name}") for name in ("legacy", "remote")]
@@ -427,6 +422,13 @@ def test_access_follows_the_resource_and_survives_a_typo(world: World) -> None:
     wait_until_closed(connection)
     assert (may_publish(credentials, "cart.v1.call"), may_publish(credentials, "other.v1.call")) == (True, False)
 
+    world.put_service(SHOP, "narrow", access={})
+    assert not may_publish(credentials, "cart.v1.call")
+    world.put_service(SHOP, "narrow", access={"calls": ["other"]})
+    world.put_service(SHOP, "narrow")
+    assert may_publish(credentials, "cart.v1.call")
+
+    world.put_service(SHOP, "narrow", access={"calls": ["cart"]})
     condition = world.put_service(SHOP, "narrow", acess={"calls": ["cart"]})
     assert condition["message"] == "spec.acess: no such key; did you mean access?"
     world.provision("after-typo")
@@ -464,7 +466,6 @@ def test_route_works_for_an_assigned_name_if_meshq_may_not_administer_the_server
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     world.broker.management.request("PUT", "users/limited", {"password": "limited", "tags": "management"})
-    world.broker.users[VHOST].append("limited")
     with world.stopped():
         world.start(MESHQ_MANAGEMENT_URL=f"http://limited:limited@{world.broker.management_url.rpartition('@')[2]}")
         assert world.put_service(SHOP, "external", route={"timeout": "2s"})["reason"] == "ProvisioningUnavailable"

@@ -38,6 +38,7 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
     assert ("Namespace", "infra") in found
     assert {name: each["spec"]["replicas"] for (kind, name), each in found.items() if kind == "Deployment"} == {
         "meshq-control": 5,
+        "meshq-controller": 2,
         "meshq-webhook": 3,
     }
     assert found["Secret", "meshq-servers"]["stringData"]["MESHQ_API_TOKEN"] == "0123"
@@ -106,6 +107,7 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     secrets = {(each["metadata"]["name"], each["metadata"]["namespace"]) for each in found if each["kind"] == "Secret"}
     assert secrets == {
         ("meshq-control", "meshq"),
+        ("meshq-signals", "meshq"),
         ("meshq-webhook", "meshq"),
         *((f"meshq-{name}", "shop") for name in ("shop", "orders", "billing")),
     }

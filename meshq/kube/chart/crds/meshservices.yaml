@@ -318,6 +318,7 @@ spec:
                 nullable: true
             description: The access, route and scaling policy of the service
               that has this resource's name. Each block is optional.
+            nullable: true
           status:
             type: object
             description: The state that the controller reports.
