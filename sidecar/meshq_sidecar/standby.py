@@ -79,7 +79,7 @@ class Standby:
         admin_api = AdminApi(
             run_readiness_checks=lambda: {"settings": self._reason},
             run_startup_checks=self._run_startup_checks,
-            run_pod_checks=dict,
+            run_pod_checks=self._run_startup_checks,
             render_metrics=metrics.render,
             metrics_content_type=CONTENT_TYPE,
             drained_handler=lambda exchange: exchange.respond(drain_response(200, 0, drained=True)),

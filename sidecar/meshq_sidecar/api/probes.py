@@ -62,6 +62,8 @@ class PodProbes:
         A pod that has never been ready also stays unready while the broker rejects its credentials or its queues. That
         stops the rollout of a misconfigured sidecar.
         """
+        if startup_checks := self.run_startup_checks():  # for a pod whose startup probe uses another path
+            return startup_checks
         checks = self._run_readiness_checks()
         is_outage = bool(checks["broker"] or checks["registry"]) and not self._broker.state.is_rejected
         if self._was_ready or is_outage:

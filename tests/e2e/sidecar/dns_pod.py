@@ -45,7 +45,7 @@ CLUSTER_RECORDS = {
 
 def main(folder: Path) -> int:
     namespaces.enter(folder, RESOLV_CONF)
-    threading.Thread(target=_serve_cluster_dns, daemon=True).start()
+    threading.Thread(target=serve_cluster_dns, daemon=True).start()
     with ExitStack() as stack:
         app = AppProcess(folder / "orders.journal", folder / "app.log").start().wait_ready()
         stack.callback(app.kill)
@@ -153,7 +153,7 @@ def _start_former_service() -> "subprocess.Popen[bytes]":
     return server
 
 
-def _serve_cluster_dns() -> None:
+def serve_cluster_dns() -> None:
     upstream = FakeUpstream(_resolve_in_cluster)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp_socket:
         udp_socket.bind((CLUSTER_DNS, 53))

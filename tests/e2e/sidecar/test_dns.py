@@ -207,6 +207,14 @@ def test_unmodified_app_in_pod_reaches_services_by_dns_name(tmp_path: Path) -> N
     }
 
 
+@pytest.mark.long
+def test_sidecar_resolves_its_servers_without_its_own_dns_port(tmp_path: Path) -> None:
+    process = in_namespaces(sys.executable, "-m", "tests.e2e.sidecar.own_lookups", str(tmp_path))
+
+    assert process.returncode == 0, process.stderr + (tmp_path / "log").read_text()
+    assert set(re.findall(r"^meshq_dns_queries_total\S+ (\S+)$", process.stdout, re.MULTILINE)) == {"0.0"}
+
+
 def test_sidecar_exits_with_64_if_it_may_not_bind_a_privileged_port() -> None:
     settings = {
         "MESHQ_SERVICE": "app", "MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_BROKER_URL": "embedded:",

@@ -148,3 +148,21 @@ def test_log_format_setting_switches_logs_from_json_to_text(start: Start) -> Non
     sidecar.stop()
     assert "INFO" in {line.split()[2] for line in sidecar.output.splitlines()}
     assert sidecar.wait_exit() == 0
+
+
+def test_wait_for_config_keeps_the_sidecar_alive_until_its_settings_file_appears(start: Start, tmp_path: Path) -> None:
+    file = tmp_path / "sidecar.yaml"
+    sidecar = start(MESHQ_WAIT_FOR_CONFIG="true", MESHQ_CONFIG=str(file), MESHQ_BROKER_URL="", MESHQ_REGISTRY_URL="")
+    sidecar.wait(lambda: "settings" in sidecar.checks(), "standby")
+
+    response = sidecar.call("orders")
+    assert (response.status, response.code) == (503, "unavailable")
+    assert "kubectl describe pod" in response.detail
+    assert [http_request(sidecar.admin_port, path).status for path in ("/livez", "/drained")] == [200, 200]
+
+    (tmp_path / "new").write_text("brokerUrl: 'embedded:'\nregistryUrl: 'embedded:'\n")
+    (tmp_path / "new").rename(file)
+    sidecar.wait_ready()
+    assert http_request(sidecar.admin_port, "/readyz/pod").status == 200
+    sidecar.terminate()
+    assert sidecar.wait_exit() == 0

@@ -6,7 +6,9 @@ from typing import Literal
 import pytest
 
 from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import BrokerState
 from tests.support.harness import Harness, Pod
+from tests.support.harness.faults import BrokerProxy
 
 LOOKUP_QUEUE_SECONDS = 20
 """Enough time for running instances to detect a registry outage and start answering route lookups."""
@@ -43,6 +45,20 @@ async def test_outage_delays_a_new_pod_by_20_seconds_and_makes_no_pod_unready(
         new.app.stop()
         await asyncio.sleep(10)
         assert [(await pod.admin("GET /readyz/pod")).status for pod in (running, new)] == [503, 503]
+
+
+async def test_rejected_login_keeps_only_a_pod_that_was_never_ready_unready(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running, new = await harness.start("orders"), await harness.start("orders")
+    assert await probe(running) == [200, 200, 200]
+
+    with monkeypatch.context() as patch:  # the embedded broker has no passwords
+        patch.setattr(BrokerProxy, "state", BrokerState(False, False, "wrong password", is_rejected=True), raising=False)
+        await asyncio.sleep(20)
+        assert (await probe(running), await probe(new)) == ([200, 200, 503], [200, 503, 503])
+
+    assert await probe(new) == [200, 200, 200]
 
 
 async def test_caller_without_a_snapshot_follows_the_route_policy_of_the_called_service(harness: Harness) -> None:

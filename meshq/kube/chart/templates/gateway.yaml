@@ -31,7 +31,7 @@ data:
             - {name: http, containerPort: 8080}
             - {name: https, containerPort: 8443}
             - {name: admin, containerPort: 3601}
-          {{- include "meshq.probes" (dict "port" "admin" "live" "/livez" "ready" "/readyz") | nindent 10 }}
+          {{- include "meshq.probes" (dict "port" "admin" "live" "/livez" "ready" "/readyz/pod") | nindent 10 }}
           lifecycle: # keep serving until the pod has been removed from the Service's endpoints
             preStop: {exec: {command: [sleep, "5"]}}
           resources: {{ toJson .Values.gateway.resources }}
