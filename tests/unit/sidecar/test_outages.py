@@ -54,7 +54,9 @@ async def test_rejected_login_keeps_only_a_pod_that_was_never_ready_unready(
     assert await probe(running) == [200, 200, 200]
 
     with monkeypatch.context() as patch:  # the embedded broker has no passwords
-        patch.setattr(BrokerProxy, "state", BrokerState(False, False, "wrong password", is_rejected=True), raising=False)
+        patch.setattr(
+            BrokerProxy, "state", BrokerState(False, False, "wrong password", is_rejected=True), raising=False
+        )
         await asyncio.sleep(20)
         assert (await probe(running), await probe(new)) == ([200, 200, 503], [200, 503, 503])
 
