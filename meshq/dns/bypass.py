@@ -1,18 +1,18 @@
 """Resolves the sidecar's own host names without its own DNS port.
 
-If resolv.conf names the sidecar, the C library sends the sidecar's lookups to the sidecar. Each blocks one of the event
-loop's four resolver threads, which the forwarder needs in order to answer it. The C library cannot be told to skip a
-nameserver, so this module replaces the event loop's name resolution instead.
+If resolv.conf names the sidecar, the C library sends the sidecar's lookups to the sidecar. Each can block one of the
+event loop's four resolver threads, which the forwarder needs in order to answer it. The C library cannot be told to
+skip a nameserver, so this module replaces `getaddrinfo` instead.
 """
 
 import asyncio
 import socket
 from collections.abc import Sequence
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import dns.asyncresolver
+import dns.resolver
 from dns.exception import DNSException
 
 from meshq.core.hosts import is_ip_address
@@ -20,44 +20,37 @@ from meshq.core.hosts import is_ip_address
 HOSTS_PATH = Path("/etc/hosts")
 
 
-def resolve_with(loop: asyncio.AbstractEventLoop, nameservers: Sequence[str]) -> None:
-    """Make `loop` resolve host names from /etc/hosts and `nameservers`, with the search list from resolv.conf."""
-    resolver = dns.asyncresolver.Resolver()
+def override_getaddrinfo(nameservers: Sequence[str]) -> None:
+    """Make this process and its event loop resolve names from /etc/hosts and `nameservers`.
+
+    The search list in resolv.conf still applies. dnspython's `override_system_resolver` would ignore /etc/hosts, which
+    holds a pod's `hostAliases`.
+    """
+    resolver = dns.resolver.Resolver()
     resolver.nameservers = list(nameservers)
-    connect = loop.create_connection
+    system_getaddrinfo = socket.getaddrinfo
 
-    async def resolve(host: str) -> list[str]:
-        if addresses := [host] if is_ip_address(host) else _find_in_hosts_file(host):
-            return addresses
+    def resolve(host: str) -> list[str]:
         try:
-            answers = await resolver.resolve_name(host, search=True)
+            addresses = resolver.resolve_name(host, search=True).addresses()
+        except (dns.resolver.LifetimeTimeout, dns.resolver.NoNameservers) as error:
+            raise socket.gaierror(socket.EAI_AGAIN, str(error)) from error
         except DNSException as error:
-            raise socket.gaierror(socket.EAI_NONAME, f"cannot resolve {host}: {error}") from error
-        return sorted(answers.addresses(), key=lambda address: ":" in address)  # a pod may have no IPv6 route
+            raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
+        return sorted(addresses, key=lambda address: ":" in address)  # a pod may have no IPv6 route
 
-    async def getaddrinfo(host: str, port: int | None, **options: int) -> list[Any]:
-        options["flags"] = options.get("flags", 0) | socket.AI_NUMERICHOST  # so that the call cannot block
-        return [info for address in await resolve(host) for info in socket.getaddrinfo(address, port, **options)]
+    def getaddrinfo(host: Any, *args: Any, **options: Any) -> list[Any]:
+        if not host or not isinstance(host, str) or is_ip_address(host) or _is_in_hosts_file(host):
+            return system_getaddrinfo(host, *args, **options)
+        return [info for address in resolve(host) for info in system_getaddrinfo(address, *args, **options)]
 
-    async def create_connection(factory: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
-        if host is None:
-            return await connect(factory, **options)
-        if options.get("ssl") and options.get("server_hostname") is None:
-            options["server_hostname"] = host
-        *other_addresses, last_address = await resolve(host)
-        for address in other_addresses:
-            with suppress(OSError):
-                return await connect(factory, address, port, **options)
-        return await connect(factory, last_address, port, **options)
-
-    # uvloop's `create_connection` does not call `getaddrinfo`, so both are replaced.
-    vars(loop).update(getaddrinfo=getaddrinfo, create_connection=create_connection)
+    vars(socket)["getaddrinfo"] = getaddrinfo
+    vars(asyncio.get_running_loop())["getaddrinfo"] = partial(asyncio.to_thread, getaddrinfo)  # uvloop has its own
 
 
-def _find_in_hosts_file(host: str) -> list[str]:
+def _is_in_hosts_file(host: str) -> bool:
     try:
         lines = HOSTS_PATH.read_text(errors="replace").lower().splitlines()
     except OSError:
-        return []
-    entries = (line.partition("#")[0].split() for line in lines)
-    return [entry[0] for entry in entries if host.lower() in entry[1:] and is_ip_address(entry[0])]
+        return False
+    return any(host.lower() in line.partition("#")[0].split()[1:] for line in lines)

@@ -508,7 +508,7 @@ def make_password_reader(environment: Mapping[str, str], variable: str, setting:
         setting: The URL's key in the file.
 
     Returns:
-        None if the password cannot change, because there is no file or `variable` is set.
+        None if the password cannot change, because there is no file, its URL has no password, or `variable` is set.
     """
     file = environment.get("MESHQ_CONFIG")
     if not file or environment.get(variable):
@@ -521,7 +521,7 @@ def make_password_reader(environment: Mapping[str, str], variable: str, setting:
         last_password = _parse_password(str(read_yaml(Path(file), []).get(setting, ""))) or last_password
         return last_password
 
-    return read_password
+    return read_password if read_password() else None  # a server without passwords rejects an empty one
 
 
 def _parse_password(url: str) -> str:

@@ -111,9 +111,9 @@ def _bypass_own_dns_port(dns_port: int) -> None:
     servers = read_system_resolv_conf().servers
     upstream_servers = filter_upstream_servers(servers, dns_port)
     if upstream_servers and upstream_servers != servers:
-        from meshq.dns.bypass import resolve_with  # imported lazily: dnspython slows the start
+        from meshq.dns.bypass import override_getaddrinfo  # imported lazily: dnspython slows the start
 
-        resolve_with(asyncio.get_running_loop(), upstream_servers)
+        override_getaddrinfo(upstream_servers)
 
 
 @contextmanager

@@ -24,3 +24,9 @@ def test_password_is_not_reloaded_without_a_settings_file_or_if_the_url_is_in_th
     environment = {"MESHQ_CONFIG": str(tmp_path / "sidecar.yaml"), "MESHQ_BROKER_URL": "amqp://orders:a@rabbit"}
     assert make_password_reader(environment, "MESHQ_BROKER_URL", "brokerUrl") is None
     assert make_password_reader({}, "MESHQ_BROKER_URL", "brokerUrl") is None
+
+
+def test_url_without_a_password_is_used_without_authentication(tmp_path: Path) -> None:
+    file = tmp_path / "sidecar.yaml"
+    file.write_text("registryUrl: redis://redis:6379\n")
+    assert make_password_reader({"MESHQ_CONFIG": str(file)}, "MESHQ_REGISTRY_URL", "registryUrl") is None
