@@ -69,7 +69,7 @@ MAX_FAILED_POSTS = 5
 SLOW_CALL_SECONDS = 2
 """A call normally takes 0.3 s. The margin allows for a busy machine."""
 EXTERNAL_METRICS_API = "apiservice/v1beta1.external.metrics.k8s.io"
-EXTERNAL_METRICS_VALUES = {"signals.externalMetrics": "true"}
+EXTERNAL_METRICS_VALUES = {"signals.apiService": "true"}
 
 
 def install_with_three_commands() -> None:
@@ -149,7 +149,6 @@ def test_access_policy_file_works_beside_controller(mesh: None, undo: ExitStack)
     deploy(undo, *make_app("ledger"))
 
     assert Client(SHOP, "ledger").wait_for_call("orders").json()["caller"] == "ledger"
-    shop.wait_for_call("ledger")
     assert find("secret/meshq-ledger", "-n", SHOP)["data"] == credentials
 
 

@@ -210,7 +210,7 @@ class Load:
     ) -> None:
         self._client = client
         state = self._control("start", {"url": url, "kinds": kinds, "headers": headers or {}})
-        self._started = time.monotonic() - state["elapsed"]
+        self._started: float = time.monotonic() - state["elapsed"]
         time.sleep(WARM_UP_SECONDS)
 
     @property
