@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo check lint format clean
+.PHONY: help demo demo-kubernetes check lint format clean
 .PHONY: test test-all test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
@@ -34,6 +34,10 @@ help:  ## List the targets
 
 demo: $(ready) need-node  ## Run the example shop on the embedded broker, until Ctrl-C or for FOR=20s
 	@exec $(bin)/meshq dev examples/shop/mesh.yaml $(if $(FOR),--for $(FOR))
+
+# The script reads its other variables from the environment. examples/shop/README.md describes them.
+demo-kubernetes: $(ready)  ## Install meshq and the example shop into the cluster of KUBECONFIG: LOAD_IMAGES or IMAGE_REPOSITORY
+	@PATH="$(CURDIR)/$(bin):$$PATH" BASE_IMAGE="$(BASE_IMAGE)" scripts/demo-kubernetes.sh
 
 check: $(ready)  ## Check lint, formatting, types, layering and the documentation site
 	@$(bin)/ruff check .

@@ -1,0 +1,20 @@
+"""The example shop's Kubernetes manifests are valid for the webhook and the controller."""
+
+import yaml
+
+from meshq.formats.mesh_service import MeshServiceSpec
+from meshq.kube.detect import Workload
+from meshq.kube.pod import SidecarDefaults, inject
+from tests.support import ROOT
+
+
+def test_each_deployment_is_injected_without_warnings_and_has_a_valid_mesh_service() -> None:
+    files = sorted((ROOT / "examples/shop/kubernetes").glob("*.yaml"))
+    assert files
+    for file in files:
+        mesh_service, *deployments = yaml.safe_load_all(file.read_text())
+        MeshServiceSpec.model_validate(mesh_service["spec"])
+        for deployment in deployments:
+            workload = Workload("Deployment", deployment["metadata"]["name"])
+            pod = inject(deployment["spec"]["template"], workload, SidecarDefaults())
+            assert (pod.service, pod.warnings) == (mesh_service["metadata"]["name"], [])
