@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.cli import CliDriver
+from tests.support.processes.cli import CliDriver, running_dashboard
 from tests.support.processes.dev_mesh import WAIT_TIMEOUT_SECONDS, environment, http_request, meshq_command
 from tests.support.servers.processes import LOOPBACK, free_port
 from tests.support.servers.rabbitmq import Cluster
@@ -66,6 +66,12 @@ def test_control_api_replicas_share_registrations_and_require_a_token_for_writes
         assert http_request(local, "GET", "/v1/services", Host="control.shop").status == 421
         without_token = CliDriver(tmp_path, MESHQ_CONTROL_URL=public).run("pause", "pod-7")
         assert (without_token.returncode, "MESHQ_API_TOKEN" in without_token.stderr) == (1, True)
+
+        with running_dashboard(**env) as dashboard_url:  # a direct connection
+            url, key = dashboard_url.split("/#token=")
+            assert [each["name"] for each in http_request(url, "GET", "/v1/services").body] == ["mailer"]
+            for session_key, status in ((key, 200), ("", 403)):
+                assert http_request(url, "GET", "/v1/dead", Meshq_Token=session_key).status == status
 
         cli.run_ok("pause", "pod-7", "--reason", "moved")
         renewed = http_request(public, "PUT", INSTANCE, RECORD, Meshq_Token=token).body

@@ -11,7 +11,7 @@ import pytest
 
 from tests.fault.proxy import proxies
 from tests.support.browser import browser_page, find_accessibility_violations
-from tests.support.processes.cli import until
+from tests.support.processes.cli import running_dashboard, until
 from tests.support.processes.dev_mesh import (
     DevProcess,
     echo_app,
@@ -98,6 +98,15 @@ def read_row(page: "Page", table: str, text: str) -> dict[str, str]:
         }"""
     )
     return cells
+
+
+def test_dashboard_command_signs_the_tab_in_and_hides_the_key(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+    with running_dashboard(MESHQ_CONTROL_URL=busy_mesh[0].control_url) as url:
+        with page.expect_request("**/v1/overview") as stream:
+            page.goto(url)
+        page.wait_for_selector("main :text('orders')")
+        assert stream.value.headers["meshq-token"] == url.partition("#token=")[2]
+        assert "token" not in page.url
 
 
 def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:

@@ -1,14 +1,16 @@
 """Runs CLI commands against one mesh, and polls their output."""
 
 import json
+import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support.processes.dev_mesh import WAIT_TIMEOUT_SECONDS, run_meshq
+from tests.support.processes.dev_mesh import WAIT_TIMEOUT_SECONDS, environment, meshq_command, run_meshq
 
 POLL_INTERVAL_SECONDS = 0.2
 
@@ -21,6 +23,19 @@ def until(condition: Callable[[], Any], seconds: float = 2 * WAIT_TIMEOUT_SECOND
         assert time.monotonic() < deadline, f"{condition} did not come true"
         never.wait(POLL_INTERVAL_SECONDS)
     return result
+
+
+@contextmanager
+def running_dashboard(**env: str) -> Iterator[str]:
+    """Run `meshq dashboard`, yield the URL that it prints, and assert that Ctrl-C ends it with 0."""
+    command = meshq_command("dashboard", "--no-open")
+    with subprocess.Popen(command, env=environment(**env), stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        try:
+            yield process.stdout.readline().strip()
+        finally:
+            process.send_signal(signal.SIGINT)
+    assert process.returncode == 0
 
 
 class CliDriver:
