@@ -150,7 +150,10 @@ class KubernetesClient:
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         patch = {"metadata": {"annotations": {DELETION_COST_ANNOTATION: str(cost)}}}
         with self._translate_errors(f"Pod {namespace}/{pod}"):
-            await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", patch, MERGE_PATCH_MEDIA_TYPE)
+            # The status subresource accepts annotations, and permission to patch it does not allow changing images.
+            await self._request(
+                "PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}/status", patch, MERGE_PATCH_MEDIA_TYPE
+            )
 
     async def list_autoscalers(self, target: ScaleTarget) -> Sequence[str]:
         """Return the autoscalers that target the workload, such as `HorizontalPodAutoscaler orders`."""

@@ -178,9 +178,12 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
   resources: [deployments/scale]
   resourceNames: [{_format_scalar(options.deployment)}]
   verbs: [get, patch]
-- apiGroups: [""] # to mark the pods to remove: controller.kubernetes.io/pod-deletion-cost
+- apiGroups: [""]
   resources: [pods]
-  verbs: [list, patch]
+  verbs: [list]
+- apiGroups: [""] # to mark the pods to remove: controller.kubernetes.io/pod-deletion-cost
+  resources: [pods/status]
+  verbs: [patch]
 - apiGroups: [autoscaling] # this rule and the next: to find other autoscalers of the Deployment
   resources: [horizontalpodautoscalers]
   verbs: [list]

@@ -73,7 +73,7 @@ signals:
   # Additional environment variables.
   env: []
   # Whether to scale the workloads of every MeshService that has a `scale` block. This grants permission to scale
-  # workloads and to patch pods in all namespaces.
+  # workloads and to annotate pods in all namespaces.
   directScaling: true
   # Whether to register as the cluster's External Metrics API, for HPAs. A cluster can have only one such server, so
   # leave this off if it runs KEDA or another metrics adapter.

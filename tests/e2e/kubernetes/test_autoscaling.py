@@ -4,6 +4,7 @@
 workload's replica count changes but no pod runs. `make need-keda` builds KEDA; without it, its test is skipped.
 """
 
+import asyncio
 import json
 import ssl
 from collections.abc import Iterator
@@ -17,7 +18,7 @@ import trustme
 import yaml
 from typer.testing import CliRunner
 
-from meshq.adapters.kubernetes import ServiceAccount
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli.main import app
 from meshq.scaling.app import SignalsPorts
 from meshq.scaling.manifests import API_SERVICE
@@ -194,6 +195,30 @@ def test_status_says_why_a_service_is_not_scaled(shop: Installation) -> None:
         shop.wait(f"meshservice/{name}", ".status.scaling.state", state)
         assert message in shop.run(f"get meshservice {name} -o jsonpath={{.status.scaling.message}}")
     assert shop.run("get deployment blue green taken -o jsonpath={..spec.replicas}") == "0 0 0"
+
+
+def test_service_account_can_mark_a_pod_for_deletion_but_not_change_its_image(shop: Installation) -> None:
+    async def mark() -> list[int | None]:
+        client = KubernetesClient(ServiceAccount(shop.kube.url, shop.folder / "token", shop.kube.ca))
+        try:
+            await client.set_deletion_cost("shop", "drained", -5)
+            return [pod.deletion_cost for pod in await client.list_pods("shop", "run=drained")]
+        finally:
+            await client.close()
+
+    shop.run("run drained --image=app")
+    assert asyncio.run(mark()) == [-5]
+    command = "set image pod/drained drained=other --as=system:serviceaccount:meshq:meshq-signals"
+    assert "forbidden" in shop.run(command, expect_error=True)
+
+
+def test_only_workload_follows_all_major_versions_during_its_rollout(shop: Installation) -> None:
+    shop.register("search", {"min": 2})
+    shop.kube.apply(workload("search", 0, "Rollout", version="v2"))
+    shop.run('patch rollout search --subresource=status --type=merge -p {"status":{"replicas":1}}')
+    shop.create_mesh_service("search", {"min": 2})
+
+    shop.wait("rollout/search", ".spec.replicas", 2)  # version 2 has not registered, and alone would get one replica
 
 
 def test_external_metrics_api_accepts_only_the_api_server(shop: Installation) -> None:

@@ -118,7 +118,7 @@ class FakeKubeApi:
                 return self._patch_scale(name, json.loads(body))
             case "GET", ["api", "v1", "namespaces", "shop", "pods"]:
                 return self._list_pods(parse_qs(urlsplit(target).query)["labelSelector"][0])
-            case "PATCH", ["api", "v1", "namespaces", "shop", "pods", name]:
+            case "PATCH", ["api", "v1", "namespaces", "shop", "pods", name, "status"]:
                 return self._patch_pod(name, json.loads(body))
             case "GET", ["apis", "autoscaling", "v2", "namespaces", "shop", "horizontalpodautoscalers"]:
                 return self._list_autoscalers()
@@ -153,7 +153,7 @@ class FakeKubeApi:
         return {"kind": "PodList", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": list(pods)}
 
     def _patch_pod(self, name: str, patch: dict[str, Any]) -> dict[str, Any]:
-        self._authorize("patch", "pods", "", name)
+        self._authorize("patch", "pods/status", "", name)
         for deployment in self.deployments.values():
             if name in deployment.pods:
                 deployment.pods[name]["metadata"]["annotations"].update(patch["metadata"]["annotations"])

@@ -185,11 +185,11 @@ async def _scale_down_scenario(folder: Path) -> None:
         shop.heartbeat(orders_0=1, orders_2=0)
         await shop.reconcile(2)
         assert shop.pods == ["orders-0", "orders-1", "orders-3"]
-        assert shop.api.patched_paths() == ["pods/orders-2", "deployments/orders/scale"]
+        assert shop.api.patched_paths() == ["pods/orders-2/status", "deployments/orders/scale"]
         shop.heartbeat(orders_0=0)
         await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-3"]
-        assert shop.api.patched_paths()[2:] == ["pods/orders-0", "deployments/orders/scale"]
+        assert shop.api.patched_paths()[2:] == ["pods/orders-0/status", "deployments/orders/scale"]
         assert shop.api.deletion_costs("orders") == {}, "pods that stay are not touched"
 
 
@@ -378,7 +378,7 @@ async def _deletion_cost_scenario(folder: Path) -> None:
         shop.api.forbidden.add(("patch", "deployments/scale"))
         await shop.reconcile(2)
         await shop.reconcile(2)
-        assert shop.api.patched_paths() == ["pods/orders-1", *["deployments/orders/scale"] * 2], (
+        assert shop.api.patched_paths() == ["pods/orders-1/status", *["deployments/orders/scale"] * 2], (
             "its annotation said so already"
         )
 
@@ -451,7 +451,7 @@ def test_replica_change_made_by_another_leader_is_not_logged_as_external(
         ("get", "deployments/scale"),
         ("patch", "deployments/scale"),
         ("list", "pods"),
-        ("patch", "pods"),
+        ("patch", "pods/status"),
         ("list", "horizontalpodautoscalers"),
         ("list", "scaledobjects"),
     ],

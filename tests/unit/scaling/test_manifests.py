@@ -217,7 +217,7 @@ def test_direct_scaling_manifest_grants_required_rbac_and_shows_the_setting_to_u
         ("deployments/scale", "get"),
         ("deployments/scale", "patch"),
         ("pods", "list"),
-        ("pods", "patch"),
+        ("pods/status", "patch"),
         ("horizontalpodautoscalers", "list"),
         ("scaledobjects", "list"),
     }

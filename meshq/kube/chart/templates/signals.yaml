@@ -82,8 +82,8 @@ rules:
   - {apiGroups: [meshq.io], resources: [meshservices], verbs: [list, watch]}
   - {apiGroups: [meshq.io], resources: [meshservices/status], verbs: [patch]}
   - {apiGroups: [""], resources: [namespaces], verbs: [get]}
-  - {apiGroups: [""], resources: [services], verbs: [list]}
-  - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # to mark drained pods with pod-deletion-cost
+  - {apiGroups: [""], resources: [services, pods], verbs: [list]}
+  - {apiGroups: [""], resources: [pods/status], verbs: [patch]} # to mark drained pods with pod-deletion-cost
   - {apiGroups: [apps], resources: [deployments, statefulsets], verbs: [list]}
   - {apiGroups: [apps], resources: [deployments/scale, statefulsets/scale], verbs: [get, patch]}
   - {apiGroups: [argoproj.io], resources: [rollouts], verbs: [list]}
