@@ -38,6 +38,10 @@ EVENT_COUNTERS = {
         "Messages from a newer version of meshq, deferred for instances that can decode them",
     ),
     "unroutable": ("unroutable", "Calls that were not routed to any queue"),
+    "permit_claimed": (
+        "permit_claims",
+        "Received calls for which this instance had to ask the caller for a start permit",
+    ),
     "outbound_resent": ("outbound_resent", "Calls resent after a lost broker connection"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),

@@ -189,7 +189,7 @@ class ReplyHandler(Protocol):
         """Handle a sent message that the broker did not confirm. It may or may not have reached its queue."""
 
     def on_replies_lost(self) -> None:
-        """Handle the loss of the reply queue. Replies to earlier calls can no longer arrive."""
+        """Handle the loss of the reply queue. Replies that are sent to its address no longer arrive."""
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
         """Handle the broker's rejection of a destination, for example because of a missing permission.
@@ -261,7 +261,7 @@ class Broker(Protocol):
         """The broker's maximum message size; None until the broker has rejected a message as too large."""
 
     def send(self, publication: Publication) -> bool:
-        """Publish a request-reply call or a reply.
+        """Publish a request-reply call, or a message to a reply queue, whose `kind` is `reply`.
 
         No publisher confirm is reported, because the reply shows that the call arrived. Unroutable messages are
         reported to the `ReplyHandler`.
@@ -331,10 +331,11 @@ class Broker(Protocol):
             BrokerUnavailableError: The broker is unreachable, or a permission is missing.
         """
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
+    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
         """Request an exclusive reply queue for this instance, and pass its messages to `handler`.
 
-        Each connection gets a new queue. Its address is `reply_to`.
+        Each connection gets a new queue. Its address is `reply_to`. If `inbox` is set, every such queue is also bound
+        with that `inbox_routing_key`.
         """
 
     @property

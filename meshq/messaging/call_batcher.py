@@ -45,7 +45,7 @@ class CallBatcher:
         """Maps each topic to its maximum number of calls per broker message, cached for `_snapshot_for_batch_sizes`."""
         self._unsent_call_ids: dict[str, None] = {}
         """IDs of the calls that are buffered until the broker accepts messages again, in order."""
-        self._can_send = False
+        self.can_send = False
         self._unavailable_since = sender.clock.monotonic()
         self._call_ids_to_resend: set[str] = set()
         """IDs of the calls to resend once the broker connection is restored."""
@@ -71,7 +71,7 @@ class CallBatcher:
             and not pending_call.call.key
             and pending_call.call.priority is None
         )
-        if is_batchable and self._can_send and self._get_batch_size(pending_call.route.topic) > 1:
+        if is_batchable and self.can_send and self._get_batch_size(pending_call.route.topic) > 1:
             self._add_to_batch(pending_call)
             return None
         return self._send(pending_call, pending_call.timeout_ms)
@@ -102,7 +102,7 @@ class CallBatcher:
 
     def on_broker_state(self) -> None:
         self._set_can_send(self._broker.state.can_publish and bool(self._broker.reply_to))
-        if not self._can_send:
+        if not self.can_send:
             return
         ids_to_resend, self._call_ids_to_resend = self._call_ids_to_resend, set()
         unsent_ids, self._unsent_call_ids = self._unsent_call_ids, {}
@@ -113,9 +113,9 @@ class CallBatcher:
             self.resend(message_id, previous_attempts=1)
 
     def _set_can_send(self, can_send: bool) -> None:
-        if self._can_send and not can_send:
+        if self.can_send and not can_send:
             self._unavailable_since = self._clock.monotonic()
-        self._can_send = can_send
+        self.can_send = can_send
 
     def _send(self, pending_call: PendingCall, remaining_ms: int) -> Problem | None:
         """Send the call, or buffer it until the broker is available. Return an error if neither is possible."""
@@ -166,8 +166,8 @@ class CallBatcher:
 
         Args:
             message_id: The ID of the call.
-            previous_attempts: Added to the request's attempt number: 1 if an app may have received the call, otherwise
-                0.
+            previous_attempts: 1 if an instance may have received the call, otherwise 0. It is added to the attempt
+                number, unless the call needs a start permit: that copy has no permit instead.
         """
         pending_call = self._pending_calls.get(message_id)
         if pending_call is None:
@@ -176,15 +176,19 @@ class CallBatcher:
         if remaining_ms <= 0:
             return
         if pending_call.native_properties is None:
-            request = pending_call.request
-            updated_request = request._replace(remaining_ms=remaining_ms, attempt=request.attempt + previous_attempts)
-            pending_call = pending_call._replace(encoded_message=encode_request(updated_request))
+            request = pending_call.request._replace(remaining_ms=remaining_ms)
+            if request.permit is None:
+                request = request._replace(attempt=request.attempt + previous_attempts)
+            elif previous_attempts:
+                request = request._replace(permit=b"")
+            pending_call = pending_call._replace(encoded_message=encode_request(request))
             self._pending_calls.replace(message_id, pending_call)
+        self._sent_batches.pop(message_id, None)  # the outcome of this copy says nothing about the rest of its batch
         self._send_or_reject(pending_call, remaining_ms)
 
     def _buffer_call(self, message_id: str) -> bool:
         """Buffer an unsent call. Return False if the broker has been unavailable for `MAX_BUFFER_SECONDS`."""
-        if self._can_send and not self._unsent_call_ids:  # the first call that found the write buffer full
+        if self.can_send and not self._unsent_call_ids:  # the first call that found the write buffer full
             self._unavailable_since = self._clock.monotonic()
         remaining_seconds = self._unavailable_since + MAX_BUFFER_SECONDS - self._clock.monotonic()
         if remaining_seconds > 0:

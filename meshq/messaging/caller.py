@@ -15,6 +15,7 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
+from meshq.core.delivery.decisions import is_idempotent_call
 from meshq.core.delivery.results import as_result_response, make_call_id
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
@@ -205,6 +206,7 @@ class Caller:
         accepted_ms: int | None = None,
         callback: bytes = b"",
         reply_to: str = "",
+        permit: bytes | None = None,
     ) -> Request:
         return Request(
             call_id,
@@ -225,6 +227,7 @@ class Caller:
             key_generated=call.key_generated,
             unversioned=call.address.selector is None,
             delay_seconds=0 if call.durable is None else call.durable.delay_seconds,
+            permit=permit,
         )
 
     def _send_request_reply(
@@ -247,7 +250,13 @@ class Caller:
             return self._reject(call, call_id, problem, on_response, now)
         if remaining_ms <= 0:
             return self._reject(call, call_id, DEADLINE_PASSED_PROBLEM, on_response, now)
-        request = self._build_request(call, call_id, route, mesh_ms + remaining_ms, remaining_ms)
+        permit = None
+        # A recovered call could be overtaken by the next call with its ordering key.
+        if properties is None and not call.key and not is_idempotent_call(call.method, call.headers):
+            permit = self.request_reply_client.permit_issuer.get_initial_permit(route.topic, remaining_ms, now)
+        request = self._build_request(
+            call, call_id, route, mesh_ms + remaining_ms, remaining_ms, permit=None if permit is None else permit.digest
+        )
         message = encode_request(request) if properties is None else call.body or b""
         pending_call = PendingCall(
             call_id,
@@ -260,6 +269,7 @@ class Caller:
             on_response,
             now,
             properties,
+            permit,
         )
         problem = self.request_reply_client.send(pending_call, has_full_timeout=remaining_ms == timeout_ms)
         if problem is not None:
@@ -271,7 +281,7 @@ class Caller:
                 self._traffic_mirror.mirror_request_reply,
                 route.mirror.topic,
                 call.address.service,
-                request,
+                request._replace(permit=None),
                 call.priority,
             )
         return MethodType(self._abandon_call, call_id)  # like a partial, in a quarter of the memory

@@ -2,10 +2,11 @@
 
 import asyncio
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from meshq.core.delivery.decisions import is_safe_to_retry
+from meshq.core.delivery.permits import InitialPermit
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.message import Request
@@ -39,6 +40,8 @@ class PendingCall(NamedTuple):
     started_at: float
     native_properties: dict[str, Any] | None = None
     """AMQP properties, if the target is an external AMQP client. `encoded_message` is then the raw body."""
+    permit: InitialPermit | None = None
+    """The start permit with which the call was first sent; None if it uses no permits."""
 
     @property
     def request(self) -> Request:
@@ -84,6 +87,10 @@ class PendingCalls(Generic[T]):
 
     def __len__(self) -> int:
         return len(self._calls)
+
+    def __iter__(self) -> Iterator[T]:
+        """Iterate over the entries, oldest first."""
+        return (entry for _, _, entry in self._calls.values())
 
     def add(self, call_id: str, deadline: float, size: int, entry: T) -> None:
         """Add a call to the table.

@@ -18,7 +18,7 @@ from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Message, Response
+from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
@@ -30,6 +30,7 @@ from meshq.interfaces import Delivery
 from meshq.messaging.call_batcher import CallBatcher
 from meshq.messaging.call_counts import CallCounts
 from meshq.messaging.pending_calls import CallTableFullError, DeadlineTimer, PendingCall, PendingCalls
+from meshq.messaging.permit_issuer import PermitIssuer, unknown_outcome
 from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
@@ -47,6 +48,8 @@ MAX_REPLY_BYTES = 4 * 2**20
 """Maximum size of a reply from an external AMQP client. Within the mesh, the replying sidecar limits the size."""
 MAX_EXPECTED_REPLIES = 10_000
 """Maximum number of durable calls whose callers are waiting for the reply (`wait=N`)."""
+
+_CALLER_ACTIONS = PermitAction.GRANT, PermitAction.DENY, PermitAction.INQUIRE
 
 ReplyCallback = Callable[[Response | ErrorReply | None], None]
 """Callback that receives the reply to a durable call, or None if the wait for the reply times out."""
@@ -85,8 +88,11 @@ class RequestReplyClient:
         self._call_counts = CallCounts()
         # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
-        sender.broker.open_reply_queue(sender.service, sender.instance, self)
+        sender.broker.open_reply_queue(sender.service, sender.instance, self, sender.inbox)
         self._batcher = CallBatcher(sender, self._pending_calls, self._reject)
+        self.permit_issuer = PermitIssuer(sender, self._pending_calls, self._batcher, self._reject)
+        self.on_caller_records: Callable[[list[PermitRecord], Delivery], None] = lambda records, delivery: None
+        """Receives the permit records that callers of this instance send to its reply queue."""
 
     def __len__(self) -> int:
         """Return the number of callers that are waiting for a reply."""
@@ -195,6 +201,9 @@ class RequestReplyClient:
             logger.error("failed to decode the reply to call %s: %s; dropping it", correlation_id, error)
             self._metrics.count("undecodable")
             return
+        if isinstance(messages[0], PermitRecord) and messages[0].action in _CALLER_ACTIONS:
+            self.on_caller_records([message for message in messages if isinstance(message, PermitRecord)], delivery)
+            return
         for message in messages:
             self._on_message(message, delivery.user_id)
 
@@ -254,27 +263,26 @@ class RequestReplyClient:
     def on_unconfirmed(self, message_id: str) -> None:
         for call_id in self._batcher.pop_call_ids(message_id):
             pending_call = self._pending_calls.get(call_id)
-            if pending_call is not None and pending_call.can_resend:
-                self._batcher.mark_for_resend(call_id)
+            if pending_call is not None:
+                self._try_recover(pending_call)
         self._batcher.on_broker_state()
 
-    def on_replies_lost(self) -> None:
-        """Handle the loss of the reply queue: resend the sent calls that are safe to retry, and fail the rest.
+    def _try_recover(self, pending_call: PendingCall) -> bool:
+        """Start to recover a call whose request or reply may have been lost. Return False if that is not safe."""
+        if pending_call.permit is not None:
+            self.permit_issuer.recover(pending_call)
+        elif pending_call.can_resend:
+            self._batcher.mark_for_resend(pending_call.id)
+        else:
+            return False
+        return True
 
-        The calls may have been processed, but their replies can no longer arrive.
-        """
+    def on_replies_lost(self) -> None:
+        """Handle the loss of the reply queue: recover the sent calls, and fail those that cannot be recovered."""
         self._batcher.on_replies_lost()
         for call_id, pending_call in self._batcher.get_sent_calls():
-            if pending_call.can_resend:
-                self._batcher.mark_for_resend(call_id)
-                continue
-            problem = Problem(
-                Code.BAD_GATEWAY,
-                f"the connection to the broker was lost while this {pending_call.call.method} was waiting for its reply; "
-                "its outcome is unknown, and the mesh does not retry it, because the app might process it twice",
-                retryable=False,
-            )
-            self._reject(call_id, problem)
+            if not self._try_recover(pending_call):
+                self._reject(call_id, unknown_outcome(pending_call))
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
         problem = self._sender.denials.add(exchange, routing_key, reason)
@@ -283,17 +291,21 @@ class RequestReplyClient:
                 self._reject(call_id, problem)
 
     def on_sends_lost(self) -> None:
-        """Schedule a resend of the sent calls that are safe to retry, because they may not have reached the broker.
+        """Recover the sent calls, because they may not have reached the broker.
 
-        Calls that are not safe to retry remain pending, because their replies can still arrive.
+        Calls that cannot be recovered remain pending, because their replies can still arrive.
         """
-        for call_id, pending_call in self._batcher.get_sent_calls():
-            if pending_call.can_resend:
-                self._batcher.mark_for_resend(call_id)
+        for _, pending_call in self._batcher.get_sent_calls():
+            self._try_recover(pending_call)
 
     def _on_message(self, message: Message, user_id: str) -> None:
         if not isinstance(message, Response | ErrorReply):
-            self._metrics.count("undecodable")
+            if not isinstance(message, PermitRecord):
+                self._metrics.count("undecodable")
+            elif self._verifies_sender and user_id != message.service:
+                self._metrics.count("forged_reply")
+            else:
+                self.permit_issuer.on_record(message)
             return
         if (pending_call := self._pending_calls.get(message.id)) is not None:
             service = pending_call.call.address.service
@@ -332,6 +344,7 @@ class RequestReplyClient:
         else:
             del self._pending_count_by_service[service]
         self._batcher.forget(pending_call.id)
+        self.permit_issuer.forget(pending_call.id)
 
     def _reject(self, call_id: str, problem: Problem) -> None:
         pending_call = self._pop_call(call_id)
@@ -362,9 +375,12 @@ class RequestReplyClient:
         pending_call.on_response(response)
 
     def _on_call_timeout(self, pending_call: PendingCall) -> None:
+        if self.permit_issuer.is_unaccounted_for(pending_call.id):
+            problem = unknown_outcome(pending_call)
+        else:
+            problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)
+            self._call_counts.record_timeout(pending_call)
         self._untrack_call(pending_call)
-        problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)
-        self._call_counts.record_timeout(pending_call)
         self._record_failure(pending_call, problem.code)
         self._respond(pending_call, problem.as_response())
 

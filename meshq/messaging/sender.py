@@ -54,6 +54,8 @@ class Sender:
     usage: TopicUsage = field(default_factory=TopicUsage)
     journal: Journal = field(default_factory=Journal)
     tracer: Tracer | None = None
+    inbox: int = 0
+    """The `Instance.inbox` of a sidecar; 0 for a tool that receives no calls."""
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)
     stats_recorder: StatsRecorder = field(init=False)

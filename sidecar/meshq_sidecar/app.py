@@ -194,6 +194,7 @@ class Sidecar:
             metrics,
             self._backlog_limiter,
             topic_usage,
+            inbox=self._membership.inbox,
         )
         sender.tracer = self._tracer
         if settings.access_log:
@@ -263,10 +264,13 @@ class Sidecar:
             self._sender.journal,
             self._sender.stats_recorder,
             self._tracer,
+            self.watcher,
+            self._membership.inbox,
         )
         self.request_reply_pipeline = RequestReplyPipeline(
             context, self._served_topics, compute_prefetch(max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
         )
+        self.caller.request_reply_client.on_caller_records = self.request_reply_pipeline.on_caller_records
         self._result_writer = ResultWriter(
             self._store, clock, metrics, settings.service, broker.secret, verifies_callers=self._verifies_callers
         )

@@ -67,15 +67,19 @@ class ReplyQueue:
         service: The service name.
         instance: The instance ID.
         handler: Receives the replies.
+        inbox: The instance's inbox number, or 0.
         on_lost: Called when the queue is lost, after `handler` has been notified.
     """
 
-    def __init__(self, service: str, instance: str, handler: ReplyHandler, on_lost: Callable[[], None]) -> None:
+    def __init__(
+        self, service: str, instance: str, handler: ReplyHandler, inbox: int, on_lost: Callable[[], None]
+    ) -> None:
         self.handler = handler
         self.routing_key = ""
         """The routing key for replies; "" while there is no reply queue."""
         self._service = service
         self._instance = instance
+        self._inbox = inbox
         self._on_lost = on_lost
 
     async def open(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
@@ -87,7 +91,7 @@ class ReplyQueue:
             TimeoutError: The broker did not respond.
         """
         epoch = secrets.token_hex(4)
-        reply_topology = reply_queue_topology(self._service, self._instance, epoch)
+        reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._inbox)
         errors = await declarer.declare_all(reply_topology)
         if errors:
             raise ConnectionError(errors[0])
@@ -308,6 +312,10 @@ class AmqpBroker:
                 # The broker has stopped reading this connection, so a graceful close would hang.
                 self._publish_connection.abort()
                 raise
+            except asyncio.CancelledError:  # the connection's closure was noticed before its channels'
+                if self._reply_queue is not None:
+                    self._reply_queue.handler.on_sends_lost()
+                raise
 
     async def _run_external_publisher(self, connection: FastConnection) -> None:
         try:
@@ -435,8 +443,8 @@ class AmqpBroker:
             self._browsers[queue] = QueueBrowser(connection, queue, self.user)
         return await self._browsers[queue].browse(max_messages)
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
-        self._reply_queue = ReplyQueue(service, instance, handler, self._desired_state_changed.set)
+    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
+        self._reply_queue = ReplyQueue(service, instance, handler, inbox, self._desired_state_changed.set)
         self._desired_state_changed.set()
 
     @property

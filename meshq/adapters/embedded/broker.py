@@ -66,7 +66,7 @@ class EmbeddedBroker:
         self._hub = hub
         self._desired_topology = DesiredTopology(Topology())
         self._subscriptions: list[EmbeddedSubscription] = []
-        self._reply_config: tuple[str, str, ReplyHandler] | None = None
+        self._reply_config: tuple[str, str, ReplyHandler, int] | None = None
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
         # For the current connection:
         self._connected = False
@@ -220,17 +220,17 @@ class EmbeddedBroker:
 
         return BrowseResult(list(consumer.unsettled_deliveries.values()), remaining_count, release)
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
-        self._reply_config = (service, instance, handler)
+    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
+        self._reply_config = (service, instance, handler, inbox)
         if self._connected:
             self._consume_replies()
 
     def _consume_replies(self) -> None:
         if self._reply_config is None:
             return
-        service, instance, handler = self._reply_config
+        service, instance, handler, inbox = self._reply_config
         epoch = secrets.token_hex(4)
-        reply_topology = reply_queue_topology(service, instance, epoch)
+        reply_topology = reply_queue_topology(service, instance, epoch, inbox)
         self._hub.declare(reply_topology, self)
         self._reply_consumer = ConsumerState(UNLIMITED_PREFETCH, self._wrap_consumer(partial(_dispatch_reply, handler)))
         self._hub.router.consume(reply_topology.queues[0].name, self._reply_consumer, self)

@@ -38,6 +38,7 @@ class InstanceRecord(NamedTuple):
     endpoints: Mapping[str, str]
     ttl_ms: int
     workload: str
+    inbox: int
 
 
 class InstanceEntry(NamedTuple):
@@ -71,6 +72,7 @@ def encode_instance(instance: Instance, process: str = "") -> bytes:
             "ttl": instance.ttl_ms,
             "process": process,
             "workload": instance.workload,
+            "inbox": instance.inbox,
         }
     )
 
@@ -198,6 +200,7 @@ def decode_instance(
         own_pause,
         commands,
         record.workload,
+        record.inbox,
     )
     has_unlogged_expiry = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
     return InstanceEntry(
@@ -220,6 +223,7 @@ def _decode_record(packed: bytes) -> InstanceRecord:
     content = _unpack_map(packed)
     version, majors, address = (content[name] for name in ("version", "majors", "address"))
     endpoints, ttl, workload = content.get("endpoints", {}), content.get("ttl", 0), content.get("workload", "")
+    inbox = content.get("inbox", 0)
     is_valid = (
         isinstance(version, str)
         and isinstance(majors, list)
@@ -227,11 +231,13 @@ def _decode_record(packed: bytes) -> InstanceRecord:
         and isinstance(address, str)
         and type(ttl) is int
         and isinstance(workload, str)
+        and type(inbox) is int
+        and 0 <= inbox < MAX_LUA_INTEGER
     )
     if not is_valid:
         raise ValueError("a field of the instance record has an invalid type")
     return InstanceRecord(
-        parse_version(version), tuple(majors), address, _validate_string_map(endpoints), ttl, workload
+        parse_version(version), tuple(majors), address, _validate_string_map(endpoints), ttl, workload, inbox
     )
 
 

@@ -5,9 +5,9 @@ handle durable messages. The receiver applies a decision in an order that cannot
 or the copy before it acknowledges the original. docs/internals/code-tour.md describes the whole path of a call.
 
 A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
-docs/concepts/delivery-guarantees.md). The only evidence that a consumer died is the broker's `redelivered` flag, so a
-non-idempotent call with that flag is rejected. For the same reason such a call is never requeued, which would set the
-flag. It is republished as a new message instead.
+docs/concepts/delivery-guarantees.md). The only evidence that a consumer died is the broker's `redelivered` flag. A
+non-idempotent call with that flag needs a new start permit (see `permits`), and is rejected if it uses no permits. An
+unstarted call is therefore republished as a new message instead of being requeued, which would set the flag.
 """
 
 from datetime import UTC, datetime
@@ -15,7 +15,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure, get_header
+from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, Headers, HttpResponse, RequestFailure, get_header
 from meshq.core.names import Version
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_retry_state
@@ -101,9 +101,11 @@ class SendToDeadLetters(NamedTuple):
 
 def is_safe_to_retry(request: Request) -> bool:
     """Return whether the request is idempotent. Mirrored requests are never retried."""
-    if request.mirrored:
-        return False
-    return request.method in IDEMPOTENT_METHODS or get_header(request.headers, b"idempotency-key") is not None
+    return not request.mirrored and is_idempotent_call(request.method, request.headers)
+
+
+def is_idempotent_call(method: str, headers: Headers) -> bool:
+    return method in IDEMPOTENT_METHODS or get_header(headers, b"idempotency-key") is not None
 
 
 def is_expired(remaining_ms: int | None) -> bool:

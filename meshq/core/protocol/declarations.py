@@ -30,6 +30,7 @@ from meshq.core.protocol.topology import (
     call_routing_key,
     dead_letter_queue,
     delayed_event_destination,
+    inbox_routing_key,
     key_queue,
     log_queue,
     partition_routing_key,
@@ -303,16 +304,17 @@ def log_topology(event_topic: str) -> Topology:
     return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
-def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
+def reply_queue_topology(service: str, instance: str, epoch: str, inbox: int = 0) -> Topology:
     """Return the topology for an instance's reply queue.
 
     This is an exclusive classic queue, which is deleted when its connection closes. It stays nearly empty, because its
-    consumer receives all messages immediately.
+    consumer receives all messages immediately. With an `inbox` number, it also receives the permit records of callers.
     """
     queue = QueueSpec(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
-    return Topology(
-        queues=(queue,), bindings=(Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch)),)
-    )
+    bindings = [Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch))]
+    if inbox:
+        bindings.append(Binding(CALLS_EXCHANGE, queue.name, inbox_routing_key(service, inbox)))
+    return Topology(queues=(queue,), bindings=tuple(bindings))
 
 
 def route_lookup_topology(service: str, instance: str, epoch: str) -> Topology:

@@ -1,9 +1,10 @@
-"""The records that cross the mesh: requests, responses, error replies and dead letters.
+"""The records that cross the mesh: requests, responses, error replies, dead letters and permit records.
 
 `message_codec` defines their wire format, and documents each field.
 """
 
 import re
+from enum import Enum
 from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem
@@ -96,6 +97,11 @@ class Request(NamedTuple):
     native: NativeMessage | None = None
     delay_seconds: int = 0
     """The delay that the sender of a durable message requested, which does not count as queue wait."""
+    permit: bytes | None = None
+    """The digest of the instances that may start the call on its first delivery (see core/delivery/permits.py).
+
+    It is empty if every instance must claim a permit, and None if the call needs no permit.
+    """
 
     @property
     def durable(self) -> bool:
@@ -167,7 +173,33 @@ class DeadLetter(NamedTuple):
     """The original size of `body` if it was truncated to fit the broker's message size limit; otherwise 0."""
 
 
-Message = Request | Response | ErrorReply | DeadLetter
+class PermitAction(Enum):
+    """The meaning of a `PermitRecord`."""
+
+    # from an instance to the caller
+    CLAIM = "claim"  # the instance has the call, and asks for a permit
+    CLAIM_FIRST = "claim-first"  # the same, and the instance received the call's first delivery
+    STARTED = "started"  # the call is in flight
+    RELEASE = "release"  # the instance has not started the call, and never will with this permit
+    # from the caller to an instance
+    GRANT = "grant"
+    DENY = "deny"  # the instance must drop its copy of the call
+    INQUIRE = "inquire"  # asks for the reply, `STARTED` or `RELEASE`
+
+
+class PermitRecord(NamedTuple):
+    """A record about the start permit of the call `id`. `service` and `inbox` identify the called instance."""
+
+    id: str
+    action: PermitAction
+    service: str
+    inbox: int
+    number: int = 0
+    history_ms: int = 0
+    """In a release: for how far back the instance remembers all calls that it has started."""
+
+
+Message = Request | Response | ErrorReply | DeadLetter | PermitRecord
 
 
 def is_valid_message_id(text: str) -> bool:

@@ -18,7 +18,8 @@ A release may therefore add keys and error codes without breaking older releases
 the same meaning in every version.
 
     every record
-      k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter
+      k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter,
+                "p" permit record, which is sent only for a request that has pm
       i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; a reply has the id of its request
     request
       m   str   method
@@ -51,6 +52,8 @@ the same meaning in every version.
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
+      pm  bin   the call needs a start permit: the digest of the holders of permit 0, or empty if it has none.
+                With this key, t is increased by PERMIT_CRASH_COUNT
     response
       s   uint  status
       h   array as above
@@ -78,6 +81,12 @@ the same meaning in every version.
       n   uint  attempts made, default 0
       u   word  the sender, if the broker or the receiving service authenticated it
       g   uint  the size of the broker message, if the payload is truncated; default 0, meaning complete
+    permit record (meshq.core.delivery.permits)
+      a   word  action, as in PermitAction
+      s   word  the called service
+      b   uint  the inbox number of the called instance
+      n   uint  the number of the permit, default 0
+      h   uint  release: for how many milliseconds back the instance remembers all calls that it started, default 0
 
 AMQP properties duplicate the values that brokers and operators need (message_id, type, reply_to, expiration, user_id).
 An AMQP header table would cost more to encode than this whole format. Every message in this format has the content
@@ -109,6 +118,8 @@ from meshq.core.protocol.message import (
     ErrorReply,
     Message,
     NativeMessage,
+    PermitAction,
+    PermitRecord,
     Request,
     Response,
     is_valid_trace_list,
@@ -125,6 +136,11 @@ MAX_RECORD_HEADER_BYTES = 256 * 1024
 """The size limit of a record's msgpack header. HTTP headers use at most 64 KiB; the rest is for future keys."""
 MAX_HTTP_HEADERS = 512
 MAX_RECORDS_PER_MESSAGE = 1000
+PERMIT_CRASH_COUNT = 2
+"""Added to the encoded crash count of a call that needs a start permit.
+
+A release that ignores permits rejects a call with this many crashes, and so can never start it without a permit.
+"""
 
 _RECORD_PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
@@ -160,6 +176,7 @@ _ERROR_REPLY_FIELDS = _optional_fields(
     ErrorReply, y="served_by", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
 )
 _DEAD_LETTER_FIELDS = _optional_fields(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size")
+_PERMIT_FIELDS = _optional_fields(PermitRecord, n="number", h="history_ms")
 
 
 def _add_optional_fields(
@@ -185,6 +202,8 @@ def encode_request(message: Request) -> bytes:
     if body == b"":
         header["e"] = True
     _add_optional_fields(header, message, _REQUEST_FIELDS)
+    if message.permit is not None:
+        header["pm"], header["t"] = message.permit, message.crash_count + PERMIT_CRASH_COUNT
     if message.accepted_ms is not None:
         _add_optional_fields(header, message, _DURABLE_FIELDS)
     if (native_message := message.native) is not None:
@@ -225,6 +244,9 @@ def encode(message: Message) -> bytes:
             return encode_error_reply(message)
         case DeadLetter():
             return encode_dead_letter(message)
+        case PermitRecord():
+            header = {"k": "p", "i": message.id, "a": message.action.value, "s": message.service, "b": message.inbox}
+            return _encode_record(_add_optional_fields(header, message, _PERMIT_FIELDS), b"")
 
 
 def decode(data: bytes) -> list[Message]:
@@ -299,8 +321,12 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
         return _decode_error_reply(message_id, fields)
     if kind == "x":
         return _decode_dead_letter(message_id, fields, payload)
+    if kind == "p":
+        return _decode_permit_record(message_id, fields)
     raise DecodeError(
-        f"record field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "record field k is not a str"
+        f"record field k is {kind[:20]!r}, not q, r, f, x or p"
+        if isinstance(kind, str)
+        else "record field k is not a str"
     )
 
 
@@ -315,6 +341,11 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
     native_message = None
     if "am" in fields:
         native_message, payload = _decode_native(fields["am"], payload)
+    crash_count, permit = _decode_uint(fields["t"], "t") or 0 if "t" in fields else 0, get_field("pm")
+    if permit is not None:
+        if not isinstance(permit, bytes):
+            raise DecodeError("record field pm is not a digest")
+        crash_count = max(0, crash_count - PERMIT_CRASH_COUNT)
     return Request(
         message_id,
         method,
@@ -336,12 +367,13 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_uint(fields["l"], "l") or 0 if "l" in fields else 0,
         "g" in fields and _decode_flag(fields["g"], "g"),
         _decode_path(fields["u"], "u") if "u" in fields else b"",
-        _decode_uint(fields["t"], "t") or 0 if "t" in fields else 0,
+        crash_count,
         "q" in fields and _decode_flag(fields["q"], "q"),
         _decode_token(fields["y"], "y", MAX_RETRY_STATE_LENGTH) if accepted_ms is not None and "y" in fields else "",
         "gk" in fields and _decode_flag(fields["gk"], "gk"),
         native_message,
         _decode_uint(fields["dl"], "dl") or 0 if accepted_ms is not None and "dl" in fields else 0,
+        permit,
     )
 
 
@@ -437,6 +469,17 @@ def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes)
         _decode_token(get_field("u", ""), "u", 63),
         _decode_uint(get_field("g", 0), "g") or 0,
     )
+
+
+_PERMIT_ACTIONS_BY_VALUE = {action.value: action for action in PermitAction}
+
+
+def _decode_permit_record(message_id: str, fields: dict[str, Any]) -> PermitRecord:
+    action = _PERMIT_ACTIONS_BY_VALUE.get(_decode_token(fields.get("a"), "a", 63))
+    if action is None:
+        raise DecodeError("record field a is not a permit action")
+    numbers = (_decode_uint(fields.get(key), key) or 0 for key in "bnh")
+    return PermitRecord(message_id, action, _decode_token(fields.get("s"), "s", 63), *numbers)
 
 
 def _decode_excerpt(value: Any) -> bytes:

@@ -61,6 +61,15 @@ def reply_queue_from_key(reply_to: str) -> str:
     return reply_queue(*reply_to.split("."))
 
 
+def inbox_routing_key(service: str, inbox: int) -> str:
+    """Return the routing key on the calls exchange with which callers reach one instance's reply queue.
+
+    It has the form of a partition's key, so permission to call the service includes it. `inbox` is a random number of
+    at least `PARTITION_COUNT`.
+    """
+    return partition_routing_key(f"{service}.v0", max(inbox, PARTITION_COUNT))
+
+
 def call_routing_key(topic: str) -> str:
     return f"{topic}.call"
 

@@ -110,6 +110,8 @@ class Instance:
     commands: OperatorCommands = OperatorCommands()  # noqa: RUF009
     workload: str = ""
     """The instance's Deployment or equivalent; "" if unknown. Major versions of one workload replace each other."""
+    inbox: int = 0
+    """A random number that identifies the sidecar's process to callers; 0 if it does not support start permits."""
 
 
 class CurrentVersionRecord(NamedTuple):

@@ -142,10 +142,11 @@ _INSTANCE_COLUMNS: dict[str, Callable[[Any], Any]] = {
     "pause": _decode_pause,
     "commands": lambda row: OperatorCommands(_decode_pause(row[0]), row[1]),
     "workload": str,
+    "inbox": int,
 }
 """The `Instance` attributes in the order in which they are stored, each with its decoder.
 
-Files from older releases lack the last one, `workload`.
+Files from older releases lack the last ones, `workload` and `inbox`.
 """
 
 

@@ -10,7 +10,8 @@ a message through these steps:
    and defers messages from newer sidecars with `version_skew`.
 3. Admit. `route_policy` checks that the sender may call this service.
 4. Queue. The job waits for a slot in the `concurrency_limiter`. If it has an `Idempotency-Key`, `idempotency` then
-   claims the key or returns the stored response.
+   claims the key or returns the stored response. Any other non-idempotent call needs a start permit, which
+   `permit_holder` checks or claims.
 5. Deliver. `app_client` sends the request over HTTP or one of the SDK's `links`, and updates the `load_counters`.
 6. Settle. `reply_batcher` publishes the reply to a request-reply call. For a durable message, `settlement` publishes
    the result, retry, dead letter or one of the `durable.native_replies`. Only then is the delivery acknowledged.

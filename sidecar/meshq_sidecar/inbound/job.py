@@ -35,6 +35,8 @@ class Job:
     """Monotonic time at which the job was sent to the app, in seconds."""
     lost_delivery_count: int = 0
     """For a request-reply call: how often it was delivered to a consumer that disconnected and may have started it."""
+    permit_number: int = 0
+    """The number of the start permit that the caller has granted to this instance; 0 if it has granted none."""
     idempotency_claim: ClaimToken | None = None
     on_settled: Callable[[], None] | None = None
     """Called when the job is settled, to unblock the next job with the same ordering key."""

@@ -21,6 +21,7 @@ from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.selectors import Selector
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
+from meshq.messaging.sender import SnapshotSource
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.idempotency import ClaimAcquired, ClaimResult, IdempotencyGuard, StoredResponse
@@ -50,6 +51,9 @@ class InboundContext(NamedTuple):
     journal: Journal
     stats_recorder: StatsRecorder
     tracer: Tracer | None
+    snapshots: SnapshotSource
+    inbox: int
+    """This instance's `Instance.inbox`."""
 
     @property
     def verifies_callers(self) -> bool:

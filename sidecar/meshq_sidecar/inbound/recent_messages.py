@@ -1,5 +1,6 @@
 """A bounded, expiring cache of recently seen messages."""
 
+import math
 from collections import OrderedDict
 from collections.abc import Hashable
 
@@ -24,11 +25,18 @@ class RecentMessages:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._entries: OrderedDict[Hashable, tuple[int, float]] = OrderedDict()
+        self._complete_since = -math.inf
+
+    @property
+    def history_seconds(self) -> float:
+        """The length of the most recent period from which no entry has expired or been evicted."""
+        return min(self._clock.monotonic() - self._complete_since, CONSUMER_TIMEOUT_SECONDS)
 
     def put(self, key: Hashable, value: int = 1) -> None:
         self._entries[key] = value, self._clock.monotonic() + CONSUMER_TIMEOUT_SECONDS
         if len(self._entries) > MAX_RECENT_MESSAGES:
-            self._entries.popitem(last=False)
+            added_at = self._entries.popitem(last=False)[1][1] - CONSUMER_TIMEOUT_SECONDS
+            self._complete_since = max(self._complete_since, added_at)
 
     def get(self, key: Hashable) -> int | None:
         value, expires_at = self._entries.get(key, (None, 0.0))

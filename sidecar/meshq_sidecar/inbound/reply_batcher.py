@@ -4,12 +4,13 @@ Replies to one caller that are ready in the same event-loop iteration are sent a
 per-message cost limits throughput. A call is acknowledged after its reply has been handed to the broker.
 
 Replies are buffered while the broker is unavailable. After a connection loss the most recent replies are resent,
-because they may not have arrived. Callers ignore duplicate replies.
+because they may not have arrived. A caller that has lost its reply queue can also ask for them. Callers ignore duplicate
+replies.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from meshq.core.errors import Problem
@@ -19,13 +20,16 @@ from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics, Publ
 
 MAX_UNSENT_BATCHES = 1_000
 """Maximum number of reply batches buffered while the broker is unavailable. Further ones are dropped and counted."""
-RESEND_WINDOW_SECONDS = 1.0
+RESEND_WINDOW_SECONDS = 20.0
+"""How long replies are kept for resending. It covers the time to detect a silent broker node and to reconnect."""
+MAX_RESEND_BATCHES = 4_000
 MAX_RESEND_BYTES = 8 * 2**20
 """Maximum total size of the recent replies that are kept for resending after a connection loss."""
 
 
 class _ReplyBatch(NamedTuple):
     publication: Publication
+    call_ids: Sequence[str]
     deliveries: tuple[Delivery, ...]
 
 
@@ -58,8 +62,8 @@ class ReplyBatcher:
         """Maps each reply address to its replies from this event-loop iteration, as (call id, encoded reply, delivery).
         """
         self._unsent_batches: deque[_ReplyBatch] = deque()
-        self._recently_sent_batches: deque[tuple[float, Publication]] = deque()
-        """Recently sent batches, each with the monotonic time at which it was sent."""
+        self._recently_sent_batches: deque[tuple[float, Publication, Sequence[str]]] = deque()
+        """Recently sent batches, each with the monotonic time at which it was sent and the IDs of its calls."""
         self._recently_sent_bytes = 0
         self._disconnected_at: float | None = None
 
@@ -73,6 +77,15 @@ class ReplyBatcher:
             asyncio.get_running_loop().call_soon(self._flush)
         self._pending_replies.setdefault(reply_to, []).append((message_id, encoded_reply, delivery))
 
+    def resend(self, call_ids: set[str], reply_to: str) -> None:
+        """Send the replies to these calls to a new address of the same service, if they are still kept."""
+        service = topology.parse_reply_service(reply_to)
+        if self._find_denial(topology.REPLIES_EXCHANGE, reply_to) is not None:
+            return
+        for _, publication, batch_ids in self._recently_sent_batches:
+            if not call_ids.isdisjoint(batch_ids) and topology.parse_reply_service(publication.routing_key) == service:
+                self._broker.send(publication._replace(routing_key=reply_to))
+
     def on_broker_state(self, state: BrokerState) -> None:
         """Track broker outages. After a reconnect, resend the most recent replies, then send the buffered replies."""
         if not state.can_publish:
@@ -82,8 +95,8 @@ class ReplyBatcher:
         if self._disconnected_at is not None:
             cutoff, self._disconnected_at = self._disconnected_at - RESEND_WINDOW_SECONDS, None
             batches_to_resend = [
-                _ReplyBatch(publication, ())
-                for sent_at, publication in self._recently_sent_batches
+                _ReplyBatch(publication, call_ids, ())
+                for sent_at, publication, call_ids in self._recently_sent_batches
                 if sent_at >= cutoff
             ]
             self._recently_sent_batches.clear()
@@ -106,6 +119,7 @@ class ReplyBatcher:
                         Publication(
                             topology.REPLIES_EXCHANGE, reply_to, b"".join(encoded_replies), call_ids[0], "reply"
                         ),
+                        call_ids,
                         deliveries,
                     )
                 )
@@ -141,13 +155,14 @@ class ReplyBatcher:
 
     def _on_sent(self, batch: _ReplyBatch) -> None:
         now = self._clock.monotonic()
-        self._recently_sent_batches.append((now, batch.publication))
+        self._recently_sent_batches.append((now, batch.publication, batch.call_ids))
         self._recently_sent_bytes += len(batch.publication.body)
         while self._recently_sent_batches and (
             self._recently_sent_batches[0][0] < now - RESEND_WINDOW_SECONDS
             or self._recently_sent_bytes > MAX_RESEND_BYTES
+            or len(self._recently_sent_batches) > MAX_RESEND_BATCHES
         ):
-            _, publication = self._recently_sent_batches.popleft()
+            _, publication, _ = self._recently_sent_batches.popleft()
             self._recently_sent_bytes -= len(publication.body)
         _ack_batch(batch)
 

@@ -5,13 +5,15 @@ calls are treated.
 
 After a connection loss, the broker redelivers unacknowledged calls to any instance. A call whose delivery can no longer
 be settled is therefore dropped, unless it is already in flight. A redelivery of a call that is in flight here, or was
-completed here, is recognized by its id.
+completed here, is recognized by its id. Any other redelivery of a non-idempotent call needs a start permit from the
+caller (see `permit_holder`).
 
 No caller waits for the reply to a mirrored call. If it fails, it is counted and never retried.
 """
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Iterable
 from functools import partial
@@ -29,15 +31,16 @@ from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
+from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
 from meshq.core.selectors import Selector
-from meshq.interfaces import ConsumerHandle, Delivery
+from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.permit_holder import PermitHolder
 from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.recent_messages import RecentMessages
@@ -48,6 +51,8 @@ logger = logging.getLogger(__name__)
 
 POISON_SUSPECT_DELAY_SECONDS = 0.25
 """Delay between starting two requests that are suspected of crashing the app. Other calls run in between."""
+REDELIVERY_DELAY_SECONDS = 30.0
+"""Upper bound on the time that the broker takes to notice a silent consumer and to redeliver its calls."""
 
 SettlementDecision = HttpResponse | Problem | Republish | DropRequest
 
@@ -80,7 +85,17 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
         The broker's delivery count includes these deliveries, although they were not attempts.
         """
-        self._broker.on_state_change(self._reply_batcher.on_broker_state)
+        self._permit_holder = PermitHolder(
+            context,
+            self._running_jobs,
+            self._recently_replied_calls,
+            self._reply_batcher,
+            self._on_permit_granted,
+            self._on_claim_dropped,
+        )
+        self._disconnected_at = -math.inf
+        """The latest monotonic time at which this instance's consumers were known to have no connection."""
+        self._broker.on_state_change(self._on_broker_state)
         self._app_client.limiter.add_source(self._dispatch_next, self._waiting_jobs)
 
     @property
@@ -124,6 +139,11 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         for job in [job for job in self._waiting_jobs if job.received_at < cutoff]:
             self._waiting_jobs.remove(job)
             self._requeue_or_reject(job)
+
+    def _on_broker_state(self, state: BrokerState) -> None:
+        if self._subscriptions and not state.can_consume:
+            self._disconnected_at = self._clock.monotonic()
+        self._reply_batcher.on_broker_state(state)
 
     def _start_consumers(self) -> None:
         if self._is_app_ready and self._prefetch and not self._subscriptions and not self._intake_budget.is_full:
@@ -222,7 +242,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if rejection is None:
             self._enqueue(job)
         else:  # if an earlier delivery may have started the call, report that to the caller instead of the rejection
-            decision = self._decide_whether_to_start(job, None)
+            decision = decide_before_call(
+                job.request, job.lost_delivery_count > 0, None, self._identity.version, self._get_remaining_ms(job)
+            )
             self._reject(job, decision if isinstance(decision, Problem) else rejection)
 
     def requeue_unstarted(self, job: Job) -> None:
@@ -236,7 +258,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
         One such delivery is weak evidence, because RabbitMQ also counts calls in transit to a cancelled consumer. If
         there are several, each counts as an attempt and as a crash that the call may have caused. The counts are stored
-        in the request, because republishing resets the broker's count.
+        in the request, because republishing resets the broker's count. If this instance has just lost its connection,
+        one of the deliveries was probably in transit to it, and is not counted as a crash.
+
+        A call that needs a start permit loses its initial permit instead, and its caller decides whether it may start.
         """
         delivery = job.delivery
         if not delivery.redelivered:
@@ -250,10 +275,13 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             if unstarted_count is None or delivery_count < unstarted_count
             else delivery_count - unstarted_count
         )
-        if lost_count > 1:
-            request = job.request
+        request = job.request
+        if request.permit is not None:
+            job.request = request._replace(permit=b"")
+        elif lost_count > 1:
+            crash_count = lost_count - (self._clock.monotonic() - self._disconnected_at < REDELIVERY_DELAY_SECONDS)
             job.request = request._replace(
-                attempt=request.attempt + lost_count, crash_count=request.crash_count + lost_count
+                attempt=request.attempt + lost_count, crash_count=request.crash_count + crash_count
             )
 
     def _merge_redelivery_into_original(self, job: Job) -> bool:
@@ -332,9 +360,31 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def _decide_whether_to_start(
         self, job: Job, selector: Selector | None
     ) -> StartAttempt | DropRequest | Problem | Republish:
+        may_have_started = job.lost_delivery_count > 0 and job.request.permit is None
         return decide_before_call(
-            job.request, job.lost_delivery_count > 0, selector, self._identity.version, self._get_remaining_ms(job)
+            job.request, may_have_started, selector, self._identity.version, self._get_remaining_ms(job)
         )
+
+    # --- waiting for a start permit -----------------------------------------------------------------------------------
+
+    def on_caller_records(self, records: list[PermitRecord], delivery: Delivery) -> None:
+        """Handle the permit records that a caller has sent to this instance."""
+        caller = topology.parse_reply_service(delivery.reply_to)
+        sender = self._identify_sender(Request("", "", b"", [], None, caller), delivery)
+        if reply_to := sender.authorize_reply_to(delivery.reply_to):
+            self._permit_holder.on_records(records, sender, reply_to)
+
+    def _on_permit_granted(self, job: Job) -> None:
+        if self._subscriptions:
+            self._enqueue(job)
+        else:
+            self._requeue_or_reject(job)
+        self.notify_if_idle()
+
+    def _on_claim_dropped(self, job: Job) -> None:
+        job.delivery.ack()
+        self._on_job_done(job)
+        self.notify_if_idle()
 
     # --- in flight ----------------------------------------------------------------------------------------------------
 
@@ -346,8 +396,14 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             problem = Problem(Code.BAD_GATEWAY, reason, retryable=False)
             record_request(self._stats_recorder, self._clock, job, None, problem)
             self._reject(job, problem)
-        else:
+        elif job.request.permit is None or self._permit_holder.may_start(job):
             super()._send_to_app(job)
+        elif job.reply_to:
+            self._permit_holder.claim(job)
+        else:
+            self._reject(
+                job, Problem(Code.BAD_GATEWAY, "the call needs a start permit, but has no valid reply address")
+            )
 
     def _decide_settlement(
         self, job: Job, outcome: HttpResponse | RequestFailure
@@ -410,6 +466,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 encode_error_reply(ErrorReply(request.id, problem.code, problem.detail, retryable, self._served_by)),
             )
         else:  # the error cannot be reported to a caller, so keep the call as a dead letter
+            if request.permit is not None:
+                self._recently_replied_calls.put(job.attempt_key)
             settlement = PendingSettlement(job.attempt_key, job.delivery, job.source.topic)
             self._settler.dead_letter(
                 settlement, SendToDeadLetters(problem.code.value, problem.detail), 0, job.sender, (), request
@@ -445,6 +503,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if not job.delivery.can_settle:
             self._abandon(job)
             return
+        self._permit_holder.release(job)
         request = decision.request._replace(
             remaining_ms=self._get_remaining_ms(job), verified_caller=job.sender.verified_name
         )
@@ -456,6 +515,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._reject(job, Problem(Code.UNAVAILABLE, detail))
 
     def _abandon(self, job: Job) -> None:
+        self._permit_holder.release(job)
         delivery_count = job.delivery.delivery_count
         if delivery_count is not None:
             self._deliveries_lost_before_start.put(job.attempt_key, delivery_count + 1 - job.lost_delivery_count)
@@ -470,11 +530,12 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     @property
     def _unstarted_jobs(self) -> Iterable[Job]:
-        return (*self._waiting_jobs, *self._jobs_awaiting_idempotency_claim)
+        return (*self._waiting_jobs, *self._jobs_awaiting_idempotency_claim, *self._permit_holder.claiming_jobs)
 
     @property
     def _is_idle(self) -> bool:
         return (
             not (self._running_jobs or self._waiting_jobs or self._jobs_awaiting_idempotency_claim)
             and self._reply_batcher.is_idle
+            and self._permit_holder.is_idle
         )

@@ -494,9 +494,9 @@ class Settler:
 def republish_call(broker: Broker, topic: str, delivery: Delivery, request: Request) -> bool:
     """Return a request-reply call to its queue by publishing a copy and acknowledging the original.
 
-    A requeue would set the `redelivered` flag, which causes non-idempotent calls to be rejected. The copy also carries
-    the attempt counts. If publishing is not possible, an idempotent call is requeued instead. An expired call is
-    acknowledged and dropped.
+    A requeue would set the `redelivered` flag, which suggests that the call may have started. The copy also carries
+    the attempt counts. If publishing is not possible, a call that is idempotent or needs a start permit is requeued
+    instead. An expired call is acknowledged and dropped.
 
     Args:
         broker: The broker to publish to.
@@ -517,7 +517,7 @@ def republish_call(broker: Broker, topic: str, delivery: Delivery, request: Requ
     )
     if broker.send(publication):
         delivery.ack()
-    elif is_safe_to_retry(request):
+    elif is_safe_to_retry(request) or request.permit is not None:
         delivery.requeue()
     else:
         return False

@@ -8,6 +8,7 @@ of this service are unhealthy (panic mode).
 """
 
 import logging
+import secrets
 from collections.abc import Callable
 from typing import Any
 
@@ -73,6 +74,7 @@ class Membership:
     ) -> None:
         self._settings = settings
         self._begin_drain = begin_drain
+        self.inbox = secrets.randbits(52) | 2**52  # the wire format's largest integers
         self.topic_usage = TopicUsage()
         initial_inputs = ReadinessInputs(serves=bool(settings.majors), waiting=bool(settings.wait_for))
         self.state_machine = InstanceStateMachine(
@@ -87,6 +89,7 @@ class Membership:
             settings.majors,
             self.state_machine.status.reported_state,
             workload=settings.workload,
+            inbox=self.inbox,
         )
         self.current_version_writer = CurrentVersionWriter(
             registry, settings.service, settings.instance, lambda: self.registration.request_sync()

@@ -12,7 +12,16 @@ from typing import Any
 import msgpack
 
 from meshq.core.errors import Code
-from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response
+from meshq.core.protocol.message import (
+    DeadLetter,
+    ErrorReply,
+    Message,
+    NativeMessage,
+    PermitAction,
+    PermitRecord,
+    Request,
+    Response,
+)
 from meshq.core.protocol.message_codec import decode, encode
 
 VECTORS_FILE = Path(__file__).with_name("message-v1.json")
@@ -121,6 +130,10 @@ VALID: list[tuple[str, list[Message]]] = [
     ),
     ("pack: results of one turn", [RESULT, ERROR_RESULT, RESULT._replace(id="m2", failure_reason="", callback=b"")]),
     ("request: with an idempotency key that the SDK generated", [KEYED_REQUEST._replace(key_generated=True)]),
+    ("request: with a start permit", [MINIMAL_REQUEST._replace(method="POST", permit=bytes(range(12)))]),
+    ("request: with a start permit that has no holders", [MINIMAL_REQUEST._replace(method="POST", permit=b"")]),
+    ("permit records: one of each action", [PermitRecord("m1", action, "orders", 2**52) for action in PermitAction]),
+    ("permit record: all fields", [PermitRecord("m1", PermitAction.RELEASE, "orders", 2**53 - 1, 2, 1_800_000)]),
 ]
 
 
@@ -259,7 +272,7 @@ def _to_json_value(value: Any) -> Any:
             return value.hex()
         case NativeMessage():
             return {name: _to_json_value(item) for name, item in value._asdict().items()}
-        case Code():
+        case Code() | PermitAction():
             return value.value
         case list():
             return [[name.hex(), content.hex()] for name, content in value]
@@ -269,6 +282,11 @@ def _to_json_value(value: Any) -> Any:
 def from_json(fields: dict[str, Any]) -> Message:
     """What `as_json` made, as a message again."""
     arguments = dict(fields)
+    if fields["kind"] == "PermitRecord":
+        del arguments["kind"]
+        return PermitRecord(**arguments | {"action": PermitAction(fields["action"])})
+    if arguments.get("permit") is not None:
+        arguments["permit"] = bytes.fromhex(arguments["permit"])
     message_class = {"Request": Request, "Response": Response, "ErrorReply": ErrorReply, "DeadLetter": DeadLetter}[
         arguments.pop("kind")
     ]

@@ -324,9 +324,9 @@ class BrokerProxy:
         if self._pod.running:
             self._reconnecting = asyncio.ensure_future(self.open())
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
+    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
         self._reply_handler = handler
-        self._client.open_reply_queue(service, instance, handler)
+        self._client.open_reply_queue(service, instance, handler, inbox)
 
     def _is_denied(self, publication: Publication) -> bool:
         exchange, key = publication.exchange, publication.routing_key

@@ -465,7 +465,7 @@ async def test_idempotent_call_is_resent_with_its_remaining_time_after_a_reconne
     assert await checkout.metric("meshq_broker_reconnects_total") == 1
 
 
-async def test_post_call_gets_502_if_the_broker_connection_is_lost_before_the_reply(harness: Harness) -> None:
+async def test_post_call_gets_502_if_the_broker_connection_does_not_return_in_time(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     call = checkout.call("orders", "POST /")
     await orders.app.next_request()

@@ -79,17 +79,15 @@ async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_pr
     assert await harness.depth(queue) == (0, 0)
 
 
-async def test_call_over_the_memory_budget_gets_a_retryable_503_if_it_cannot_be_republished(harness: Harness) -> None:
-    """A requeue would set the redelivered flag, which means that the call may have started."""
+async def test_call_over_the_memory_budget_is_requeued_if_it_cannot_be_republished(harness: Harness) -> None:
     orders, checkout = await start(harness)
 
     with harness.faults.block_sends(orders):
         calls = [checkout.call("orders", "POST /", body=LARGE_BODY) for _ in range(5)]
         await harness.settle()
 
-    response = await calls[4]
-    assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
-    await process(harness, orders, 4)
+    assert len({request.id for request in await process(harness, orders, 5)}) == 5
+    assert [(await call).status for call in calls] == [200] * 5
     assert await harness.depth(CALLS) == (0, 0)
 
 

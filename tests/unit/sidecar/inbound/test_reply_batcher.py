@@ -126,7 +126,7 @@ async def test_replies_sent_just_before_a_broker_outage_are_resent_ahead_of_buff
     for _ in range(4):
         checkout.call("orders")
     old, recent, latest, buffered = await orders.app.next_requests(4)
-    for request, seconds in ((old, 0.1), (recent, 0.5), (latest, 0.45)):
+    for request, seconds in ((old, 2), (recent, 10), (latest, 9)):
         request.respond()
         await asyncio.sleep(seconds)
     orders.broker.published.clear()

@@ -23,6 +23,11 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
+def post_without_permit(checkout: Pod) -> "asyncio.Task[Any]":
+    """Send a POST whose timeout is too long for start permits."""
+    return checkout.call("orders", "POST /", headers={"Meshq-Timeout": "31m"})
+
+
 async def pause(pod: Pod) -> None:
     assert (await pod.api("POST /v1/self/pause", json={})).status == 200
 
@@ -397,6 +402,23 @@ async def test_call_is_not_sent_to_a_third_instance_after_two_instances_died_pro
     assert orders.app.requests == []
 
 
+async def test_call_that_was_in_transit_to_a_lost_connection_and_then_to_a_lost_instance_is_retried(
+    harness: Harness,
+) -> None:
+    """The loss of one machine with a broker node and an instance causes both."""
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+
+    with harness.faults.hold_deliveries(orders):
+        call = checkout.call("orders")
+        await harness.settle()
+        outage = harness.faults.outage("broker", orders)
+    await harness.faults.crash_consumer(QUEUE)
+    outage.end()
+
+    assert (await call).status == 200
+
+
 async def test_first_redelivery_of_a_retry_does_not_count_as_an_attempt(harness: Harness) -> None:
     """RabbitMQ also sets the redelivered flag on messages that were in transit to a cancelled consumer."""
     orders, checkout = await start(harness)
@@ -459,14 +481,14 @@ async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_o
     assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
-async def test_redelivered_post_call_gets_502_instead_of_running_even_after_a_broker_outage(
+async def test_redelivered_post_without_a_permit_gets_502_instead_of_running_even_after_a_broker_outage(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     checkout.call("orders")
     running = await orders.app.next_request()
     await pause(orders)
-    lost = checkout.call("orders", "POST /")
+    lost = post_without_permit(checkout)
     await harness.faults.crash_consumer(QUEUE)
     await resume(orders)
     assert await harness.depth(QUEUE) == (0, 2)
@@ -535,14 +557,14 @@ async def test_pause_requeues_calls_that_have_not_started(
 
 
 @pytest.mark.parametrize("state", ["prefetched", "in transit"])
-async def test_redelivered_post_call_gets_502_instead_of_being_requeued_by_a_pause(
+async def test_redelivered_post_without_a_permit_gets_502_instead_of_being_requeued_by_a_pause(
     harness: Harness, state: str
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     checkout.call("orders")
     await orders.app.next_request()
     await pause(orders)
-    lost = checkout.call("orders", "POST /")
+    lost = post_without_permit(checkout)
     await harness.faults.crash_consumer(QUEUE)
 
     with harness.faults.hold_deliveries(orders) as in_transit:
@@ -557,11 +579,13 @@ async def test_redelivered_post_call_gets_502_instead_of_being_requeued_by_a_pau
     assert await harness.depth(QUEUE) == (0, 1)
 
 
-async def test_pause_requeues_idempotent_calls_and_fails_the_others_if_republishing_is_blocked(
+async def test_pause_requeues_idempotent_calls_and_fails_posts_without_a_permit_if_republishing_is_blocked(
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
-    _, _, post = (checkout.call("orders", operation) for operation in ("GET /running", "GET /", "POST /"))
+    checkout.call("orders", "GET /running")
+    checkout.call("orders", "GET /")
+    post = post_without_permit(checkout)
     await harness.settle()
 
     with harness.faults.block_sends(orders):

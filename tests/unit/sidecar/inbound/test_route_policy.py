@@ -61,7 +61,7 @@ async def test_allow_list_trusts_an_unauthenticated_caller_name_only_if_services
     await harness.set_route("orders", allow=["shop", "gateway"])
 
     for caller in callers:
-        caller.call("orders", f"POST /{caller.instance}", headers=MODES[mode])
+        caller.call("orders", f"PUT /{caller.instance}", headers=MODES[mode])
     await harness.settle()
 
     assert sorted(request.target for request in orders.app.requests) == [f"/{name}" for name in accepted]

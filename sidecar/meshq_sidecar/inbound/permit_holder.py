@@ -1,0 +1,232 @@
+"""The receiver's side of start permits (see `meshq.core.delivery.permits`).
+
+It decides whether a call may start, claims a permit if the call has none, and responds to the caller's inquiries.
+"""
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from meshq.core.delivery.permits import MAX_PERMIT_SECONDS, build_initial_permit
+from meshq.core.protocol.message import PermitAction, PermitRecord
+from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES, split_into_batches
+from meshq.interfaces import Publication, PublishOutcome
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.job import Job
+from meshq_sidecar.inbound.pipeline import InboundContext
+from meshq_sidecar.inbound.recent_messages import RecentMessages
+from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
+
+CLAIM_INTERVAL_SECONDS = 0.5
+MAX_DELIVERED_CLAIMS = 40
+"""The number of claims that may reach the caller's queue without a response, before the call is dropped.
+
+They take twice as long as the caller's `RECOVERY_TIMEOUT_SECONDS`.
+"""
+BINDING_DELAY_MS = 1000
+"""How long a reply address must be unroutable to count as deleted. A new binding takes time to reach all nodes."""
+MAX_FENCES = 20_000
+"""Maximum number of remembered releases. At this limit, no further permit is released."""
+MAX_KNOWN_DIGESTS = 16
+
+CallKey = tuple[str, str]
+"""The sender's `idempotency_scope` and the call ID. The scope keeps senders from affecting each other's calls."""
+
+
+@dataclass(slots=True, eq=False)
+class _Claim:
+    job: Job
+    action: PermitAction
+    sent_at: float
+    delivered_count: int = 0
+
+
+class PermitHolder:
+    """Holds the start permits of one instance.
+
+    Args:
+        context: The dependencies of the inbound pipelines.
+        running_jobs: A live view of the calls that are in flight.
+        completed_calls: The calls that have left `running_jobs` or were rejected, by attempt key.
+        replies: Resends recent replies.
+        on_granted: Called with a job whose claim was granted.
+        on_dropped: Called with a job whose claim has ended without a permit.
+    """
+
+    def __init__(
+        self,
+        context: InboundContext,
+        running_jobs: Collection[Job],
+        completed_calls: RecentMessages,
+        replies: ReplyBatcher,
+        on_granted: Callable[[Job], None],
+        on_dropped: Callable[[Job], None],
+    ) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._running_jobs = running_jobs
+        self._completed_calls = completed_calls
+        self._replies = replies
+        self._on_granted = on_granted
+        self._on_dropped = on_dropped
+        self._known_digests: deque[bytes] = deque(maxlen=MAX_KNOWN_DIGESTS)
+        """The digests of recent sets of holders that include this instance, newest first."""
+        self._checked_snapshots: dict[str, object] = {}
+        """Maps each topic to the latest snapshot from which its digest was computed."""
+        self._fences: OrderedDict[CallKey, tuple[int, float]] = OrderedDict()
+        """Maps each call to its highest released permit and the monotonic time of that release, oldest first."""
+        self._claims: dict[CallKey, _Claim] = {}
+        self._claim_timer: asyncio.TimerHandle | None = None
+        self._unroutable_since_ms = RecentMessages(self._clock)
+        self._outgoing_records: dict[str, list[tuple[PermitRecord, _Claim | None]]] = {}
+        """The records of this event-loop iteration, by reply address."""
+
+    @property
+    def claiming_jobs(self) -> Iterable[Job]:
+        return (claim.job for claim in self._claims.values())
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._claims
+
+    def may_start(self, job: Job) -> bool:
+        """Return whether this instance has a valid permit for a call that needs one."""
+        if self._fences and job.permit_number <= self._fences.get(_get_key(job), (-1, 0.0))[0]:
+            return False
+        if job.permit_number or job.request.permit in self._known_digests:
+            return True
+        topic, snapshot = job.source.topic, self._context.snapshots.snapshot
+        if self._checked_snapshots.get(topic) is not snapshot:
+            self._checked_snapshots[topic] = snapshot
+            permit = build_initial_permit(topic, snapshot)
+            if permit and self._context.inbox in permit.holders and permit.digest not in self._known_digests:
+                self._known_digests.appendleft(permit.digest)
+        return job.request.permit in self._known_digests
+
+    def claim(self, job: Job) -> None:
+        """Ask the caller for a permit. The call's delivery stays unacknowledged in the meantime."""
+        action = PermitAction.CLAIM_FIRST if job.request.permit else PermitAction.CLAIM
+        job.request, job.permit_number = job.request._replace(permit=b""), 0
+        duplicate = self._claims.get(_get_key(job))
+        claim = self._claims[_get_key(job)] = _Claim(job, action, self._clock.monotonic())
+        if duplicate is not None:
+            self._on_dropped(duplicate.job)
+        self._context.metrics.count("permit_claimed")
+        self._send_claim(claim)
+        self._schedule_claims()
+
+    def release(self, job: Job) -> None:
+        """Release the granted permit of a call that leaves this instance without having started."""
+        number, job.permit_number = job.permit_number, 0
+        if number:
+            self._release(job.request.id, number, [job.sender.idempotency_scope], job.reply_to)
+
+    def on_records(self, records: Sequence[PermitRecord], sender: SenderIdentity, reply_to: str) -> None:
+        """Handle the records of a caller whose current reply address is `reply_to`."""
+        # A call loses its authentication if an instance that cannot verify callers republishes it.
+        scopes = list({sender.idempotency_scope, sender._replace(verified=False).idempotency_scope})
+        inquiries = []
+        for record in records:
+            claim = next(filter(None, (self._claims.get((scope, record.id)) for scope in scopes)), None)
+            if record.action is PermitAction.GRANT and claim is not None and record.number:
+                del self._claims[_get_key(claim.job)]
+                claim.job.permit_number, claim.job.reply_to = record.number, reply_to
+                self._on_granted(claim.job)
+            elif record.action is PermitAction.DENY and claim is not None:
+                self._drop(claim)
+            elif record.action in (PermitAction.GRANT, PermitAction.INQUIRE):
+                inquiries.append(record)
+        if inquiries:
+            self._respond_to_inquiries(inquiries, scopes, reply_to)
+
+    def _respond_to_inquiries(self, inquiries: list[PermitRecord], scopes: list[str], reply_to: str) -> None:
+        running_jobs = {_get_key(job): job for job in self._running_jobs}
+        completed_ids = set()
+        for inquiry in inquiries:
+            if jobs := [job for scope in scopes if (job := running_jobs.get((scope, inquiry.id)))]:
+                for job in jobs:
+                    job.reply_to = reply_to
+                self._send(inquiry._replace(action=PermitAction.STARTED), reply_to)
+            elif self._completed_calls.get((inquiry.id, 1, 0, 0)) is not None:  # such a call has only one attempt
+                completed_ids.add(inquiry.id)
+            else:
+                self._release(inquiry.id, inquiry.number, scopes, reply_to)
+        if completed_ids:
+            self._replies.resend(completed_ids, reply_to)
+
+    def _release(self, call_id: str, number: int, scopes: list[str], reply_to: str) -> None:
+        now = self._clock.monotonic()
+        while self._fences and next(iter(self._fences.values()))[1] < now - MAX_PERMIT_SECONDS:
+            self._fences.popitem(last=False)
+        if len(self._fences) >= MAX_FENCES:
+            return
+        for scope in scopes:
+            previous_number, _ = self._fences.pop((scope, call_id), (number, now))
+            self._fences[scope, call_id] = max(number, previous_number), now
+        history_ms = int(self._completed_calls.history_seconds * 1000)
+        service, inbox = self._context.identity.service, self._context.inbox
+        self._send(PermitRecord(call_id, PermitAction.RELEASE, service, inbox, number, history_ms), reply_to)
+
+    def _schedule_claims(self) -> None:
+        if self._claim_timer is None and self._claims:
+            self._claim_timer = asyncio.get_running_loop().call_later(CLAIM_INTERVAL_SECONDS, self._repeat_claims)
+
+    def _repeat_claims(self) -> None:
+        self._claim_timer, now = None, self._clock.monotonic()
+        for claim in list(self._claims.values()):
+            job = claim.job
+            is_expired = (now - job.received_at) * 1000 >= (job.request.remaining_ms or 0)
+            if is_expired or not job.delivery.can_settle or claim.delivered_count >= MAX_DELIVERED_CLAIMS:
+                self._drop(claim)
+            elif now - claim.sent_at >= CLAIM_INTERVAL_SECONDS:
+                self._send_claim(claim)
+        self._schedule_claims()
+
+    def _send_claim(self, claim: _Claim) -> None:
+        record = PermitRecord(claim.job.request.id, claim.action, self._context.identity.service, self._context.inbox)
+        self._send(record, claim.job.reply_to, claim)
+
+    def _drop(self, claim: _Claim) -> None:
+        if self._claims.get(_get_key(claim.job)) is claim:
+            del self._claims[_get_key(claim.job)]
+            self._on_dropped(claim.job)
+
+    def _send(self, record: PermitRecord, reply_to: str, claim: _Claim | None = None) -> None:
+        if not self._outgoing_records:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._outgoing_records.setdefault(reply_to, []).append((record, claim))
+
+    def _flush(self) -> None:
+        """Publish the collected records. Any of them may be lost, because inquiries and claims are repeated."""
+        records_by_address, self._outgoing_records = self._outgoing_records, {}
+        for reply_to, entries in records_by_address.items():
+            for batch in split_into_batches(entries, lambda _: 0, MAX_BATCH_REPLIES):
+                records, claims = [record for record, _ in batch], [claim for _, claim in batch if claim]
+                if self._context.settler.find_denial(REPLIES_EXCHANGE, reply_to) is None:
+                    body = b"".join(map(encode, records))
+                    publication = Publication(REPLIES_EXCHANGE, reply_to, body, records[0].id, "reply")
+                    self._context.broker.publish(publication, partial(self._on_published, reply_to, claims))
+                else:
+                    for claim in claims:
+                        self._drop(claim)
+
+    def _on_published(self, reply_to: str, claims: list[_Claim], outcome: PublishOutcome) -> None:
+        if outcome is PublishOutcome.CONFIRMED:
+            for claim in claims:
+                claim.delivered_count += 1
+        elif outcome is PublishOutcome.UNROUTABLE:
+            now_ms = int(self._clock.monotonic() * 1000)
+            since_ms = self._unroutable_since_ms.get(reply_to)
+            if since_ms is None:
+                self._unroutable_since_ms.put(reply_to, now_ms)
+            elif now_ms - since_ms >= BINDING_DELAY_MS:  # a caller that reconnects sends its calls again
+                for claim in claims:
+                    self._drop(claim)
+
+
+def _get_key(job: Job) -> CallKey:
+    return job.sender.idempotency_scope, job.request.id

@@ -1,0 +1,199 @@
+"""Non-idempotent calls survive lost broker connections, and never reach an app twice."""
+
+import asyncio
+import random
+from collections import Counter
+from contextlib import nullcontext
+
+import pytest
+
+from meshq.core.delivery.decisions import decide_before_call
+from meshq.core.errors import Problem
+from meshq.core.names import parse_version
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import PermitAction, PermitRecord, Request
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.interfaces import Publication
+from tests.support.harness import Harness, Pod
+
+QUEUE = "meshq.orders.v1.call"
+
+
+async def start(harness: Harness, count: int = 2) -> tuple[list[Pod], Pod]:
+    instances = [await harness.start("orders") for _ in range(count)]
+    checkout = await harness.start_client("checkout")
+    await harness.settle()
+    return instances, checkout
+
+
+def count_requests(instances: list[Pod]) -> Counter[str]:
+    return Counter(request.id for pod in instances for request in pod.app.requests)
+
+
+async def test_post_needs_no_message_other_than_its_request_and_reply(harness: Harness) -> None:
+    (orders,), checkout = await start(harness, 1)
+    orders.app.respond_with(201)
+
+    assert (await checkout.call("orders", "POST /")).status == 201
+    assert (len(checkout.broker.published), len(orders.broker.published)) == (1, 1)
+
+
+@pytest.mark.parametrize("has_registry", [True, False])
+@pytest.mark.parametrize("responds", ["during the outage", "afterwards"])
+@pytest.mark.parametrize("side", ["caller", "receiver", "both"])
+async def test_running_post_gets_its_reply_after_a_connection_loss(
+    harness: Harness, side: str, responds: str, has_registry: bool
+) -> None:
+    instances, checkout = await start(harness)
+    with nullcontext() if has_registry else harness.faults.outage("registry"):
+        await asyncio.sleep(0 if has_registry else 60)
+        call = checkout.call("orders", "POST /", headers={"Meshq-Timeout": "1m"})
+        await harness.settle()
+        (receiver,) = [pod for pod in instances if pod.app.requests]
+
+        with harness.faults.outage("broker", {"caller": checkout, "receiver": receiver, "both": None}[side]):
+            if responds == "during the outage":
+                receiver.app.requests[0].respond(201)
+            await asyncio.sleep(5)
+        if responds == "afterwards":
+            await asyncio.sleep(20)
+            receiver.app.requests[0].respond(201)
+
+        assert (await call).status == 201
+    await asyncio.sleep(2)
+    assert (count_requests(instances).total(), await harness.depth(QUEUE)) == (1, (0, 0))
+
+
+async def test_post_that_was_in_transit_to_a_lost_connection_is_started(harness: Harness) -> None:
+    instances, checkout = await start(harness)
+    for pod in instances:
+        pod.app.respond_with(201)
+
+    with harness.faults.hold_deliveries():
+        call = checkout.call("orders", "POST /")
+        await harness.settle()
+        outage = harness.faults.outage("broker")
+    outage.end()
+
+    assert ((await call).status, count_requests(instances).total()) == (201, 1)
+
+
+async def test_original_that_arrives_after_its_permit_was_released_is_not_started(harness: Harness) -> None:
+    instances, checkout = await start(harness)
+    with harness.faults.hold_deliveries() as in_transit:
+        in_transit.remaining = 1
+        call = checkout.call("orders", "POST /")
+        await harness.settle()
+        harness.faults.report_lost_sends(checkout)
+        await harness.until(lambda: count_requests(instances))
+    await asyncio.sleep(3)
+
+    (request,) = [request for pod in instances for request in pod.app.requests]
+    request.respond(201)
+    assert ((await call).status, await harness.depth(QUEUE)) == (201, (0, 0))
+
+
+async def test_only_the_posts_of_the_first_half_second_fail_if_an_instance_falls_silent(harness: Harness) -> None:
+    (survivor, victim), checkout = await start(harness)
+    survivor.app.respond_with(201)
+    harness.faults.hold_deliveries(victim)
+    calls = []
+    for _ in range(40):
+        calls.append(checkout.call("orders", "POST /"))
+        await asyncio.sleep(0.2)
+    await victim.kill()
+
+    statuses = Counter([(await call).status for call in calls])
+    assert statuses == {201: 38, 502: 2}
+    assert count_requests([survivor]).total() == 38
+
+
+async def test_calls_of_a_caller_that_is_gone_do_not_block_the_queue(harness: Harness) -> None:
+    (orders,), checkout = await start(harness, 1)
+    with harness.faults.hold_deliveries(orders):
+        checkout.call("orders", "POST /")
+        await asyncio.sleep(1)
+        checkout.call("orders", "POST /needs-a-claim")
+        await harness.settle()
+        await checkout.kill()
+    (await orders.app.next_request()).respond()
+
+    await asyncio.sleep(2)
+    assert (len(orders.app.requests), await harness.depth(QUEUE)) == (1, (0, 0))
+
+
+async def test_other_services_cannot_release_grant_or_redirect_a_call(harness: Harness) -> None:
+    instances, checkout = await start(harness)
+    call = checkout.call("orders", "POST /")
+    await harness.settle()
+    (receiver,) = [pod for pod in instances if pod.app.requests]
+    (request,) = receiver.app.requests
+    (other,) = set(instances) - {receiver}
+    records = {record.id: record for record in harness.registry.snapshot().services["orders"].instances}
+    inboxes = [records[pod.instance].inbox for pod in (receiver, other)]
+
+    async def forge(action: PermitAction, inbox: int, number: int, reply_to: str) -> None:
+        body = encode(PermitRecord(request.id, action, "orders", inbox, number, 10**6))
+        destination = (
+            (topology.CALLS_EXCHANGE, topology.inbox_routing_key("orders", inbox))
+            if reply_to
+            else (topology.REPLIES_EXCHANGE, checkout.broker.reply_to)
+        )
+        await harness.publish_raw(Publication(*destination, body, request.id, "reply", reply_to), "mallory")
+
+    with harness.faults.outage("broker", receiver):  # the other instance now claims the redelivered call
+        await harness.settle()
+        for inbox in inboxes:
+            await forge(PermitAction.RELEASE, inbox, 0, "")
+        await forge(PermitAction.GRANT, inboxes[1], 1, "checkout.a.b")
+        await asyncio.sleep(2)
+    await asyncio.sleep(2)
+    for inbox in inboxes:
+        await forge(PermitAction.INQUIRE, inbox, 0, "mallory.a.b")
+        await forge(PermitAction.INQUIRE, inbox, 0, "checkout.a.b")
+    receiver.broker.published.clear()
+    request.respond(201)
+
+    assert ((await call).status, count_requests(instances).total()) == (201, 1)
+    assert {publication.routing_key for publication in receiver.broker.published} == {checkout.broker.reply_to}
+
+
+def test_release_that_ignores_permits_rejects_a_call_that_needs_one() -> None:
+    encoded = encode(Request("m1", "POST", b"/", [], None, "checkout", permit=b""))
+    (request,) = decode(encoded.replace(b"\xa2pm", b"\xa2??"))
+
+    assert isinstance(request, Request)
+    assert isinstance(decide_before_call(request, False, None, parse_version("1.0.0"), None), Problem)
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_posts_succeed_exactly_once_during_random_connection_faults(harness: Harness, seed: int) -> None:
+    rng, loop = random.Random(seed), asyncio.get_running_loop()
+    instances, checkout = await start(harness, 3)
+
+    async def serve(pod: Pod) -> None:
+        while True:
+            await asyncio.sleep(0.05)
+            for request in pod.app.requests[served[pod] :]:
+                loop.call_later(rng.choice((0, 0.3, 2)), request.respond, 201)
+            served[pod] = len(pod.app.requests)
+
+    served = dict.fromkeys(instances, 0)
+    servers = [harness.spawn(serve(pod)) for pod in instances]
+    calls, fault_ends = [], dict.fromkeys([*instances, checkout], 0.0)
+    for _ in range(60):
+        calls.append(checkout.call("orders", "POST /"))
+        await asyncio.sleep(rng.choice((0, 0.001, 0.3)))
+        pod = rng.choice(list(fault_ends))
+        if rng.random() < 0.3:
+            loop.call_later(rng.uniform(0, 3), harness.faults.hold_deliveries(pod).end)
+        elif rng.random() < 0.2:
+            harness.faults.report_lost_sends(checkout)
+        elif loop.time() > fault_ends[pod] + 0.5:
+            fault_ends[pod] = loop.time() + rng.uniform(0, 1.5)
+            loop.call_at(fault_ends[pod], harness.faults.outage("broker", pod).end)
+
+    statuses = Counter([(await call).status for call in calls])
+    for server in servers:
+        server.cancel()
+    assert (statuses, set(count_requests(instances).values())) == ({201: 60}, {1})
