@@ -1,7 +1,7 @@
 """Resolves the sidecar's own host names without its own DNS port.
 
 If resolv.conf names the sidecar, the C library sends the sidecar's lookups to the sidecar. Each can block one of the
-event loop's four resolver threads, which the forwarder needs in order to answer it. The C library cannot be told to
+event loop's four resolver threads, which the forwarder needs in order to resolve it. The C library cannot be told to
 skip a nameserver, so this module replaces `getaddrinfo` instead.
 """
 

@@ -1,6 +1,6 @@
 """Route lookups: a caller without a registry snapshot asks the called service for its routing data.
 
-During a registry outage, every instance of a service answers lookups from its last snapshot (see
+During a registry outage, every instance of a service replies to lookups from its last snapshot (see
 `meshq_sidecar.route_responder`). The reply holds the service's record and route policy, so the caller routes
 its calls like a sidecar that was running before the outage. A lookup needs only the permission to call the service.
 """

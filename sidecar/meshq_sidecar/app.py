@@ -461,7 +461,7 @@ class Sidecar:
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
         self._tasks.start(self._capacity_controller.run(), "measure the app's service time")
         route_responder = RouteResponder(self._sender, self.watcher, self._identity)
-        self._tasks.start(route_responder.run(self._serving_event), "answer route lookups")
+        self._tasks.start(route_responder.run(self._serving_event), "reply to route lookups")
         await self._broker.open()
         if self._spool_forwarder is not None:
             self._spool_forwarder.start()

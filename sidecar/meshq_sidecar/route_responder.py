@@ -1,4 +1,4 @@
-"""Answers route lookups during a registry outage (see `meshq.messaging.route_lookup`)."""
+"""Replies to route lookups during a registry outage (see `meshq.messaging.route_lookup`)."""
 
 import asyncio
 import secrets
@@ -37,7 +37,7 @@ class RouteResponder:
         self._identity = identity
 
     async def run(self, serving_event: asyncio.Event) -> None:
-        """Answer lookups during each outage, once `serving_event` shows that the app receives calls."""
+        """Reply to lookups during each outage, once `serving_event` shows that the app receives calls."""
         await serving_event.wait()
         broker = self._sender.broker
         while True:

@@ -11,7 +11,7 @@ from tests.support.harness import Harness, Pod
 from tests.support.harness.faults import BrokerProxy
 
 LOOKUP_QUEUE_SECONDS = 20
-"""Enough time for running instances to detect a registry outage and start answering route lookups."""
+"""Enough time for running instances to detect a registry outage and start replying to route lookups."""
 
 
 async def start_in_outage(harness: Harness, service: str, version: str = "1.0.0", **settings: str) -> Pod:
