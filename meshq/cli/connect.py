@@ -60,9 +60,7 @@ def create_client(control: str | None) -> client.MeshClient:
             token = environment.get("MESHQ_API_TOKEN", "")
             return client.ControlApiClient(control, f"the control API at {control}", token)
         if control.startswith(CLUSTER_PREFIX):
-            return _connect_to_cluster(
-                control.removeprefix(CLUSTER_PREFIX), f"{control} needs kubectl on the PATH, with a current context"
-            )
+            return _connect_to_cluster(control.removeprefix(CLUSTER_PREFIX))
         return _connect_to_dev_mesh(Path(control))
     if environment.get("MESHQ_BROKER_URL") or environment.get("MESHQ_REGISTRY_URL"):
         return _connect_directly(environment)
@@ -89,10 +87,13 @@ def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
         )
     if folder is not None:
         raise client.MeshUnreachableError(message)
-    return _connect_to_cluster("", f"{message}. For a mesh in Kubernetes, install kubectl and select a context")
+    try:
+        return _connect_to_cluster("")
+    except client.MeshUnreachableError as error:
+        raise client.MeshUnreachableError(f"{message}\nmeshq: {error}") from error
 
 
-def _connect_to_cluster(namespace: str, no_context_message: str) -> client.MeshClient:
+def _connect_to_cluster(namespace: str) -> client.MeshClient:
     from meshq.cli.kubectl import get_current_context
 
     if not re.fullmatch("[a-z0-9-]*", namespace):
@@ -101,7 +102,7 @@ def _connect_to_cluster(namespace: str, no_context_message: str) -> client.MeshC
             f"--control or MESHQ_CONTROL_URL: {namespace!r} is not a namespace; use a value such as kubernetes:meshq",
         )
     if not (context := get_current_context()):
-        raise client.MeshUnreachableError(no_context_message)
+        raise client.MeshUnreachableError("a mesh in Kubernetes needs kubectl on the PATH, with a current context")
     from meshq.cli.cluster_client import ClusterClient
 
     cluster_client = ClusterClient(context, namespace)
