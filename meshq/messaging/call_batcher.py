@@ -16,8 +16,11 @@ from meshq.interfaces import Publication
 from meshq.messaging.pending_calls import PendingCall, PendingCalls
 from meshq.messaging.sender import Sender
 
-MAX_BUFFER_SECONDS = 2.0
-"""How long calls are buffered after the broker became unavailable or the write buffer filled up."""
+MAX_BUFFER_SECONDS = 5.0
+"""How long calls are buffered after the broker became unavailable or the write buffer filled up.
+
+Reconnecting takes about a second, and longer if several attempts reach a dead node or a leader election is under way.
+"""
 
 
 class CallBatcher:

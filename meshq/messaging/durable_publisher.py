@@ -27,14 +27,14 @@ MAX_PENDING_MESSAGES = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
 """Maximum total size of the messages that await a publisher confirm. Further messages get `overloaded`."""
 RETRY_WINDOW_SECONDS = {
-    PublishOutcome.UNAVAILABLE: 2.0,
+    PublishOutcome.UNAVAILABLE: 5.0,
     PublishOutcome.FULL: 2.0,
     PublishOutcome.REJECTED: 5.0,
     PublishOutcome.UNKNOWN: 10.0,
 }
 """How long to keep retrying a publication after each kind of failure.
 
-Failover to another node takes under 2 s, a queue leader election a few seconds, and both together under 10 s. The
+Reconnecting and a queue leader election each take under 5 s, and detecting a dead node plus both under 10 s. The
 window for UNAVAILABLE starts when the broker connection was lost.
 """
 MAX_PENDING_SECONDS = 30.0
