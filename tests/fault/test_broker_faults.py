@@ -28,8 +28,10 @@ from tests.fault.durable_load import (
     list_delivered_ids,
 )
 from tests.fault.proxy import proxies
-from tests.support.servers.processes import LOOPBACK, wait_for
+from tests.support.processes.load import background_load
+from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.wire import random_load_balancer
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
@@ -129,6 +131,35 @@ def test_no_message_is_lost_when_leader_node_is_partitioned(
         fault_cluster.wait_healthy()
         history.wait_for_more(50)
     deployment.assert_guarantees(history, duplicates=True)
+
+
+def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses_power(
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+) -> None:
+    """The node leads the work queue and has every sidecar's connections. The load balancer keeps selecting it."""
+    port = free_port()
+    url = re.sub(r"@[^/]*/", f"@{LOOPBACK}:{port}/", fault_cluster.url(vhost))
+    with (
+        random_load_balancer(port, [node.amqp_port for node in fault_cluster.nodes]),
+        deploy(url, redis_url, tmp_path / "mesh") as deployment,
+    ):
+        node = find_leader(fault_cluster, vhost, WORK_QUEUE)
+        with random_load_balancer(port, [node.amqp_port]):
+            for sidecar in deployment.sidecars:
+                sidecar.stop()
+                sidecar.start().wait_ready()
+        deployment.shop.wait_for_instances("orders", 2)
+        with deployment.load() as history, background_load(deployment.shop, "orders") as calls:
+            history.reset_gaps()
+            node.isolate()
+            node.pause()
+            history.wait_for_each_sender(20, timeout=60)
+            calls.wait_for_more(50)
+        fault_cluster.restore()
+        assert [call for call in calls.failed() if call.method == "GET"] == []
+        assert set(history.responses) == {"202"}
+        assert max(history.reset_gaps().values()) < 15
+        deployment.assert_guarantees(history, duplicates=True)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Simulates a network partition for one process on loopback.
+"""Simulates a network partition for one process, and a Kubernetes Service, on loopback.
 
 The process's packets are identified by a dedicated group id, and its connections by a connection mark. Both directions
 of those connections are dropped, and other processes are unaffected.
@@ -7,6 +7,8 @@ of those connections are dropped, and other processes are unaffected.
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 
 from tests.support.servers.requirements import require_program, require_root
 
@@ -51,6 +53,25 @@ class ProcessFirewall:
             ("INPUT", "-i", "lo", "-m", "connmark", "--mark", self._group, "-j", "DROP"),
             ("OUTPUT", "-o", "lo", *owner_match, "-j", "CONNMARK", "--set-mark", self._group),
         )
+
+
+@contextmanager
+def random_load_balancer(port: int, backend_ports: Sequence[int]) -> Iterator[None]:
+    """Send each new connection to `port` to a random backend, even a dead one, as kube-proxy does.
+
+    In nested blocks, the innermost backends apply. Raises MissingRequirementError.
+    """
+    require_root()
+    require_program("iptables")
+    with ExitStack() as stack:
+        for count, backend_port in enumerate(backend_ports, 1):
+            rule = (
+                f"OUTPUT -t nat -o lo -p tcp --dport {port} -m statistic --mode random --probability {1 / count} "
+                f"-j REDIRECT --to-ports {backend_port}"
+            ).split()
+            _iptables("--insert", *rule)
+            stack.callback(_iptables, "--delete", *rule)
+        yield
 
 
 def _iptables(*arguments: str) -> None:
