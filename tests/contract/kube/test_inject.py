@@ -24,7 +24,7 @@ def test_api_server_accepts_injected_manifests(kube: KubernetesCluster, tmp_path
         for text in MANIFEST_TEXTS.values()
         for name in re.findall(r'^  namespace: "?([a-z-]+)', text, re.MULTILINE)
     }:
-        kube.kubectl("apply", "-f", "-", text=f"{{apiVersion: v1, kind: Namespace, metadata: {{name: {name}}}}}")
+        kube.kubectl("apply", "-f", "-", text=f"apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}")
     created = []
     for folder, change in (("without", str), ("with", lambda text: inject(text, SidecarDefaults(native=native)).text)):
         (tmp_path / folder).mkdir()

@@ -282,7 +282,7 @@ class PodRejectedError(Exception):
     """The API server rejected the pod. The message is the API server's."""
 
 
-def get_injected_image(kube: KubernetesCluster, namespace: str, port: int = 0, **labels: str) -> str:
+def get_injected_image(kube: KubernetesCluster, namespace: str, port: int = 0, /, **labels: str) -> str:
     """Create a pod in a dry run and return the injected sidecar's image, or "" if there is none."""
     pod = {
         "metadata": {"generateName": "orders-", "labels": {"app": "orders", **labels}},
@@ -462,6 +462,6 @@ def get_issuer(port: int) -> bytes:
 
 def wait_for_pod(kube: KubernetesCluster, namespace: str, name: str) -> dict[str, Any]:
     which = ("pod", "--namespace", namespace, f"--selector=app={name}")
-    kube.kubectl("wait", "--for=create", f"--timeout={TIMEOUT_SECONDS:g}s", *which)
+    wait_for(lambda: bool(kube.get(*which)["items"]), TIMEOUT_SECONDS, f"a pod of {name}")
     found: dict[str, Any] = kube.get(*which)["items"][0]
     return found
