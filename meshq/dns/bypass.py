@@ -8,7 +8,6 @@ skip a nameserver, so this module replaces `getaddrinfo` instead.
 import asyncio
 import socket
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -44,8 +43,11 @@ def override_getaddrinfo(nameservers: Sequence[str]) -> None:
             return system_getaddrinfo(host, *args, **options)
         return [info for address in resolve(host) for info in system_getaddrinfo(address, *args, **options)]
 
+    async def getaddrinfo_in_thread(*args: Any, **options: Any) -> list[Any]:
+        return await asyncio.to_thread(getaddrinfo, *args, **options)
+
     vars(socket)["getaddrinfo"] = getaddrinfo
-    vars(asyncio.get_running_loop())["getaddrinfo"] = partial(asyncio.to_thread, getaddrinfo)  # uvloop has its own
+    vars(asyncio.get_running_loop())["getaddrinfo"] = getaddrinfo_in_thread  # uvloop has its own
 
 
 def _is_in_hosts_file(host: str) -> bool:
