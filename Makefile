@@ -235,12 +235,18 @@ build/h2spec: tests/h2spec/go.mod tests/h2spec/go.sum
 
 need-keda: build/keda/adapter  ## Build KEDA for its optional test (needs Go; slow)
 
-# KEDA's go.mod has replace directives, so it builds only as the main module. Optimization would slow the build.
+# KEDA's go.mod has replace directives, so it builds only as the main module. To shorten the build, optimization is off
+# and all scalers but the external one are removed, with the 750 packages that only they need.
 keda-module := github.com/kedacore/keda/v2@v2.20.2
 build/keda/adapter:
-	@mkdir -p $(@D)/crds && go mod download $(keda-module)
-	@cd "$$(go env GOMODCACHE)/$(keda-module)" && install -m 644 config/crd/bases/*.yaml $(CURDIR)/$(@D)/crds && \
-		CGO_ENABLED=0 go build -mod=readonly -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o $(CURDIR)/$(@D) ./cmd/operator ./cmd/adapter
+	@go mod download $(keda-module) && rm -rf $(@D) && mkdir -p $(@D)
+	@cp -R "$$(go env GOMODCACHE)/$(keda-module)" $(@D)/src && chmod -R u+w $(@D)/src
+	@cd $(@D)/src && cp -R config/crd/bases ../crds && \
+		find pkg/scalers -maxdepth 1 -name '*.go' ! -name scaler.go ! -name external_scaler.go -delete && \
+		echo 'const externalMetricType = "External"' >> pkg/scalers/scaler.go && \
+		sed -i.orig '/case "activemq"/,/default:/{/case "external-push"/{n;b;};/default:/!d;}' pkg/scaling/scalers_builder.go && \
+		CGO_ENABLED=0 go build -mod=mod -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o .. ./cmd/operator ./cmd/adapter
+	@rm -rf $(@D)/src
 
 need-kubernetes: $(ready)  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)
 	@$(bin)/python -m tests.support.servers.kubernetes
