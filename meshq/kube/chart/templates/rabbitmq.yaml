@@ -140,8 +140,20 @@ spec:
             tcpSocket: {port: amqp}
             periodSeconds: 3
             timeoutSeconds: 5
-          lifecycle: # wait until no quorum depends on this node, then transfer its queue leadership
-            preStop: {exec: {command: [sh, -c, "rabbitmq-upgrade await_online_quorum_plus_one -t 300; rabbitmq-upgrade drain -t 60"]}}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    # Wait until no quorum depends on this node, then transfer its queue leadership. If the Service is
+                    # gone, meshq is being uninstalled, and the other nodes will not return.
+                    for attempt in $(seq 60); do
+                      getent hosts meshq-rabbitmq-nodes || exit 0
+                      rabbitmq-upgrade await_online_quorum_plus_one -t 5 && break
+                    done
+                    rabbitmq-upgrade drain -t 60
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.rabbitmq.resources }}
           volumeMounts:
