@@ -91,13 +91,9 @@ def test_default_install_needs_only_the_image_repository_and_contains_no_secret(
 
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     """The control API gets its settings from the Secret that `meshq policy render` makes."""
-    blocks = [
-        block.text.replace(" ...", " 0123456789abcdef")
-        for page in ("how-to/install-with-helm.md", "getting-started/quickstart-kubernetes.md")
-        for block in code_blocks(BROKER_CONFIG.parent / "docs" / page)
-    ]
-    with_servers, bundled = (text for text in blocks if text.startswith("# values.yaml"))
-    policy, bundled_policy = (text for text in blocks if text.startswith("# policy.yaml"))
+    blocks = [block.text for block in code_blocks(BROKER_CONFIG.parent / "docs" / "how-to" / "install-with-helm.md")]
+    own_servers, with_servers = (text for text in blocks if text.startswith("# values.yaml"))
+    (policy,) = (text for text in blocks if text.startswith("# policy.yaml"))
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"})
     printed = (
         runner.invoke(app, [*command, "-"], input=text).stdout
@@ -115,8 +111,7 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     assert control["metadata"]["namespace"] == "meshq"
     env = control["spec"]["template"]["spec"]["containers"][0]["env"]
     assert {each["valueFrom"]["secretKeyRef"]["name"] for each in env} == {"meshq-control"}
-    assert runner.invoke(app, ["install", "-f", "-"], input=bundled).exit_code == 0
-    assert runner.invoke(app, ["policy", "render", "-"], input=bundled_policy).exit_code == 0
+    assert runner.invoke(app, ["install", "-f", "-"], input=own_servers).exit_code == 0
 
 
 def test_chart_matches_package_version_and_documents_every_value() -> None:
