@@ -92,6 +92,8 @@ nav:
           - Install with Helm: how-to/install-with-helm.md
           - Inject sidecars: how-to/inject-sidecars.md
           - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
+          - Manage services with MeshService: how-to/manage-services.md
+          - Assign and release service names: how-to/assign-service-names.md
           - Restrict access: how-to/restrict-access.md
           - Production checklist: how-to/production-checklist.md
       - Expose:
@@ -125,6 +127,7 @@ nav:
           - gateway.yaml: reference/gateway-yaml.md
           - Route policy: reference/route-policy.md
           - Access policy: reference/access-policy.md
+          - MeshService: reference/meshservice.md
           - Kubernetes annotations: reference/annotations.md
           - Helm values: reference/helm-values.md
           - JSON Schemas: schemas/README.md

@@ -147,6 +147,7 @@ def render_crds() -> dict[str, str]:
         claim_spec,
         {
             "conditions": CONDITIONS | {"description": "`Ready`: the service's users and Secret exist."},
+            "acceptedAccess": STRING | {"description": "The last accepted `access` block of the MeshService, as JSON."},
             "secret": secret | {"properties": {"uid": STRING, "creationTimestamp": TIME}},
         },
     )

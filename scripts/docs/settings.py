@@ -27,7 +27,8 @@ from scripts.docs.variables import NON_SIDECAR_VARIABLES
 from scripts.imports import ROOT
 
 COMPONENTS_BY_PATH = {
-    "meshq/settings/servers.py": ("control", "signals"),
+    "meshq/settings/servers.py": ("control", "controller", "signals"),
+    "meshq/kube/controller/": ("controller",),
     "meshq/control/": ("control",),
     "meshq/cli/commands/control.py": ("control",),
     "meshq/cli/commands/serve.py": (),  # a gateway reads all settings of a sidecar
@@ -36,7 +37,7 @@ COMPONENTS_BY_PATH = {
     "meshq/cli/": ("CLI",),
 }
 """The components that each source path belongs to. The first matching prefix applies."""
-COMPONENT_ORDER = ("sidecar", "control", "signals", "CLI", "SDK")
+COMPONENT_ORDER = ("sidecar", "control", "controller", "signals", "CLI", "SDK")
 
 
 # --- types, defaults and descriptions ---
@@ -97,6 +98,8 @@ def find_variable_readers() -> dict[str, list[str]]:
         readers[f"MESHQ_{name.upper()}"].add("sidecar")
     for name in ServerSettings.__dataclass_fields__:
         readers[f"MESHQ_{name.upper()}"].update(("control",) if name == "api_token" else ("control", "signals"))
+    for name in ("MESH", "BROKER_URL", "REGISTRY_URL", "CONTROL_SECRET", "LOG_LEVEL", "LOG_FORMAT"):
+        readers[f"MESHQ_{name}"].add("controller")  # through the control API's settings loader
     for source in sorted((ROOT / "meshq").rglob("*.py")):
         relative_path = source.relative_to(ROOT).as_posix()
         components = next(

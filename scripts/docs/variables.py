@@ -31,7 +31,8 @@ NON_SIDECAR_VARIABLES = {
         "list",
         "",
         "Secrets used to sign and verify the tokens of containers without a sidecar, and to derive the passwords of "
-        "`meshq policy`. The first secret signs, and all are accepted. Without a secret, no container can register.",
+        "`meshq policy` and `meshq controller`. The first secret signs, and all are accepted. Without a secret, no "
+        "container can register.",
     ),
     "MESHQ_API_READ_TOKEN": Variable(
         "text",

@@ -14,8 +14,10 @@ from meshq.formats.access_policy import parse_access_policy
 from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway.config.loader import parse_config
+from meshq.kube.install import CHART_DIR
 from meshq.settings import SettingError
 from meshq.settings.loader import SETTING_RULES, camel_case, parse_values
+from scripts import gen_crds
 from scripts.docs import schemas
 from tests.support import ROOT
 
@@ -124,3 +126,8 @@ def test_schema_accepts_the_forms_that_the_parser_accepts(name: str, text: str) 
 )
 def test_schema_rejects_misspelled_keys(name: str, text: str) -> None:
     assert schema_errors(name, text)
+
+
+def test_crds_match_the_models() -> None:
+    files = {file.name: file.read_text("utf-8") for file in (CHART_DIR / "crds").iterdir()}
+    assert files == gen_crds.render_crds(), "run `python -m scripts.gen_crds`"

@@ -86,18 +86,18 @@ class BrokerAdmin:
         }
 
     def update_user(self, user: str, changes: Sequence[DefinitionChange]) -> None:
-        """Add or change one user and its permissions. If permissions change, close its connections.
+        """Add or change one user and its permissions.
 
-        A busy channel caches the permission checks that it has passed, so only a new one loses a permission. Topic
-        permissions are written first, because an exchange without them is unrestricted.
+        Topic permissions are written before the others, because an exchange without them is unrestricted.
         """
         for kind in ("users", "topic_permissions", "permissions"):
             for item in (change.item for change in changes if change.kind == kind):
                 scope = "users" if kind == "users" else f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
                 body = item | {"tags": ",".join(item["tags"])} if kind == "users" else item
                 self._endpoint.request(f"/api/{scope}/{quote(user, safe='')}", "PUT", json.dumps(body).encode())
-        if any(change.change == "change" and change.kind != "users" for change in changes):
-            self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")
+
+    def close_connections(self, user: str) -> None:
+        self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")
 
     def delete_user(self, user: str) -> None:
         """Delete a user and its permissions. The broker closes its connections."""

@@ -4,6 +4,7 @@ The controller cannot read Secrets. It records the UID of each Secret that it cr
 that UID as a precondition with every update. So it never writes to another Secret, whatever that looks like.
 """
 
+import json
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
@@ -12,9 +13,8 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from meshq.core.acl.permissions import UserPermissions
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.formats.mesh_service import MeshServiceAccess
+from meshq.formats.mesh_service import MeshServiceAccess, MeshServiceSpec
 from meshq.gateway import DEFAULT_SERVICE_NAME as GATEWAY_NAME
 from meshq.interfaces import Clock
 from meshq.kube.access_policy import build_secret
@@ -54,7 +54,7 @@ MAX_WARNED_PODS = 5
 MANAGED_BY_LABEL = {"app.kubernetes.io/managed-by": "meshq-controller"}
 
 ALLOW_ALL = MeshServiceAccess.model_validate(dict.fromkeys(("calls", "publishes", "subscribes"), "*"))
-DENY_ALL = MeshServiceAccess()
+DENY_ALL = MeshServiceAccess.model_validate({})
 PROVISIONED = Condition(True, "Provisioned", "the service's users and Secret exist")
 _UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT = "ProvisioningUnavailable", "ManagedByPolicy", "UserConflict"
 EXTERNAL_CREDENTIALS_REASONS = (_UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT)
@@ -113,10 +113,12 @@ class Provisioner:
         for name, claim in sorted(claims.items(), key=lambda item: "status" in item[1]):  # new claims first
             key = (claim["spec"]["namespace"], name)
             with self._errors.isolate(f"MeshServiceClaim {name}"):
+                access, accepted_access = self._select_access(claim, services.get(key))
                 result = check_name(name) or unavailable or self._check_users(name)
                 if result is None:
                     try:
-                        permissions = self._build_permissions(claim, services.get(key), policy_services)
+                        # The access policy lists the callers of its services, and they cannot reply to any other.
+                        permissions = access.to_permissions(name, called_by=None, may_not_call=policy_services)
                         await self._users.put_broker_user(name, uids[name], permissions)
                         result = await self._provide_secret(claim, requests.get(key, ()))
                     except (OSError, KubernetesApiError) as error:
@@ -126,7 +128,7 @@ class Provisioner:
                         result = unavailable or Condition(False, "ProvisioningFailed", str(error))
                 results[key] = result
                 secret = self._get_secret_record(claim)
-                await self._cluster.set_status(claim, {"Ready": result}, **({"secret": secret} if secret else {}))
+                await self._cluster.set_status(claim, {"Ready": result}, secret=secret, acceptedAccess=accepted_access)
         claimed_names = set(claims)
         for key, pods in requests.items():
             with self._errors.isolate(f"the service {key[1]} in {key[0]}"):
@@ -211,22 +213,21 @@ class Provisioner:
             f"{user} exists, and this controller did not create it: choose another name, or have that user deleted",
         )
 
-    def _build_permissions(
-        self, claim: KubeObject, service: KubeObject | None, policy_services: Sequence[str]
-    ) -> UserPermissions | None:
-        """Return the service's permissions, or None to keep the current ones while its MeshService is invalid."""
-        name = claim["metadata"]["name"]
-        access = ALLOW_ALL if self._options.default_allow else DENY_ALL
-        if service is not None:
-            spec = self._cluster.get_spec(service, claim)
-            if not isinstance(spec, Condition):
-                access = spec.access or access
-            elif spec.reason == "InvalidSpec" and self._users.has_permissions(name):
-                return None
-            else:  # a withdrawn privilege must not stay in effect
-                access = DENY_ALL
-        # The access policy lists the callers of its services, and they cannot reply to any other.
-        return access.to_permissions(name, called_by=None, may_not_call=policy_services)
+    def _select_access(self, claim: KubeObject, service: KubeObject | None) -> tuple[MeshServiceAccess, str]:
+        """Return the service's access, and the JSON from which it came, for the claim's `status.acceptedAccess`.
+
+        While the MeshService is not accepted, the last accepted access applies, so that a typo neither stops the
+        service nor lifts its restrictions. Without one, or if it needs a withdrawn privilege, everything is denied.
+        """
+        if service is not None and isinstance(self._cluster.get_spec(service, claim), Condition):
+            text = (claim.get("status") or {}).get("acceptedAccess") or '{"access": {}}'
+        else:
+            spec = (service or {}).get("spec") or {}
+            text = json.dumps({"access": spec["access"]} if "access" in spec else {})
+        access = MeshServiceSpec.model_validate(json.loads(text)).access
+        if access is None:
+            return ALLOW_ALL if self._options.default_allow else DENY_ALL, text
+        return DENY_ALL if access.list_privileged_keys() and not claim["spec"].get("privileged") else access, text
 
     # --- Claims and Secrets -------------------------------------------------------------------------------------------
 

@@ -50,6 +50,8 @@ class ServerUsers:
         """The rules of each Redis user on each server; "" where it is missing."""
         self._written_rules: dict[str, tuple[tuple[str, ...], list[str] | None]] = {}
         """The rules last written for each Redis user, and the normalised form in which the servers then listed them."""
+        self._users_to_disconnect: set[str] = set()
+        """Users whose permissions changed. A busy channel caches the checks that it passed, so it must be closed."""
         self._has_topology = False
 
     async def refresh(self, cluster_id: str) -> None:
@@ -121,22 +123,24 @@ class ServerUsers:
             for user, rules in desired.items()
         }
 
-    def has_permissions(self, name: str) -> bool:
-        return name in self._broker_users and bool(self._broker_users[name]["permissions"])
-
-    async def put_broker_user(self, name: str, claim_uid: str, permissions: UserPermissions | None) -> None:
-        """Create or repair a service's RabbitMQ user. If `permissions` is None, they stay as they are."""
+    async def put_broker_user(self, name: str, claim_uid: str, permissions: UserPermissions) -> None:
+        """Create or repair a service's RabbitMQ user."""
         user = definitions.user_definition(name, self._passwords(claim_uid).derive(name))
         desired: Definitions = defaultdict(list, vhosts=[{"name": self._vhost}])
         desired["users"] = [user | {"tags": [f"{self._marker_prefix}{claim_uid}"]}]
-        desired.update(definitions.permission_definitions([permissions] if permissions else [], self._vhost))
+        desired.update(definitions.permission_definitions([permissions], self._vhost))
         actual = {**self._broker_users.get(name, {}), "vhosts": desired["vhosts"]}
         changes = list(definitions.diff_definitions(desired, actual))
+        if any(change.change == "change" and change.kind != "users" for change in changes):
+            self._users_to_disconnect.add(name)
         if changes:
             if not self._has_topology:
                 await self._declare_topology()
             await run_in_daemon_thread(lambda: self._broker.update_user(name, changes))
             logger.info("updated the RabbitMQ user %s", name)
+        if name in self._users_to_disconnect:
+            await run_in_daemon_thread(lambda: self._broker.close_connections(name))
+            self._users_to_disconnect.remove(name)
 
     def build_settings(self, name: str, claim_uid: str) -> str:
         """Return the settings file with which the service's sidecars log in."""

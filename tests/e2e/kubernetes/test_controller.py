@@ -210,6 +210,7 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
     with find.any_rabbitmq(1) as rabbitmq, find.dedicated_redis() as registry, pytest.MonkeyPatch.context() as patch:
         patch.setattr(provisioner, "RESYNC_INTERVAL_SECONDS", 1.0)
         patch.setattr(provisioner, "RECHECK_AFTER_SECONDS", 2.0)
+        patch.setattr("meshq.adapters.kubernetes.LIST_PAGE_SIZE", 10)
         world = World(kube, rabbitmq, registry, token_file)
         with closing(world.redis), world.running:
             world.start()
@@ -248,6 +249,21 @@ def test_lost_users_and_deleted_secret_are_restored(world: World) -> None:
 
     assert world.credentials(SHOP, "restored") == credentials
     assert logins(credentials) == BOTH
+
+
+def test_controller_waits_for_servers_and_changes_secrets_after_a_rotation(world: World) -> None:
+    old_credentials = world.provision("rotated")
+    with world.stopped():
+        world.registry.kill()
+        world.start(MESHQ_CONTROL_SECRET="n" * 64)
+        assert world.put_claim(PLAIN, "patient")["reason"] == "ServerUnavailable"
+        assert not world.find("secret", "meshq-patient", PLAIN)
+        world.registry.start()
+
+        assert logins(world.credentials(PLAIN, "patient")) == BOTH
+        eventually(lambda: world.credentials(SHOP, "rotated") != old_credentials)
+        assert (logins(old_credentials), logins(world.credentials(SHOP, "rotated"))) == (set(), BOTH)
+    eventually(lambda: world.credentials(SHOP, "rotated") == old_credentials)
 
 
 def test_release_revokes_credentials_even_if_the_name_is_reassigned_while_the_controller_is_down(world: World) -> None:
@@ -395,6 +411,7 @@ def test_access_beyond_the_services_own_queues_needs_a_privileged_claim(world: W
 
     world.put_claim(EVIL, "greedy", privileged=True)
     assert may_publish(credentials, "external", "")
+    world.put_service(EVIL, "greedy", access={"replies": True}, invalid="to keep the last accepted access")
     world.put_claim(EVIL, "greedy", privileged=False)
     assert not may_publish(credentials, "external", "")
 
@@ -431,7 +448,9 @@ def test_access_follows_the_resource_and_survives_a_typo(world: World) -> None:
     world.put_service(SHOP, "narrow", access={"calls": ["cart"]})
     condition = world.put_service(SHOP, "narrow", acess={"calls": ["cart"]})
     assert condition["message"] == "spec.acess: no such key; did you mean access?"
+    world.broker.management.delete_user("narrow")
     world.provision("after-typo")
+    eventually(lambda: logins(credentials) == BOTH)
     assert (may_publish(credentials, "cart.v1.call"), may_publish(credentials, "other.v1.call")) == (True, False)
 
 

@@ -9,7 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from meshq.cli import client
-from meshq.core.registry.route_policy import WhenAbsent
+from meshq.core.registry.route_policy import Policy, WhenAbsent
 from tests.support.control import (
     register,
 )
@@ -35,6 +35,17 @@ async def test_policy_can_be_set_read_and_deleted(harness: Harness) -> None:
     assert (await harness.control("DELETE /v1/routes/orders")).status == 204
     assert (await harness.registry.snapshot()).policies == {}
     assert (await harness.control("DELETE /v1/routes/orders")).status == 404
+
+
+async def test_managed_policy_is_changed_only_by_force_and_cannot_be_forged(harness: Harness) -> None:
+    await harness.registry.put_policy("orders", Policy("orders", managed_by="MeshService shop/orders"))
+    policy = (await harness.control("GET /v1/routes/orders")).json()
+    put = await harness.control("PUT /v1/routes/orders", json=policy)
+    for response in (put, await harness.control("DELETE /v1/routes/orders")):
+        assert response.status == 409
+        assert "managed by MeshService shop/orders" in response.json()["detail"]
+    assert (await harness.control("DELETE /v1/routes/orders?force=true")).status == 204
+    assert (await harness.control("PUT /v1/routes/orders", json=policy)).status == 400
 
 
 YAML_TEXT = b"""

@@ -92,6 +92,10 @@ spec:
                       type: string
                       format: date-time
                 description: "`Ready`: the service's users and Secret exist."
+              acceptedAccess:
+                type: string
+                description: The last accepted `access` block of the
+                  MeshService, as JSON.
               secret:
                 type: object
                 description: The Secret that the controller created.
