@@ -6,7 +6,6 @@ and cannot be configured to accept the CA certificates that Python 3.13 rejects.
 """
 
 import asyncio
-import json
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Container, Iterator, Mapping, Sequence
@@ -19,6 +18,7 @@ from urllib.parse import quote
 
 import httpx2
 
+from meshq.core.nested_json import parse_json
 from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod, ScaleTarget, get_workloads_path
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -244,7 +244,7 @@ class KubernetesClient:
                     # Not `aiter_lines`, which also splits at U+0085 inside a JSON string.
                     async for chunk in response.aiter_bytes():
                         *lines, partial_line = (partial_line + chunk).split(b"\n")
-                        for event in map(json.loads, lines):
+                        for event in map(parse_json, lines):
                             if event["type"] == "ERROR":  # for instance 410 Gone: the version is too old
                                 raise KubernetesApiError(
                                     f"the Kubernetes API ended the watch: {event['object']['message']}"
@@ -305,7 +305,7 @@ class KubernetesClient:
             response = await self._client.request(
                 method, path, json=body, headers={"Content-Type": media_type, "Accept": accept}
             )
-        return response.raise_for_status().json()
+        return parse_json(response.raise_for_status().content)
 
     def _authenticate(self, request: httpx2.Request) -> httpx2.Request:
         """Add the service account's bearer token to a request. The token is read each time: the kubelet rotates it."""

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
+from meshq.core.nested_json import parse_json
+
 REQUEST_TIMEOUT_SECONDS = 5
 """Timeout for one kubectl request."""
 PORT_FORWARD_TIMEOUT_SECONDS = 10
@@ -53,7 +55,7 @@ class Kubectl:
     def get(self, path: str, *, missing_ok: bool = False) -> Any:
         """GET an API path and return the parsed JSON. With `missing_ok`, return None for a missing object."""
         try:
-            return json.loads(self.run("get", "--raw", path))
+            return parse_json(self.run("get", "--raw", path).encode())
         except KubectlError as error:
             if missing_ok and "(NotFound)" in str(error):
                 return None

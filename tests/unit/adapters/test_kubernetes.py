@@ -114,6 +114,18 @@ async def test_watch_yields_large_unicode_object_intact_and_skips_bookmarks(tmp_
 
 
 @pytest.mark.long  # waits in real time
+async def test_deeply_nested_object_does_not_hide_other_objects(tmp_path: Path) -> None:
+    """Any tenant can store such a MeshService, and the controller and `meshq signals` list all of them."""
+    deep = '{"metadata": {"name": "deep"}, "spec": ' + '{"[\\"": [' * 4990 + "]}" * 4990 + "}"
+    plain = '{"metadata": {"name": "]plain"}}'
+    page = f'{{"items": [{deep}, {plain}], "metadata": {{"resourceVersion": "1"}}}}'
+    async with client_receiving(tmp_path, "200 OK", page) as client:
+        listed, _ = await client.list_objects(SERVICES)
+    async with client_receiving(tmp_path, "200 OK", f'{{"type": "ADDED", "object": {deep}}}\n') as client:
+        watched = [obj async for _, obj in client.watch(SERVICES, "1")]
+    assert [obj["metadata"]["name"] for obj in (*listed, *watched)] == ["deep", "]plain", "deep"]
+
+
 async def test_watch_ends_when_its_connection_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubernetes, "WATCH_READ_TIMEOUT_SECONDS", 5.0)
     async with client_receiving(tmp_path, "200 OK", "", complete=False) as client:
