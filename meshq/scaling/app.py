@@ -217,7 +217,7 @@ class SignalsServer:
             GAUGES, LABELS, lambda: iter_gauge_rows(sampler), lambda: sampler.is_leader, __version__
         )
         sampler.on_evaluation(metrics.record_evaluation)
-        app: ASGIApp = create_app(sampler, metrics.render, CONTENT_TYPE)
+        app: ASGIApp = create_app(sampler, metrics.render, CONTENT_TYPE, self._clock)
         keda_server, http_server = KedaServer(KedaScaler(sampler)), AsgiServer()
         self._exit_stack.push_async_callback(keda_server.close)
         self._exit_stack.push_async_callback(http_server.close, SHUTDOWN_TIMEOUT_SECONDS)

@@ -9,9 +9,13 @@ from pydantic import BaseModel, Field
 
 from meshq import web
 from meshq.core.errors import Code, problem_error
+from meshq.interfaces import Clock
 from meshq.scaling import external_metrics
 from meshq.scaling.models import ScaleExplanation, ScaleStatus, build_explanation, build_status
 from meshq.scaling.signals import SignalSource, describe_missing_signal
+
+MAX_UNREADY_SECONDS = 30.0
+"""How long a new replica waits for statistics before it reports ready. A broker failover takes at most half as long."""
 
 
 class Readiness(BaseModel):
@@ -23,14 +27,16 @@ class Readiness(BaseModel):
     leader: str | None
 
 
-def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metrics_content_type: str) -> FastAPI:
+def create_app(
+    signals: SignalSource, render_metrics: Callable[[], bytes], metrics_content_type: str, clock: Clock
+) -> FastAPI:
     """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_content_type`."""
     app = web.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(web.deny_by_default)])
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
     error_responses: dict[int | str, Any] = {
         "default": {"description": "An error", "content": {"application/problem+json": {}}}
     }
-    is_ready = False
+    is_ready, ready_at = False, clock.monotonic() + MAX_UNREADY_SECONDS
 
     @router.get("/v1/scale", responses=error_responses)
     async def list_decisions() -> list[ScaleStatus]:
@@ -60,10 +66,10 @@ def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metri
 
     @router.get("/readyz", responses={503: {"model": Readiness}})
     async def readiness(response: Response) -> Readiness:
-        """Report readiness: 503 until the first queue statistics have been collected, and 200 from then on."""
-        # Readiness is never withdrawn, because an APIService without endpoints blocks the deletion of namespaces.
+        """Report readiness: 503 until the first queue statistics have been collected or 30 s have passed, then 200."""
+        # An outage must not keep this at 503: an APIService without endpoints blocks the deletion of namespaces.
         nonlocal is_ready
-        is_ready = is_ready or not signals.error or bool(signals.list_signals())
+        is_ready = is_ready or not signals.error or bool(signals.list_signals()) or clock.monotonic() >= ready_at
         response.status_code = 200 if is_ready else 503
         checks = {"statistics": signals.error or "ok"}
         return Readiness(ready=is_ready, checks=checks, leading=signals.is_leader, leader=signals.leader or None)

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from fastapi.testclient import TestClient
 from kubernetes import client as kubernetes
 
+from meshq.adapters.clock import ManualClock
 from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.tls import ServerTlsFiles, load_server_files
 from meshq.scaling import external_metrics
@@ -41,7 +42,7 @@ def signals() -> FakeSignals:
 
 
 def request_json(signals: FakeSignals, target: str, method: str = "GET") -> tuple[int, Any]:
-    response = TestClient(create_app(signals, bytes, "text/plain")).request(method, target)
+    response = TestClient(create_app(signals, bytes, "text/plain", ManualClock())).request(method, target)
     assert response.headers["content-type"] == "application/json"
     return response.status_code, response.json()
 
@@ -250,7 +251,7 @@ def files(authority: trustme.CA, tmp_path: Path) -> ServerTlsFiles:
 @asynccontextmanager
 async def serving(signals: FakeSignals, files: ServerTlsFiles) -> AsyncIterator[int]:
     server = AsgiServer()
-    app = create_app(signals, lambda: b"", "text/plain")
+    app = create_app(signals, lambda: b"", "text/plain", ManualClock())
     port = await server.listen("127.0.0.1", 0, app, load_server_files(files).context)
     try:
         yield port

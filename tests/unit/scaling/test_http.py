@@ -8,6 +8,7 @@ import pytest
 from fastapi.testclient import TestClient
 from prometheus_client.parser import text_string_to_metric_families
 
+from meshq.adapters.clock import ManualClock
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.scaling.http import create_app
 from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
@@ -39,7 +40,7 @@ def make_metrics(signals: FakeSignals) -> SignalMetrics:
 
 
 def make_client(signals: FakeSignals) -> TestClient:
-    return TestClient(create_app(signals, make_metrics(signals).render, CONTENT_TYPE))
+    return TestClient(create_app(signals, make_metrics(signals).render, CONTENT_TYPE, ManualClock()))
 
 
 def get_json(signals: FakeSignals, target: str) -> tuple[int, Any]:
@@ -209,6 +210,15 @@ def test_server_stays_ready_during_an_outage_once_it_has_collected_statistics() 
     ]
 
 
+def test_server_that_starts_during_an_outage_becomes_ready_after_30_seconds() -> None:
+    signals, clock = FakeSignals(), ManualClock()
+    signals.error = "the broker is away"
+    client = TestClient(create_app(signals, bytes, CONTENT_TYPE, clock))
+    assert client.get("/readyz").status_code == 503
+    clock.advance(30)
+    assert client.get("/readyz").status_code == 200
+
+
 @pytest.mark.parametrize(
     ("leading", "leader", "named"),
     [(True, "signals-0", "signals-0"), (False, "signals-1", "signals-1"), (False, "", None), (None, "", None)],
@@ -247,6 +257,6 @@ def test_openapi_document_describes_the_responses(signals: FakeSignals) -> None:
 
 
 def test_endpoint_without_an_authorisation_rule_is_forbidden(signals: FakeSignals) -> None:
-    app = create_app(signals, bytes, CONTENT_TYPE)
+    app = create_app(signals, bytes, CONTENT_TYPE, ManualClock())
     app.get("/new")(lambda: "secret")
     assert TestClient(app).get("/new").status_code == 403
