@@ -49,6 +49,7 @@ class MeshServiceScaling:
         self._scaler = scaler
         self._changed = asyncio.Event()
         self._mesh_services = ObjectCache(cluster, f"{_API_PATH}/meshservices", lambda _: self._changed.set())
+        self._claims = ObjectCache(cluster, f"{_API_PATH}/meshserviceclaims", lambda _: self._changed.set())
         self._workloads: dict[str, Mapping[str, Sequence[ScaleTarget]]] = {}
         """The last known workloads, by namespace and service name."""
         self._is_status_failing = False
@@ -57,6 +58,7 @@ class MeshServiceScaling:
         """Follow the MeshServices and their workloads until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._mesh_services.run())
+            group.create_task(self._claims.run())
             while True:
                 self._changed.clear()
                 if self._sampler.is_leader:
@@ -67,7 +69,9 @@ class MeshServiceScaling:
                 await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     async def _reconcile(self) -> None:
-        scaled = [name for name, resource in self._mesh_services.objects.items() if _asks_for_scaling(resource)]
+        # `Accepted` is no proof of ownership, because a wildcard role in a namespace includes the status subresource.
+        owned = {(claim["spec"]["namespace"], name) for (_, name), claim in self._claims.objects.items()}
+        scaled = [key for key, item in self._mesh_services.objects.items() if key in owned and _asks_for_scaling(item)]
         previous, self._workloads, errors = self._workloads, {}, {}
         for namespace in {namespace for namespace, _ in scaled}:
             try:
@@ -75,6 +79,10 @@ class MeshServiceScaling:
             except KubernetesApiError as error:
                 self._workloads[namespace] = previous.get(namespace, {})
                 errors[namespace] = Outcome(ScalingState.FAILED, f"failed to list the workloads: {error}")
+            except Exception as error:  # noqa: BLE001 - one tenant's workload must not stop the scaling of all others
+                self._workloads[namespace] = previous.get(namespace, {})
+                message = f"a workload in this namespace has an invalid pod template: {error!r:.200}"
+                errors[namespace] = Outcome(ScalingState.FAILED, message)
         targets, outcomes = [], {}
         for namespace, service in scaled:
             service_targets, service_outcomes = self._select(service, self._workloads[namespace].get(service, ()))

@@ -91,11 +91,13 @@ class Installation(NamedTuple):
         assert self.caller.call(service, "/", "POST", {"Prefer": "respond-async"}).status == 202
 
     def create_mesh_service(self, name: str, scale: dict[str, Any], namespace: str = "shop") -> None:
-        """Create a MeshService with the condition that the controller would set if `shop` owned the name."""
+        """Assign the name to `shop`, and create an accepted MeshService. Another namespace can forge that status."""
+        claim = {"kind": "MeshServiceClaim", "metadata": {"name": name}, "spec": {"namespace": "shop"}}
+        self.kube.apply({"apiVersion": "meshq.io/v1alpha1", **claim})
         metadata = {"name": name, "namespace": namespace}
         resource = {"apiVersion": "meshq.io/v1alpha1", "kind": "MeshService", "metadata": metadata}
         self.kube.apply(resource | {"spec": {"scale": scale}})
-        status = {"conditions": [{"type": "Accepted", "status": str(namespace == "shop")}]}
+        status = {"conditions": [{"type": "Accepted", "status": "True"}]}
         options = (f"--namespace={namespace}", "--subresource=status", "--type=merge")
         self.kube.kubectl("patch", "meshservice", name, *options, "-p", json.dumps({"status": status}))
 

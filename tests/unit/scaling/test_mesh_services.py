@@ -1,0 +1,59 @@
+"""One namespace's MeshServices and workloads cannot affect the scaling of another's."""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any, cast
+
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.scaling.deployment import ScaleTarget
+from meshq.scaling.mesh_services import MeshServiceScaling
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS
+
+
+class FakeCluster:
+    """Each namespace has an accepted MeshService and a Deployment with the same name."""
+
+    def __init__(self, owners: Mapping[str, str], workloads: Mapping[str, tuple[str, Any]]) -> None:
+        status = {"conditions": [{"type": "Accepted", "status": "True"}]}
+        self.objects: dict[str, list[Any]] = {
+            "meshserviceclaims": [{"metadata": {"name": name}, "spec": {"namespace": owners[name]}} for name in owners],
+            "meshservices": [],
+        }
+        for namespace, (name, container) in workloads.items():
+            metadata = {"namespace": namespace, "name": name}
+            self.objects["meshservices"].append({"metadata": metadata, "spec": {"scale": {}}, "status": status})
+            spec = {"template": {"spec": {"containers": [container]}}}
+            self.objects[f"{namespace}/deployments"] = [{"metadata": metadata, "spec": spec}]
+
+    async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
+        return next((items for suffix, items in self.objects.items() if path.endswith(suffix)), []), "1"
+
+    async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
+        yield await asyncio.Future()
+
+    async def get_object(self, path: str) -> Any:
+        return {"metadata": {"labels": {"meshq.io/inject": "enabled"}}}
+
+    async def patch_object(self, path: str, patch: Mapping[str, Any]) -> None:
+        pass
+
+
+def test_forged_status_and_invalid_template_affect_no_other_namespace() -> None:
+    app = {"name": "app", "image": "app"}
+    cluster = FakeCluster(
+        {"orders": "shop", "odd": "broken"},
+        {"shop": ("orders", app), "forger": ("orders", app), "broken": ("odd", app | {"lifecycle": "none"})},
+    )
+
+    async def find_targets() -> Sequence[ScaleTarget]:
+        found: asyncio.Future[Sequence[ScaleTarget]] = asyncio.Future()
+        scaler = SimpleNamespace(
+            set_discovered_targets=lambda targets: targets and found.set_result(targets), get_outcome=lambda _: None
+        )
+        sampler = SimpleNamespace(is_leader=True, snapshot=EMPTY_SNAPSHOT)
+        task = asyncio.create_task(MeshServiceScaling(cluster, cast(Any, sampler), cast(Any, scaler)).run())
+        await asyncio.wait({task, found}, timeout=WAIT_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        return found.result()
+
+    assert asyncio.run(find_targets()) == [ScaleTarget("shop", "orders", "orders.v1")]
