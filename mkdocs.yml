@@ -143,6 +143,7 @@ nav:
       - Contributing: internals/contributing.md
       - Code tour: internals/code-tour.md
       - Broker topology: internals/broker-topology.md
+      - Call recovery: internals/call-recovery.md
       - Wire formats: internals/wire-formats.md
       - Registry schema: internals/registry-schema.md
       - Guarantees and their tests: internals/guarantee-tests.md
