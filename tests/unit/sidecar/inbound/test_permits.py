@@ -167,7 +167,7 @@ def test_release_that_ignores_permits_rejects_a_call_that_needs_one() -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_posts_succeed_exactly_once_during_random_connection_faults(harness: Harness, seed: int) -> None:
+async def test_posts_succeed_exactly_once_despite_random_connection_losses(harness: Harness, seed: int) -> None:
     rng, loop = random.Random(seed), asyncio.get_running_loop()
     instances, checkout = await start(harness, 3)
 
