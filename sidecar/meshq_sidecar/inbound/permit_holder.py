@@ -34,7 +34,7 @@ MAX_FENCES = 20_000
 MAX_KNOWN_DIGESTS = 16
 
 CallKey = tuple[str, str]
-"""The sender's `idempotency_scope` and the call ID. The scope keeps senders from affecting each other's calls."""
+"""The name of the calling service, authenticated or not, and the call ID."""
 
 
 @dataclass(slots=True, eq=False)
@@ -123,15 +123,15 @@ class PermitHolder:
         """Release the granted permit of a call that leaves this instance without having started."""
         number, job.permit_number = job.permit_number, 0
         if number:
-            self._release(job.request.id, number, [job.sender.idempotency_scope], job.reply_to)
+            self._release(job.request.id, number, job.sender, job.reply_to)
 
     def on_records(self, records: Sequence[PermitRecord], sender: SenderIdentity, reply_to: str) -> None:
         """Handle the records of a caller whose current reply address is `reply_to`."""
-        # A call loses its authentication if an instance that cannot verify callers republishes it.
-        scopes = list({sender.idempotency_scope, sender._replace(verified=False).idempotency_scope})
         inquiries = []
         for record in records:
-            claim = next(filter(None, (self._claims.get((scope, record.id)) for scope in scopes)), None)
+            claim = self._claims.get((sender.name, record.id))
+            if claim is not None and not _may_control(sender, claim.job):
+                continue
             if record.action is PermitAction.GRANT and claim is not None and record.number:
                 del self._claims[_get_key(claim.job)]
                 claim.job.permit_number, claim.job.reply_to = record.number, reply_to
@@ -141,32 +141,32 @@ class PermitHolder:
             elif record.action in (PermitAction.GRANT, PermitAction.INQUIRE):
                 inquiries.append(record)
         if inquiries:
-            self._respond_to_inquiries(inquiries, scopes, reply_to)
+            self._respond_to_inquiries(inquiries, sender, reply_to)
 
-    def _respond_to_inquiries(self, inquiries: list[PermitRecord], scopes: list[str], reply_to: str) -> None:
+    def _respond_to_inquiries(self, inquiries: list[PermitRecord], sender: SenderIdentity, reply_to: str) -> None:
+        """Send responses that are true and binding whoever asked, because the real caller may receive them."""
         running_jobs = {_get_key(job): job for job in self._running_jobs}
         completed_ids = set()
         for inquiry in inquiries:
-            if jobs := [job for scope in scopes if (job := running_jobs.get((scope, inquiry.id)))]:
-                for job in jobs:
+            if (job := running_jobs.get((sender.name, inquiry.id))) is not None:
+                if _may_control(sender, job):
                     job.reply_to = reply_to
                 self._send(inquiry._replace(action=PermitAction.STARTED), reply_to)
             elif self._completed_calls.get((inquiry.id, 1, 0, 0)) is not None:  # such a call has only one attempt
                 completed_ids.add(inquiry.id)
             else:
-                self._release(inquiry.id, inquiry.number, scopes, reply_to)
+                self._release(inquiry.id, inquiry.number, sender, reply_to)
         if completed_ids:
             self._replies.resend(completed_ids, reply_to)
 
-    def _release(self, call_id: str, number: int, scopes: list[str], reply_to: str) -> None:
+    def _release(self, call_id: str, number: int, sender: SenderIdentity, reply_to: str) -> None:
         now = self._clock.monotonic()
         while self._fences and next(iter(self._fences.values()))[1] < now - MAX_PERMIT_SECONDS:
             self._fences.popitem(last=False)
         if len(self._fences) >= MAX_FENCES:
             return
-        for scope in scopes:
-            previous_number, _ = self._fences.pop((scope, call_id), (number, now))
-            self._fences[scope, call_id] = max(number, previous_number), now
+        previous_number, _ = self._fences.pop((sender.name, call_id), (number, now))
+        self._fences[sender.name, call_id] = max(number, previous_number), now
         history_ms = int(self._completed_calls.history_seconds * 1000)
         service, inbox = self._context.identity.service, self._context.inbox
         self._send(PermitRecord(call_id, PermitAction.RELEASE, service, inbox, number, history_ms), reply_to)
@@ -229,4 +229,9 @@ class PermitHolder:
 
 
 def _get_key(job: Job) -> CallKey:
-    return job.sender.idempotency_scope, job.request.id
+    return job.sender.name, job.request.id
+
+
+def _may_control(sender: SenderIdentity, job: Job) -> bool:
+    """Return whether a sender with the name of the job's caller may grant, deny or redirect the call."""
+    return sender.verified or not job.sender.verified

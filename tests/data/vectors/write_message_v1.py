@@ -302,7 +302,8 @@ def from_json(fields: dict[str, Any]) -> Message:
         arguments["native"] = NativeMessage(native["queue"], bytes.fromhex(native["properties"]), native["error"], body)
     if "code" in arguments:
         arguments["code"] = Code(arguments["code"])
-    return message_class(**arguments)
+    message: Message = message_class(**arguments)
+    return message
 
 
 def build_vectors() -> dict[str, Any]:

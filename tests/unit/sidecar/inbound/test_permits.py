@@ -129,17 +129,17 @@ async def test_other_services_cannot_release_grant_or_redirect_a_call(harness: H
     (receiver,) = [pod for pod in instances if pod.app.requests]
     (request,) = receiver.app.requests
     (other,) = set(instances) - {receiver}
-    records = {record.id: record for record in harness.registry.snapshot().services["orders"].instances}
+    records = {record.id: record for record in (await harness.registry.snapshot()).services["orders"].instances}
     inboxes = [records[pod.instance].inbox for pod in (receiver, other)]
 
     async def forge(action: PermitAction, inbox: int, number: int, reply_to: str) -> None:
         body = encode(PermitRecord(request.id, action, "orders", inbox, number, 10**6))
-        destination = (
+        exchange, key = (
             (topology.CALLS_EXCHANGE, topology.inbox_routing_key("orders", inbox))
             if reply_to
             else (topology.REPLIES_EXCHANGE, checkout.broker.reply_to)
         )
-        await harness.publish_raw(Publication(*destination, body, request.id, "reply", reply_to), "mallory")
+        await harness.publish_raw(Publication(exchange, key, body, request.id, "reply", reply_to), "mallory")
 
     with harness.faults.outage("broker", receiver):  # the other instance now claims the redelivered call
         await harness.settle()
@@ -148,9 +148,9 @@ async def test_other_services_cannot_release_grant_or_redirect_a_call(harness: H
         await forge(PermitAction.GRANT, inboxes[1], 1, "checkout.a.b")
         await asyncio.sleep(2)
     await asyncio.sleep(2)
-    for inbox in inboxes:
-        await forge(PermitAction.INQUIRE, inbox, 0, "mallory.a.b")
-        await forge(PermitAction.INQUIRE, inbox, 0, "checkout.a.b")
+    for reply_to in (checkout.broker.reply_to, "checkout.a.b", "mallory.a.b"):
+        await forge(PermitAction.INQUIRE, inboxes[0], 0, reply_to)
+        await harness.settle()
     receiver.broker.published.clear()
     request.respond(201)
 
