@@ -119,7 +119,7 @@ def install_signals(kube: KubernetesCluster) -> dict[str, str]:
     resources = {
         resource["kind"] + resource["metadata"]["name"].removeprefix("meshq-signals"): resource
         for resource in yaml.safe_load_all(meshq("install --set imageRepository=example.com"))
-        if resource and resource["metadata"]["name"] in ("meshq", "meshq-signals", "meshservices.meshq.io")
+        if resource and (resource["metadata"]["name"] in ("meshq", "meshq-signals") or "Definition" in resource["kind"])
     }
     resources["Service"]["spec"] = {"type": "ExternalName", "externalName": "localhost"}
     kube.apply(*resources.values())
