@@ -5,10 +5,10 @@ mesh: default
 
 # --- RabbitMQ and Redis connections -----------------------------------------------------------------------------------
 
-# The URL of RabbitMQ, as seen from this namespace: `amqp://user:password@rabbitmq.infra/default`. If this and `secret`
+# The URL of RabbitMQ, valid in every namespace: `amqp://user:password@rabbitmq.infra/default`. If this and `secret`
 # are empty, the chart deploys RabbitMQ.
 brokerUrl: ""
-# The URL of Redis, as seen from this namespace: `redis://user:password@redis.infra`. If this and `secret` are empty,
+# The URL of Redis, valid in every namespace: `redis://user:password@redis.infra`. If this and `secret` are empty,
 # the chart deploys Redis.
 registryUrl: ""
 # The URL of RabbitMQ's management API. If empty, port 15672 on the broker's first host is used.
@@ -24,7 +24,7 @@ controlSecret: ""
 # one named meshq-control, which assumes a management API on port 15672.
 secret: ""
 # The name of a Secret whose ca.crt is the private CA of the RabbitMQ and Redis certificates. Not needed with a public
-# CA. Sidecars need the CA too, as MESHQ_TLS_CA.
+# CA. The controller copies it to the services' Secrets. With `meshq policy`, set MESHQ_TLS_CA for the sidecars.
 caSecret: ""
 
 # --- Components -------------------------------------------------------------------------------------------------------

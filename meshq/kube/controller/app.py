@@ -57,7 +57,7 @@ class Controller:
         if errors:
             raise InvalidSettingsError(errors)
         passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None
-        self._users = ServerUsers(settings, broker, redis, passwords)
+        self._users = ServerUsers(settings, broker, redis, passwords, tls_files[0])
 
     async def run(self) -> None:
         """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""

@@ -33,7 +33,6 @@ from meshq.kube.controller.cluster import (
     get_revision,
 )
 from meshq.kube.controller.users import ServerUsers
-from meshq.kube.pod import SETTINGS_FILE
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
@@ -286,7 +285,7 @@ class Provisioner:
     async def _write_secret(self, claim: KubeObject) -> KubeObject | None:
         """Update or create the claim's Secret, and return its record. Return None if another Secret has its name."""
         namespace, name, uid = claim["spec"]["namespace"], claim["metadata"]["name"], claim["metadata"]["uid"]
-        secret = build_secret(f"meshq-{name}", namespace, {SETTINGS_FILE: self._users.build_settings(name, uid)})
+        secret = build_secret(f"meshq-{name}", namespace, self._users.build_secret_files(name, uid))
         # Kubernetes deletes the Secret with its claim, even while the controller is down.
         owner = {"apiVersion": API_VERSION, "kind": "MeshServiceClaim", "name": name, "uid": uid}
         secret["metadata"] |= {"labels": MANAGED_BY_LABEL, "ownerReferences": [owner]}

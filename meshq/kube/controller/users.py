@@ -6,8 +6,10 @@ and removes only users with its own marker, so it needs no other record of what 
 """
 
 import logging
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from urllib.parse import quote
 
 from meshq.adapters.amqp.administration import BrokerAdmin
@@ -21,9 +23,13 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.declarations import shared_topology
 from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import PasswordDeriver, build_redis_user_rules, build_sidecar_settings, redis_user
+from meshq.kube.pod import SETTINGS_DIR, SETTINGS_FILE
 from meshq.settings.servers import ServerSettings
 
 logger = logging.getLogger(__name__)
+
+CA_FILE = "ca.crt"
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
 class ServerUsers:
@@ -33,9 +39,16 @@ class ServerUsers:
     """
 
     def __init__(
-        self, settings: ServerSettings, broker: BrokerAdmin, redis: RedisUserAdmin, passwords: PasswordDeriver | None
+        self,
+        settings: ServerSettings,
+        broker: BrokerAdmin,
+        redis: RedisUserAdmin,
+        passwords: PasswordDeriver | None,
+        ca: Path | None,
     ) -> None:
         self._broker, self._redis, self._root_passwords = broker, redis, passwords
+        uses_tls = settings.broker_url.startswith("amqps") or settings.registry_url.startswith("rediss")
+        self._ca = ca if uses_tls else None
         self._vhost = parse_amqp_url(settings.broker_url).vhost
         self._addresses = AccessPolicy.model_construct(
             mesh=settings.mesh,
@@ -142,9 +155,13 @@ class ServerUsers:
             await run_in_daemon_thread(lambda: self._broker.close_connections(name))
             self._users_to_disconnect.remove(name)
 
-    def build_settings(self, name: str, claim_uid: str) -> str:
-        """Return the settings file with which the service's sidecars log in."""
-        return build_sidecar_settings(self._addresses, name, self._passwords(claim_uid))
+    def build_secret_files(self, name: str, claim_uid: str) -> dict[str, str]:
+        """Return the files with which the service's sidecars log in: their settings, and the servers' private CA."""
+        settings = build_sidecar_settings(self._addresses, name, self._passwords(claim_uid))
+        if self._ca is None:
+            return {SETTINGS_FILE: settings}
+        certificates = _CERTIFICATE.findall(self._ca.read_text("latin-1"))  # a PEM file can also hold a private key
+        return {SETTINGS_FILE: f"{settings}tlsCa: {SETTINGS_DIR}/{CA_FILE}\n", CA_FILE: "\n".join([*certificates, ""])}
 
     async def _declare_topology(self) -> None:
         desired: Definitions = defaultdict(list, definitions.topology_definitions(shared_topology(), self._vhost))

@@ -138,6 +138,9 @@ readinessProbe:
 {{- end }}
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_MANAGEMENT_URL" "secret" $secret "optional" true) }}
 {{- include "meshq.caEnv" . }}
+{{- if .Values.caSecret }}
+- {name: SSL_CERT_FILE, value: /etc/meshq-ca/ca.crt} # for the management API, whose client uses OpenSSL's defaults
+{{- end }}
 {{- end }}
 
 {{/* An `env` entry that comes from `secret`, from "value" if that is set, or else from the generated Secret. */}}
