@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from meshq.cli.kubectl import DEFAULT_NAMESPACE, Kubectl, KubectlError
+from meshq.cli.kubectl import DEFAULT_NAMESPACE, WEBHOOK_PATH, Kubectl, KubectlError
 from meshq.core.diagnostics.findings import Finding
 from meshq.kube import checks
 from meshq.kube.checks import ClusterFacts, DryRunResult
@@ -17,7 +17,6 @@ from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, 
 
 MAX_CONCURRENT_REQUESTS = 4
 API_SERVICE_PATH = "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.external.metrics.k8s.io"
-WEBHOOK_PATH = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/meshq-webhook"
 ACCESS_REVIEWS_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 PRIVILEGED_RESOURCES = (
     "deployments.apps",

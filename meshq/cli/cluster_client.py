@@ -11,8 +11,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshq.adapters.clock import SystemClock
-from meshq.cli.client import ConnectionFailedError, ControlApiClient, MeshUnreachableError
-from meshq.cli.kubectl import DEFAULT_NAMESPACE, Kubectl, KubectlError, PortForward
+from meshq.cli.client import ConnectionFailedError, ControlApiClient
+from meshq.cli.kubectl import DEFAULT_NAMESPACE, WEBHOOK_PATH, Kubectl, KubectlError, PortForward
 from meshq.control import PORT
 from meshq.core.http import HttpRequest, HttpResponse
 
@@ -32,7 +32,7 @@ class ClusterClient(ControlApiClient):
 
     Args:
         context: The name of the context.
-        namespace: meshq's namespace. If empty, all namespaces are searched.
+        namespace: meshq's namespace. If empty, it is read from meshq's webhook configuration.
 
     Raises:
         MeshUnreachableError: The cluster is unreachable, or has no ready control API.
@@ -114,39 +114,36 @@ class ClusterClient(ControlApiClient):
         self.url = urlsplit(f"http://127.0.0.1:{forward.local_port}")
         return forward
 
-    def _find_ready_pods(self) -> list[Pod]:
-        """Return the control API's ready pods, at least one, and set `namespace` to theirs."""
-        pods = self._list_pods()
-        namespaces = sorted({pod["metadata"]["namespace"] for pod in pods})
-        if len(namespaces) > 1:  # anyone who can create a pod can give it the label, so never guess
-            raise MeshUnreachableError(
-                f"Kubernetes context {self._kubectl.context} has a control API in each of the namespaces "
-                f"{', '.join(namespaces)}: select one with --control kubernetes:NAMESPACE"
-            )
-        if not pods:
-            location = f"namespace {self.namespace}" if self.namespace else "the cluster"
-            raise KubectlError(
-                f"{location} has no meshq-control pod: install meshq, or select another mesh with "
-                "`kubectl config use-context` or --control kubernetes:NAMESPACE"
-            )
-        self.namespace = namespaces[0]
-        if ready_pods := list(filter(_is_serving, pods)):
-            return ready_pods
-        raise KubectlError(f"no pod is ready: see `kubectl -n {self.namespace} describe pods -l {POD_SELECTOR}`")
+    def _find_namespace(self) -> str:
+        """Return the namespace that meshq's webhook configuration names, or else the default one.
 
-    def _list_pods(self) -> list[Pod]:
-        if not self.namespace:
-            try:
-                return self._kubectl.list_items("/api/v1/pods", POD_SELECTOR)
-            except KubectlError as error:
-                if not error.is_forbidden:
-                    raise
-                self.namespace = DEFAULT_NAMESPACE
+        Only a cluster operator can write that object. A search for pods would also find any tenant's imitation.
+        """
         try:
-            return self._kubectl.list_items(f"/api/v1/namespaces/{self.namespace}/pods", POD_SELECTOR)
+            configuration = self._kubectl.get(WEBHOOK_PATH, missing_ok=True)
+        except KubectlError as error:
+            if not error.is_forbidden:
+                raise
+            return DEFAULT_NAMESPACE
+        services = (webhook["clientConfig"].get("service") for webhook in (configuration or {}).get("webhooks", ()))
+        return next((service["namespace"] for service in services if service), DEFAULT_NAMESPACE)
+
+    def _find_ready_pods(self) -> list[Pod]:
+        """Return the control API's ready pods, at least one."""
+        self.namespace = self.namespace or self._find_namespace()
+        try:
+            pods = self._kubectl.list_items(f"/api/v1/namespaces/{self.namespace}/pods", POD_SELECTOR)
         except KubectlError as error:
             hint = "; if meshq is in another namespace, pass --control kubernetes:NAMESPACE"
             raise KubectlError(f"{error}{hint if error.is_forbidden else ''}") from error
+        if not pods:
+            raise KubectlError(
+                f"namespace {self.namespace} has no meshq-control pod: install meshq, or select another mesh with "
+                "`kubectl config use-context` or --control kubernetes:NAMESPACE"
+            )
+        if ready_pods := list(filter(_is_serving, pods)):
+            return ready_pods
+        raise KubectlError(f"no pod is ready: see `kubectl -n {self.namespace} describe pods -l {POD_SELECTOR}`")
 
     def _read_token(self, pod: Pod) -> None:
         variables = {each["name"]: each for container in pod["spec"]["containers"] for each in container.get("env", ())}

@@ -19,6 +19,7 @@ PORT_FORWARD_TIMEOUT_SECONDS = 10
 """Timeout for starting a port-forward, which takes several requests and a connection to the pod's node."""
 DEFAULT_NAMESPACE = "meshq"
 """The default namespace of `meshq install`."""
+WEBHOOK_PATH = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/meshq-webhook"
 
 _RUN_UNTIL_STDIN_CLOSES = """ "$@" & trap '' TERM; exec >&- 2>&-; read _; kill 0; wait """
 """A shell script that runs its arguments, and terminates its process group when its standard input closes.

@@ -11,10 +11,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import yaml
 
 from meshq.cli import connect
 from meshq.cli.client import ApiError, MeshUnreachableError
 from meshq.cli.connect import build_request, create_client, request_json
+from meshq.kube.install import render_manifests
 from tests.support.fakes.control_api import FakeControlApi, running_fake_control_api
 from tests.support.processes.dev_mesh import meshq_command, wait_for_exit
 from tests.support.servers import kubernetes
@@ -35,12 +37,14 @@ def create_control_pod(cluster: KubernetesCluster, namespace: str, name: str, re
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[KubernetesCluster]:
-    """A cluster that other tests do not share, because the CLI searches all of it."""
+    """A cluster that other tests do not share, because it has a webhook configuration."""
     with kubernetes.running_cluster() as cluster:
         cluster.make_namespaces("infra", "tenant")
         cluster.kubectl("-n", "infra", "create", "secret", "generic", "keys", "--from-literal=token=from-cluster")
         for name, ready in (("a", "False"), ("b", "True"), ("c", "True")):
             create_control_pod(cluster, "infra", name, ready)
+        manifests = yaml.safe_load_all(render_manifests("infra"))
+        cluster.apply(*(each for each in manifests if each and each["kind"] == "MutatingWebhookConfiguration"))
         yield cluster
 
 
@@ -106,13 +110,12 @@ def test_user_who_may_not_read_the_secret_gets_read_only_access(
     assert api.tokens == [None, None]
 
 
-def test_client_does_not_choose_between_namespaces(cluster: KubernetesCluster) -> None:
+def test_client_ignores_a_tenants_imitation_of_the_control_api(
+    cluster: KubernetesCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     create_control_pod(cluster, "tenant", "impostor")
-    try:
-        with pytest.raises(MeshUnreachableError, match="each of the namespaces infra, tenant"):
-            create_client(None)
-    finally:
-        cluster.kubectl("-n", "tenant", "delete", "pod", "impostor")
+    create_client(None).close()
+    assert capsys.readouterr().err.endswith("namespace infra\n")
 
 
 def test_port_forward_ends_when_the_command_is_killed() -> None:
