@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshq.core.names import InvalidNameError, parse_version, validate_service_name
-from meshq.kube.ports import Port, list_container_ports, list_target_ports, select_app_ports
+from meshq.kube.ports import MAX_EXAMINED_ITEMS, Port, list_container_ports, list_target_ports, select_app_ports
 
 SERVICE_LABELS = ("app.kubernetes.io/name", "app", "k8s-app")
 COMPONENT_LABELS = ("app.kubernetes.io/component", "component")
@@ -16,11 +16,13 @@ ROLLOUT_HASH_LABEL = "rollouts-pod-template-hash"
 """The revision label of an Argo Rollout's pods. Argo also writes it into the selectors of the Rollout's Services."""
 PER_POD_LABELS = frozenset(["statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"])
 """Labels that differ between the pods of a workload. A Service that selects by them cannot name the workload."""
+MAX_IMAGE_CHARS = 512
+"""Longer than any valid image reference. Kubernetes does not limit the field, and matching takes quadratic time."""
 
 _VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?(-[^+]*)?(\+.*)?", re.ASCII)
 _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
 _PRE_RELEASE = re.compile(
-    r"-(?:(?:alpha|beta|rc|pre|preview|dev|snapshot|canary|nightly|next)(?:[.-]?\d+)*|m\d\d?)(?:\.[^-]+)?(?=-|$)",
+    r"-(?:(?:alpha|beta|rc|pre|preview|dev|snapshot|canary|nightly|next)\d*(?:[.-]\d+)*|m\d\d?)(?:\.[^-]+)?(?=-|$)",
     re.ASCII | re.IGNORECASE,
 )
 """Matches the pre-release part of a version suffix. Other parts name an image variant or a build, such as `-alpine`."""
@@ -92,7 +94,10 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
 
     The pod's meshq annotations are not considered.
     """
-    labels, containers = (template.get("metadata") or {}).get("labels") or {}, template["spec"]["containers"]
+    labels, containers = (
+        (template.get("metadata") or {}).get("labels") or {},
+        template["spec"]["containers"][:MAX_EXAMINED_ITEMS],
+    )
     # A chart's Jobs often carry the labels of its Deployment, but they do not serve its calls.
     services = [] if workload.kind in JOB_KINDS else _find_selecting_services(labels, containers, context.services)
     target_ports = [port for service in services for port in service.ports]
@@ -128,6 +133,7 @@ def _find_selecting_services(
         selector = {key: value for key, value in spec["selector"].items() if key != ROLLOUT_HASH_LABEL}
         if (
             selector
+            and len(matches) < MAX_EXAMINED_ITEMS
             and selector.items() <= labels.items()
             and PER_POD_LABELS.isdisjoint(selector)
             and spec.get("type") != "ExternalName"
@@ -206,7 +212,7 @@ def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) 
     for label in VERSION_LABELS:
         if text := _to_semver(str(labels.get(label, ""))):
             return DetectedValue(text, f"label {label}")
-    tag_match = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
+    tag_match = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))[:MAX_IMAGE_CHARS]) if containers else None
     if tag_match and (text := _to_semver(tag_match[1])):
         return DetectedValue(text, "image tag")
     return DetectedValue(DEFAULT_VERSION, "default")

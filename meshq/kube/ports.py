@@ -43,6 +43,11 @@ _PROTOCOL_BY_NAME = {
 }
 """Maps a pattern for one word of a port name or an `appProtocol` to its protocol. The first match applies."""
 _DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, "gRPC", "TLS", "HTTP/2", "WebSocket"}
+MAX_EXAMINED_ITEMS = 32
+"""The number of containers, of selecting Services, and of the ports of each, that detection considers.
+
+Its time grows with their product, and all tenants share the webhook and `meshq signals`.
+"""
 _INTERNAL_NAME = re.compile(
     r"metrics|prom(etheus)?\b|exporter|monitoring|telemetry|stats|jmx|pprof|debug|memberlist|gossip|peer"
 )
@@ -157,4 +162,4 @@ def _iter_port_entries(containers: Iterable[Mapping[str, Any]]) -> Iterator[Mapp
 
 def _iter_mappings(items: object) -> Iterator[Mapping[str, Any]]:
     """Yield the mappings in a list. `meshq inject` reads manifests that Kubernetes has not validated yet."""
-    return (item for item in (items if isinstance(items, list) else ()) if isinstance(item, dict))
+    return (item for item in (items[:MAX_EXAMINED_ITEMS] if isinstance(items, list) else ()) if isinstance(item, dict))

@@ -160,6 +160,14 @@ def test_image_variant_is_not_a_pre_release(tag: str, version: str) -> None:
         assert get_settings(run_inject(workload)[0], "SERVICE_VERSION") == (version,)
 
 
+def test_hostile_pod_does_not_stall_detection() -> None:
+    """Without its bound, each of these inputs takes minutes or longer."""
+    ports = {f"p{number}": number for number in range(10_000, 50_000)}
+    labels = {"version": f"1.0.0-rc{'1' * 50}x"}
+    for workload in (deployment(labels=labels), deployment(image=":1.1.1-" * 200_000 + "/"), deployment(ports)):
+        assert identify_service(Workload("Deployment", "orders"), workload["spec"]["template"], ()) is not None
+
+
 def test_readiness_probe_path_and_headers_are_copied() -> None:
     headers = [{"name": "Host", "value": "shop.example"}, {"name": "X-Token", "value": "a, b"}]
     probe = {"httpGet": {"path": "healthz", "port": 8080, "httpHeaders": headers}}
