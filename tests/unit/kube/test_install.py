@@ -55,12 +55,14 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
             "redis.create=false",
             "--set",
             "webhook.replicas=none",
+            *("--set", "defaultAccess=deny", "--set", "controller.enabled=false"),
         ],
     )
     assert (result.exit_code, result.stdout) == (64, "")
     assert "meshq: brokerUrl: expected a value such as amqp://" in result.stderr
     assert "meshq: registryUrl: expected a value such as redis://" in result.stderr
     assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in result.stderr
+    assert "because only the controller enforces it" in result.stderr
     assert "secret@" not in result.stderr
 
 
