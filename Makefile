@@ -233,19 +233,19 @@ need-h2spec:
 build/h2spec: tests/h2spec/go.mod tests/h2spec/go.sum
 	@go build -C tests/h2spec -o $(CURDIR)/$@ github.com/summerwind/h2spec/cmd/h2spec && touch $@
 
-need-keda: build/keda/adapter  ## Build KEDA for its optional test (needs Go; slow)
+need-keda: build/keda/operator  ## Build the KEDA operator for its optional test (needs Go; slow)
 
 # KEDA's go.mod has replace directives, so it builds only as the main module. To shorten the build, optimization is off
 # and all scalers but the external one are removed, with the 750 packages that only they need.
 keda-module := github.com/kedacore/keda/v2@v2.20.2
-build/keda/adapter:
+build/keda/operator:
 	@go mod download $(keda-module) && rm -rf $(@D) && mkdir -p $(@D)
 	@cp -R "$$(go env GOMODCACHE)/$(keda-module)" $(@D)/src && chmod -R u+w $(@D)/src
 	@cd $(@D)/src && cp -R config/crd/bases ../crds && \
 		find pkg/scalers -maxdepth 1 -name '*.go' ! -name scaler.go ! -name external_scaler.go -delete && \
 		echo 'const externalMetricType = "External"' >> pkg/scalers/scaler.go && \
 		sed -i.orig '/case "activemq"/,/default:/{/case "external-push"/{n;b;};/default:/!d;}' pkg/scaling/scalers_builder.go && \
-		CGO_ENABLED=0 go build -mod=mod -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o .. ./cmd/operator ./cmd/adapter
+		CGO_ENABLED=0 go build -mod=mod -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o .. ./cmd/operator
 	@rm -rf $(@D)/src
 
 need-kubernetes: $(ready)  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)

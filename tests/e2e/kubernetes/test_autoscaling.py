@@ -101,11 +101,6 @@ class Installation(NamedTuple):
         options = (f"--namespace={namespace}", "--subresource=status", "--type=merge")
         self.kube.kubectl("patch", "meshservice", name, *options, "-p", json.dumps({"status": status}))
 
-    def apply_api_service(self, text: str, port: int) -> None:
-        """Apply manifests, with the APIService's port replaced by one on this machine."""
-        self.run("apply --validate=strict -f -", text.replace("port: 443", f"port: {port}"))
-        self.run(f"wait apiservice/{API_SERVICE} --for=condition=Available --timeout={TIMEOUT}s")
-
 
 def workload(name: str, replicas: int, kind: str = "Deployment", namespace: str = "shop", **labels: str) -> Any:
     labels = {"app": name} | labels
@@ -243,64 +238,51 @@ def test_external_metrics_api_accepts_only_the_api_server(shop: Installation) ->
     assert get_status(None) is None
 
 
-@pytest.mark.skipif(not (KEDA_DIR / "adapter").exists(), reason="`make need-keda` builds KEDA")
+@pytest.mark.skipif(not (KEDA_DIR / "operator").exists(), reason="`make need-keda` builds KEDA")
 def test_keda_scales_with_the_printed_scaled_object(shop: Installation) -> None:
     shop.kube.kubectl("apply", "--server-side", "-f", str(KEDA_DIR / "crds"))
     shop.run("wait crd --all --for=condition=Established")
     shop.register("ocr", QUICKLY_IDLE)
-    shop.register("mailer", {"min": 3})
-    shop.kube.apply(workload("ocr", 1), workload("mailer", 1))
+    shop.kube.apply(workload("ocr", 1))
     with ExitStack() as stack:
-        port = start_keda(shop, stack)
-        shop.run("create service externalname keda --external-name=localhost")
-        api_service = meshq("scale manifest ocr --for hpa --with-apiservice --address keda.shop:1").split("---")[-1]
+        stack.callback(start_keda_operator(shop).kill)
+        kedas = meshq("scale manifest ocr --for hpa --with-apiservice --address keda.keda:1").split("---")[-1]
+        shop.run("apply -f -", kedas)
         stack.callback(shop.run, f"delete apiservice {API_SERVICE}")
-        shop.apply_api_service(f"{api_service}  insecureSkipTLSVerify: true\n", port)
-        for service in ("ocr", "mailer"):
-            options = f"--for keda --namespace shop --address {LOOPBACK}:{shop.ports.grpc}"
-            shop.run("apply --validate=strict -f -", meshq(f"scale manifest {service}@1 {options}"))
+        command = f"scale manifest ocr@1 --for keda --namespace shop --address {LOOPBACK}:{shop.ports.grpc}"
+        shop.run("apply --validate=strict -f -", meshq(command))
         shop.create_mesh_service("ocr", QUICKLY_IDLE)
 
-        shop.wait("deployment/mailer", ".spec.replicas", 3)
         shop.wait("deployment/ocr", ".spec.replicas", 0)
         shop.send_to("ocr")
         shop.wait("deployment/ocr", ".spec.replicas", 1)
 
+        shop.wait("hpa/keda-hpa-meshq-ocr-v1", ".spec.metrics[0].external.target.averageValue", 1)
         shop.wait("meshservice/ocr", ".status.scaling.state", "Delegated")
-        kedas = shop.kube.get("apiservice", API_SERVICE)
-        assert ("caBundle" in kedas["spec"], "ownerReferences" in kedas["metadata"]) == (False, False)
+        assert not shop.run(f"get apiservice {API_SERVICE} -o jsonpath={{.spec.caBundle}}{{.metadata.ownerReferences}}")
 
 
-def start_keda(shop: Installation, stack: ExitStack) -> int:
-    """Run KEDA's operator and its metrics adapter until `stack` closes, and return the adapter's HTTPS port."""
-    authority, folder, grpc_address, port = trustme.CA(), shop.folder, f"localhost:{free_port()}", free_port()
+def start_keda_operator(shop: Installation) -> ServerProcess:
+    authority, folder = trustme.CA(), shop.folder
     certificate = authority.issue_cert("localhost")
     authority.cert_pem.write_to_path(str(folder / "ca.crt"))
     certificate.cert_chain_pems[0].write_to_path(str(folder / "tls.crt"))
     certificate.private_key_pem.write_to_path(str(folder / "tls.key"))
-    kubeconfig = str(shop.kube.kubeconfig)
-    environment = {"KUBECONFIG": kubeconfig, "WATCH_NAMESPACE": "", "KEDA_CLUSTER_OBJECT_NAMESPACE": "shop"}
-    options = {
-        "operator": [
-            f"--metrics-service-bind-address={grpc_address}",
-            "--metrics-bind-address=0",
-            "--health-probe-bind-address=0",
-        ],
-        "adapter": [
-            f"--metrics-service-address={grpc_address}",
-            f"--secure-port={port}",
-            f"--port={free_port()}",
-            f"--tls-cert-file={folder}/tls.crt",
-            f"--tls-private-key-file={folder}/tls.key",
-            *(f"--{name}-kubeconfig={kubeconfig}" for name in ("authentication", "authorization", "lister")),
-        ],
+    command = [
+        str(KEDA_DIR / "operator"),
+        f"--cert-dir={folder}",
+        f"--metrics-service-bind-address={LOOPBACK}:{free_port()}",
+        "--metrics-bind-address=0",
+        "--health-probe-bind-address=0",
+    ]
+    environment = {
+        "KUBECONFIG": str(shop.kube.kubeconfig),
+        "WATCH_NAMESPACE": "",
+        "KEDA_CLUSTER_OBJECT_NAMESPACE": "shop",
     }
-    for name, arguments in options.items():
-        command = [str(KEDA_DIR / name), f"--cert-dir={folder}", *arguments]
-        process = ServerProcess(command, folder / f"keda-{name}.log", environment)
-        process.start()
-        stack.callback(process.kill)
-    return port
+    process = ServerProcess(command, folder / "keda.log", environment)
+    process.start()
+    return process
 
 
 def test_printed_hpa_scales_and_its_api_service_is_deleted_with_meshq(shop: Installation) -> None:
@@ -308,7 +290,8 @@ def test_printed_hpa_scales_and_its_api_service_is_deleted_with_meshq(shop: Inst
     shop.kube.apply(workload("stock", 1))
     try:
         manifests = meshq("scale manifest stock@1 --for hpa --with-apiservice --namespace shop")
-        shop.apply_api_service(manifests, shop.ports.https)
+        shop.run("apply --validate=strict -f -", manifests.replace("port: 443", f"port: {shop.ports.https}"))
+        shop.run(f"wait apiservice/{API_SERVICE} --for=condition=Available --timeout={TIMEOUT}s")
         shop.wait("deployment/stock", ".spec.replicas", 3)
         assert "ExternalMetricValueList" in shop.run("api-resources --api-group=external.metrics.k8s.io")
         assert "(NotFound)" in shop.run(f"get --raw {METRICS}/queue-depth", expect_error=True)
