@@ -5,13 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.test_killed_mid_call import start_held_call
 from tests.support.processes.load import assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.users import create_broker_users
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
+
+HELD_CALL_HEADERS = {"Meshq-Timeout": "10m"}
+"""The call is held for as long as `rabbitmqctl` runs, which can exceed a minute on a busy machine."""
 
 
 def test_no_call_fails_while_each_broker_node_is_drained(
@@ -23,7 +25,7 @@ def test_no_call_fails_while_each_broker_node_is_drained(
         running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh,
         ThreadPoolExecutor() as threads,
     ):
-        pods = [mesh.pod("orders", broker_url=urls["orders"]) for _ in range(2)]
+        pods = [mesh.pod("orders", broker_url=urls["orders"], app_timeout="10m") for _ in range(2)]
         shop = mesh.sidecar("shop", broker_url=urls["shop"])
         for sidecar in (*(pod.sidecar for pod in pods), shop):
             sidecar.wait_ready()
@@ -33,7 +35,9 @@ def test_no_call_fails_while_each_broker_node_is_drained(
         with background_load(shop, "orders", "orders@1") as calls:
             for node in fault_cluster.nodes:
                 calls.wait_for_more(100)
-                held_call = start_held_call(threads, shop, "POST", node.name)
+                held_call = threads.submit(
+                    shop.call, "orders", f"/hold/{node.name}", "POST", HELD_CALL_HEADERS, None, 600
+                )
                 app.wait_handled(f"/hold/{node.name}")
                 node.rabbitmqctl("eval", "rabbit_maintenance:drain().")  # what `rabbitmq-upgrade drain` runs
                 for pod in pods:
