@@ -32,7 +32,7 @@ _TCP_INFO_STRUCT = struct.Struct("=2xB53xI")  # tcpi_retransmits and tcpi_last_a
 _addresses: dict[str, list[str]] = {}
 """The latest addresses of each host. Only configured servers are resolved here, so there are few."""
 _lookups: dict[str, Future[list[str]]] = {}
-"""The latest lookup of each host. Callers share it while it runs, so that unanswered queries do not pile up."""
+"""The latest lookup of each host. Callers share it while it runs, so that stalled queries do not pile up."""
 
 
 def start_daemon_thread(func: Callable[[], T], name: str) -> Future[T]:
