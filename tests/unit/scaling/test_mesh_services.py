@@ -49,11 +49,13 @@ def test_forged_status_and_invalid_template_affect_no_other_namespace() -> None:
     async def find_targets() -> Sequence[ScaleTarget]:
         found: asyncio.Future[Sequence[ScaleTarget]] = asyncio.Future()
         scaler = SimpleNamespace(
-            set_discovered_targets=lambda targets: targets and found.set_result(targets), get_outcome=lambda _: None
+            set_discovered_targets=lambda targets: found.set_result(targets) if targets else None,
+            get_outcome=lambda _: None,
         )
         sampler = SimpleNamespace(is_leader=True, snapshot=EMPTY_SNAPSHOT)
         task = asyncio.create_task(MeshServiceScaling(cluster, cast(Any, sampler), cast(Any, scaler)).run())
-        await asyncio.wait({task, found}, timeout=WAIT_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        futures: list[asyncio.Future[Any]] = [task, found]
+        await asyncio.wait(futures, timeout=WAIT_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         return found.result()
 
     assert asyncio.run(find_targets()) == [ScaleTarget("shop", "orders", "orders.v1")]
