@@ -162,9 +162,8 @@ class PermitIssuer:
             self._permits[claim.id] = _Permit(permit.service, {claim.inbox}, self._clock.monotonic(), number)
             self._batcher.forget(claim.id)
             self._send(claim._replace(action=PermitAction.GRANT, number=number))
-        elif permit.started_by:
+        else:  # a waiting claim would occupy the claimant's prefetch, and the recovery resends the call if necessary
             self._send(claim._replace(action=PermitAction.DENY))
-        else:  # the claimant repeats its claim until it gets a response
             self.recover(pending_call)
 
     def _get_permit(self, pending_call: PendingCall) -> _Permit:

@@ -45,7 +45,9 @@ def build_initial_permit(topic: str, snapshot: Snapshot) -> InitialPermit | None
     name, major = parse_topic(topic)
     service = snapshot.services.get(name)
     instances = [] if service is None else service.get_instances(major)
-    if not instances or any(not i.inbox and i.state is not InstanceState.DOWN for i in instances):
+    # If all instances are down, the next one probably runs the same release as they did.
+    instances = [i for i in instances if i.state is not InstanceState.DOWN] or instances
+    if not instances or not all(i.inbox for i in instances):
         return None
     holders = sorted(i.inbox for i in instances if i.state is InstanceState.READY)
     return InitialPermit(blake2b(repr(holders).encode(), digest_size=12).digest(), frozenset(holders))

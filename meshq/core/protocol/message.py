@@ -179,7 +179,7 @@ class PermitAction(Enum):
     # from an instance to the caller
     CLAIM = "claim"  # the instance has the call, and asks for a permit
     CLAIM_FIRST = "claim-first"  # the same, and the instance received the call's first delivery
-    STARTED = "started"  # the call is in flight
+    STARTED = "started"  # the call is in flight, or has a granted permit and waits for capacity
     RELEASE = "release"  # the instance has not started the call, and never will with this permit
     # from the caller to an instance
     GRANT = "grant"

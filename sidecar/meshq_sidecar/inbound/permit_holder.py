@@ -51,6 +51,7 @@ class PermitHolder:
     Args:
         context: The dependencies of the inbound pipelines.
         running_jobs: A live view of the calls that are in flight.
+        waiting_jobs: A live view of the calls that wait for capacity.
         completed_calls: The calls that have left `running_jobs` or were rejected, by attempt key.
         replies: Resends recent replies.
         on_granted: Called with a job whose claim was granted.
@@ -61,6 +62,7 @@ class PermitHolder:
         self,
         context: InboundContext,
         running_jobs: Collection[Job],
+        waiting_jobs: Collection[Job],
         completed_calls: RecentMessages,
         replies: ReplyBatcher,
         on_granted: Callable[[Job], None],
@@ -69,6 +71,7 @@ class PermitHolder:
         self._context = context
         self._clock = context.clock
         self._running_jobs = running_jobs
+        self._waiting_jobs = waiting_jobs
         self._completed_calls = completed_calls
         self._replies = replies
         self._on_granted = on_granted
@@ -145,7 +148,12 @@ class PermitHolder:
 
     def _respond_to_inquiries(self, inquiries: list[PermitRecord], sender: SenderIdentity, reply_to: str) -> None:
         """Send responses that are true and binding whoever asked, because the real caller may receive them."""
-        running_jobs = {_get_key(job): job for job in self._running_jobs}
+        # A granted call keeps its permit while it waits. At a busy service, its copies would otherwise take the permit
+        # from each other until the call expires.
+        granted_jobs = [
+            job for job in self._waiting_jobs if job.permit_number and job.delivery.can_settle and self.may_start(job)
+        ]
+        running_jobs = {_get_key(job): job for job in (*granted_jobs, *self._running_jobs)}
         completed_ids = set()
         for inquiry in inquiries:
             if (job := running_jobs.get((sender.name, inquiry.id))) is not None:

@@ -88,6 +88,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._permit_holder = PermitHolder(
             context,
             self._running_jobs,
+            self._waiting_jobs,
             self._recently_replied_calls,
             self._reply_batcher,
             self._on_permit_granted,

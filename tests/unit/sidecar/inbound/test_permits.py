@@ -8,11 +8,13 @@ from contextlib import nullcontext
 import pytest
 
 from meshq.core.delivery.decisions import decide_before_call
+from meshq.core.delivery.permits import build_initial_permit
 from meshq.core.errors import Problem
 from meshq.core.names import parse_version
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import PermitAction, PermitRecord, Request
 from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
@@ -197,3 +199,51 @@ async def test_posts_succeed_exactly_once_despite_random_connection_losses(harne
     for server in servers:
         server.cancel()
     assert (statuses, set(count_requests(instances).values())) == ({201: 60}, {1})
+
+
+async def test_posts_of_a_dead_instance_do_not_occupy_the_prefetch_of_the_others(harness: Harness) -> None:
+    victim = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
+    checkout = await harness.start_client("checkout")
+    calls = []
+    for _ in range(8):  # the prefetch of each instance
+        calls.append(checkout.call("orders", "POST /"))
+        await harness.settle()
+    survivor = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
+    survivor.app.respond_with(200)
+    await victim.kill()
+
+    assert (await checkout.call("orders", headers={"Meshq-Timeout": "2s"})).status == 200
+    assert {(await call).status for call in calls} == {502}
+
+
+async def test_copies_of_a_post_do_not_take_the_permit_from_each_other_at_a_busy_service(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
+    checkout = await harness.start_client("checkout")
+    orders.app.respond_with(200, after=0.3)
+
+    async def keep_busy() -> None:
+        while True:
+            await checkout.call("orders")
+
+    clients = []
+    for _ in range(8):
+        clients.append(harness.spawn(keep_busy()))
+        await asyncio.sleep(0.037)
+    await asyncio.sleep(2)
+    call = checkout.call("orders", "POST /")
+    await harness.settle()
+    (original,) = [publication for publication in checkout.broker.published if b"POST" in publication.body]
+    harness.faults.report_lost_sends(checkout, original.message_id)
+
+    status = (await call).status
+    for client in clients:
+        client.cancel()
+    assert (status, count_requests([orders])[original.message_id]) == (200, 1)
+
+
+def test_call_to_a_stopped_service_whose_sidecars_ignore_permits_uses_none() -> None:
+    version = parse_version("1.0.0")
+    instance = Instance("orders", "a", version, (1,), InstanceState.DOWN)
+    snapshot = Snapshot(1, {"orders": ServiceRecord("orders", {1: version}, instances=(instance,))})
+
+    assert build_initial_permit("orders.v1", snapshot) is None
