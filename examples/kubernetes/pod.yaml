@@ -62,8 +62,9 @@ spec:
         preStop:
           exec:
             command:
-              - meshq-sidecar
-              - drain
+              - sh
+              - -c
+              - kill -USR1 1
       securityContext:
         runAsNonRoot: true
         allowPrivilegeEscalation: false

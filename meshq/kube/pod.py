@@ -175,7 +175,7 @@ def _with_sidecar(
     spec = new_template["spec"]
     warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved_fields)
     _allow_privileged_ports(spec, settings, preserved_fields)
-    container = _build_sidecar_container(sidecar_config, defaults)
+    container = _build_sidecar_container(sidecar_config, defaults, spec)
     volumes: list[dict[str, Any]] = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret_name}}]
     if not defaults.requires_secret:
         volumes[0]["secret"]["optional"] = True
@@ -293,14 +293,20 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_
         sysctls.append({"name": UNPRIVILEGED_PORT_SYSCTL, "value": str(lowest_port)})
 
 
-def _build_sidecar_container(sidecar_config: SidecarConfig, defaults: SidecarDefaults) -> dict[str, Any]:
+def _build_sidecar_container(
+    sidecar_config: SidecarConfig, defaults: SidecarDefaults, spec: dict[str, Any]
+) -> dict[str, Any]:
     values, settings, options = sidecar_config.raw_settings, sidecar_config.settings, sidecar_config.injection_options
     resources: dict[str, dict[str, str]] = {"requests": {}, "limits": {}}
     for name, amount in (DEFAULT_RESOURCES | options).items():
         if name.endswith(("-request", "-limit")):
             _, resource, kind = name.split("-")
             resources[f"{kind}s"][resource] = amount
-    lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": ["meshq-sidecar", "drain"]}}}
+    # The app's hook waits only briefly for the drain to begin. On a saturated node, starting Python takes longer than
+    # that, so a signal is used wherever the sidecar is process 1.
+    is_process_1 = not (spec.get("shareProcessNamespace") or spec.get("hostPID"))
+    drain_command = ["sh", "-c", "kill -USR1 1"] if is_process_1 else ["meshq-sidecar", "drain"]
+    lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": drain_command}}}
     if not defaults.native:  # the kubelet starts the next container only after this hook completes
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
     env: list[dict[str, Any]] = [{"name": env_var_name(name), "value": value} for name, value in values.items()]

@@ -531,6 +531,10 @@ class Sidecar:
         """Seconds since the app last created, changed or deleted a subscription."""
         return self._subscriptions_api.seconds_since_change
 
+    def begin_drain(self) -> None:
+        """Start to drain inbound messages, as `POST /v1/self/drain` does."""
+        self._drain_controller.begin()
+
     async def drain_inbound(self) -> None:
         """Stop consuming, requeue unstarted messages, and wait up to MESHQ_DRAIN_TIMEOUT for in-flight ones.
 

@@ -25,8 +25,7 @@ DEFAULT_WAIT_SECONDS = 30.0
 DRAIN_START_SECONDS = 8.0
 """How long the app's preStop hook waits for a drain to begin.
 
-When a pod is deleted, the sidecar's own hook begins the drain at the same time. That process needs 0.3 s of CPU time,
-which takes 6 s on a saturated node at the default CPU request of 50m.
+When a pod is deleted, the sidecar's own hook begins the drain at the same time. The margin is for a saturated node.
 """
 MAX_WAITING_PRESTOP_HOOKS = 16
 """Maximum number of concurrent `/drained` requests.

@@ -5,6 +5,7 @@ import ctypes
 import gc
 import logging
 import os
+import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -195,6 +196,8 @@ async def _run(
     except (PortUnavailableError, KubernetesApiError) as startup_error:
         print(f"{name}: {startup_error}", file=sys.stderr)
         return EXIT_INVALID_SETTINGS
+    if isinstance(component, Sidecar):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, component.begin_drain)
     await shutdown_event.wait()
     logger.info("shutting down: draining first")
     await component.drain()

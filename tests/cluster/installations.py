@@ -47,7 +47,10 @@ INSTALLATION_ANNOTATION = "tests.meshq.io/installation"
 BUILD_ANNOTATION = "tests.meshq.io/build"
 MESHQ_SELECTOR = "app.kubernetes.io/part-of=meshq"
 BROKER_SELECTOR = "app.kubernetes.io/name=meshq-rabbitmq"
-CLUSTER_SCOPED_KINDS = "apiservices,mutatingwebhookconfigurations,clusterroles,clusterrolebindings,ingressclasses"
+CLUSTER_SCOPED_KINDS = (
+    "apiservices,mutatingwebhookconfigurations,validatingadmissionpolicies,validatingadmissionpolicybindings,"
+    "clusterroles,clusterrolebindings,ingressclasses"
+)
 MESHQ_CRDS = ("meshservices.meshq.io", "meshserviceclaims.meshq.io")
 BROKER_NODES = 3
 MAX_UNINSTALL_SECONDS = 240

@@ -53,6 +53,8 @@ control:
 controller:
   # Whether to deploy this component. Without it, manage credentials with `meshq policy`.
   enabled: true
+  # Limit the controller to writing its own Secrets, with a ValidatingAdmissionPolicy. Needs Kubernetes 1.30 or later.
+  admissionPolicy: true
   # The number of replicas. One is the leader, and the others stand by.
   replicas: 2
   # Additional environment variables.

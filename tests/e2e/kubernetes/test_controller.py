@@ -202,7 +202,7 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
         for obj in yaml.safe_load_all(render_manifests(HOME))
         if obj
         and obj["metadata"].get("labels", {}).get("app.kubernetes.io/name") == "meshq-controller"
-        and ("Role" in obj["kind"] or obj["kind"] == "ServiceAccount")
+        and ("Role" in obj["kind"] or "Admission" in obj["kind"] or obj["kind"] == "ServiceAccount")
     ]
     kube.kubectl("apply", "-f", "-", text=yaml.safe_dump_all(access))
     token_file = tmp_path_factory.mktemp("controller") / "token"
@@ -426,6 +426,17 @@ def test_roles_allow_no_more_than_needed(world: World) -> None:
     assert not can("tenant", "patch meshservices --subresource=status")
     for action in ("get secrets", "list secrets", "patch secrets", "patch pods", "delete meshserviceclaims"):
         assert not can(f"system:serviceaccount:{HOME}:meshq-controller", action)
+
+
+@pytest.mark.parametrize("name", ["bootstrap-token-abcdef", "meshq-foreign"])
+def test_compromised_controller_cannot_overwrite_other_secrets(world: World, name: str) -> None:
+    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "namespace": PLAIN}}
+    world.kube.apply(secret)
+    secret["metadata"] = world.kube.get("secret", name, "-n", PLAIN)["metadata"]
+    path = f"/api/v1/namespaces/{PLAIN}/secrets/{name}"
+    user = f"--as=system:serviceaccount:{HOME}:meshq-controller"
+    error = world.kube.kubectl("replace", user, "--raw", path, "-f", "-", text=json.dumps(secret), expect_error=True)
+    assert "the meshq controller may" in error
 
 
 # --- MeshService ------------------------------------------------------------------------------------------------------

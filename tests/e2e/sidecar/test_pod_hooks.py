@@ -1,5 +1,6 @@
 """Runs the lifecycle hooks of an injected pod in the order in which Kubernetes runs them."""
 
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -41,3 +42,15 @@ def test_wait_and_drain_hooks_succeed_against_a_sidecar_that_requires_an_api_tok
     )
     assert result.returncode == 1
     assert "meshq-sidecar drain: the sidecar is not responding" in result.stderr
+
+
+def test_sigusr1_drains_the_sidecar_without_stopping_it(tmp_path: Path) -> None:
+    sidecar = SidecarProcess(
+        "orders", {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}, tmp_path / "log"
+    )
+    try:
+        sidecar.start()
+        sidecar.terminate(signal.SIGUSR1)
+        assert http_request(sidecar.port, "/v1/self/drain/wait").status == 200
+    finally:
+        sidecar.stop()

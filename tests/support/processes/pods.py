@@ -104,9 +104,9 @@ class SidecarProcess:
         """Send SIGKILL, and wait for the process to exit."""
         self._process.kill()
 
-    def terminate(self) -> None:
-        """Send SIGTERM without waiting."""
-        self._process.send_signal(signal.SIGTERM)
+    def terminate(self, signal_number: signal.Signals = signal.SIGTERM) -> None:
+        """Send SIGTERM, or another signal, without waiting."""
+        self._process.send_signal(signal_number)
 
     def stop(self) -> None:
         """Send SIGTERM, and wait for the process to exit."""

@@ -56,6 +56,30 @@ rules:
   - {apiGroups: [meshq.io], resources: [meshservices], verbs: [list, watch]}
   - {apiGroups: [meshq.io], resources: [meshserviceclaims], verbs: [list, watch, create]}
   - {apiGroups: [meshq.io], resources: [meshservices/status, meshserviceclaims/status], verbs: [patch]}
+{{- if .Values.controller.admissionPolicy }}
+---
+# RBAC cannot limit `create` and `update` to a name prefix or an owner.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+{{ include "meshq.clusterMetadata" $component }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [secrets], operations: [CREATE, UPDATE]}
+  matchConditions:
+    - name: controller
+      expression: request.userInfo.username == "system:serviceaccount:{{ .Release.Namespace }}:meshq-controller"
+  validations:
+    - expression: object.metadata.name.startsWith("meshq-") && object.type == "Opaque"
+      message: the meshq controller may write only opaque Secrets whose names start with meshq-
+    - expression: oldObject == null || oldObject.metadata.?labels["app.kubernetes.io/managed-by"].orValue("") == "meshq-controller"
+      message: the meshq controller may change only Secrets that it created
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+{{ include "meshq.clusterMetadata" $component }}
+spec: {policyName: meshq-controller, validationActions: [Deny]}
+{{- end }}
 ---
 # These two roles extend Kubernetes' built-in ones. They exclude claims, which are for cluster operators, and the status.
 apiVersion: rbac.authorization.k8s.io/v1
