@@ -548,6 +548,7 @@ async def test_durable_traffic_works_with_service_permissions_only(
     orders = await clients.connect()
     exclusive = {
         "replies": reply_queue_topology("orders", "b", "2"),
+        "route lookups": declarations.route_lookup_topology("orders", "b", "2"),
         "broadcast": broadcast_topology("orders.v1", "cast", PAID, "b"),
     }
     desired = OWN_TOPOLOGIES | exclusive
