@@ -125,7 +125,7 @@ def _find_selecting_services(
     labels: Mapping[str, Any], containers: Sequence[Mapping[str, Any]], services: Sequence[Mapping[str, Any]]
 ) -> list[SelectingService]:
     """Return the Services whose selector matches the labels, sorted by name."""
-    matches = []
+    matches: list[SelectingService] = []
     for service in services:
         spec, metadata = service.get("spec"), service.get("metadata")
         if not (isinstance(spec, dict) and isinstance(metadata, dict) and isinstance(spec.get("selector"), dict)):

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.http import get_header
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import ErrorReply, Request
+from meshq.core.protocol.message import ErrorReply, PermitRecord, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.core.protocol.topology import delayed_event_topic
 from meshq.core.registry.views import format_unix_ms
@@ -191,9 +191,8 @@ def _get_path(dead_letter: DeadLetterEntry) -> str | None:
 
 def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
     """Return the body that the sender sent, or the raw AMQP body if the dead letter is a batch or is undecodable."""
-    if len(dead_letter.records) != 1:
+    if len(dead_letter.records) != 1 or isinstance(record := dead_letter.records[0], PermitRecord):
         return dead_letter.body
-    (record,) = dead_letter.records
     return record.detail.encode() if isinstance(record, ErrorReply) else record.body or b""
 
 
