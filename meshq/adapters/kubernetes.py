@@ -167,22 +167,6 @@ class KubernetesClient:
                         names.append(f"{kind} {item['metadata']['name']}")
         return names
 
-    async def get_object(self, path: str) -> Any:
-        with self._translate_errors(path):
-            return await self._request("GET", path)
-
-    async def patch_object(self, path: str, patch: Mapping[str, Any]) -> None:
-        """Apply a JSON merge patch. Does nothing if the object is gone, or has another version than the patch names."""
-        with self._translate_errors(path, ignored_statuses={404, 409}):
-            await self._request("PATCH", path, patch, MERGE_PATCH_MEDIA_TYPE)
-
-    async def create_if_missing(self, path: str, manifest: Mapping[str, Any]) -> bool:
-        """Create an object in the collection at `path`. Return False if one with its name already exists."""
-        with self._translate_errors(path, ignored_statuses={409}):
-            await self._request("POST", path, manifest)
-            return True
-        return False
-
     async def get_secret(self, namespace: str, name: str) -> Secret:
         with self._translate_errors(f"Secret {namespace}/{name}"):
             resource = await self._request("GET", _SECRET_PATH.format(namespace, name))

@@ -46,7 +46,7 @@ async def create_missing_secrets(client: KubernetesClient, namespace: str, names
     for name in names:
         secret = build_secret(name, namespace, GENERATORS[name]())
         secret["metadata"]["labels"] = {"app.kubernetes.io/part-of": "meshq"}
-        if await client.create_if_missing(f"/api/v1/namespaces/{namespace}/secrets", secret):
+        if await client.send("POST", f"/api/v1/namespaces/{namespace}/secrets", secret, ignored_statuses={409}):
             created_names.append(name)
     return created_names
 

@@ -83,7 +83,7 @@ class AggregatedApi:
 
     async def _refresh(self) -> PemPair:
         pem = await self._issue()
-        settings = (await self._cluster.get_object(_AUTHENTICATION_PATH)).get("data", {})
+        settings = (await self._cluster.send("GET", _AUTHENTICATION_PATH)).get("data", {})
         client_ca = settings.get("requestheader-client-ca-file")
         if not client_ca:
             raise KubernetesApiError(
@@ -108,11 +108,11 @@ class AggregatedApi:
                 return
             # An APIService without a server blocks the deletion of every namespace. With an owner, Kubernetes deletes
             # it when meshq is uninstalled, whoever created it.
-            role = await self._cluster.get_object(f"/apis/{_RBAC_API}/clusterroles/{self._name}")
+            role = await self._cluster.send("GET", f"/apis/{_RBAC_API}/clusterroles/{self._name}")
             owner = {"apiVersion": _RBAC_API, "kind": "ClusterRole", "name": self._name, "uid": role["metadata"]["uid"]}
             patch = {
                 "metadata": {"resourceVersion": metadata["resourceVersion"], "ownerReferences": owners or [owner]},
                 "spec": {"caBundle": bundle, "insecureSkipTLSVerify": None},
             }
-            await self._cluster.patch_object(f"{_API_SERVICES_PATH}/{API_SERVICE}", patch)
+            await self._cluster.send("PATCH", f"{_API_SERVICES_PATH}/{API_SERVICE}", patch, ignored_statuses={404, 409})
             logger.info("set the CA bundle and the owner of APIService %s", API_SERVICE)

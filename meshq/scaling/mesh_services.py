@@ -7,7 +7,7 @@ namespaces that need it, because a watch would keep every workload of the cluste
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any, Protocol
 
 from meshq.core.names import topic_name
@@ -32,9 +32,7 @@ _API_PATH = "/apis/meshq.io/v1alpha1"
 class ClusterApi(ObjectSource, Protocol):
     """The Kubernetes operations that `MeshServiceScaling` needs. Every method can raise `KubernetesApiError`."""
 
-    async def get_object(self, path: str) -> Any: ...
-
-    async def patch_object(self, path: str, patch: Mapping[str, Any]) -> None: ...
+    async def send(self, method: str, path: str, body: object = None, ignored_statuses: Container[int] = ()) -> Any: ...
 
 
 class MeshServiceScaling:
@@ -124,7 +122,7 @@ class MeshServiceScaling:
     async def _find_workloads(self, namespace: str) -> dict[str, list[ScaleTarget]]:
         """Return the namespace's workloads whose pods get a sidecar, by service name. Raises KubernetesApiError."""
         path = f"/api/v1/namespaces/{namespace}"
-        injects_all = _has_inject_label(await self._cluster.get_object(path))
+        injects_all = _has_inject_label(await self._cluster.send("GET", path))
         services, _ = await self._cluster.list_objects(f"{path}/services")
         resources = {
             Workload(kind, resource["metadata"]["name"]): resource
@@ -146,7 +144,7 @@ class MeshServiceScaling:
     async def _set_status(self, namespace: str, service: str, status: Mapping[str, str] | None) -> None:
         path = f"{_API_PATH}/namespaces/{namespace}/meshservices/{service}/status"
         try:
-            await self._cluster.patch_object(path, {"status": {"scaling": status}})
+            await self._cluster.send("PATCH", path, {"status": {"scaling": status}}, ignored_statuses={404, 409})
             self._is_status_failing = False
         except KubernetesApiError as error:
             if not self._is_status_failing:
@@ -155,10 +153,13 @@ class MeshServiceScaling:
 
 
 def _asks_for_scaling(mesh_service: KubeObject) -> bool:
-    conditions = mesh_service.get("status", {}).get("conditions", ())
-    return mesh_service.get("spec", {}).get("scale") is not None and any(
-        (condition["type"], condition["status"]) == ("Accepted", "True") for condition in conditions
-    )
+    """Return whether the resource has a `scale` block that is accepted, or was in use before the spec became invalid.
+
+    The last accepted policy then stays in effect. Otherwise a typo would leave a service stuck at zero replicas.
+    """
+    status = mesh_service.get("status", {})
+    is_accepted = any((item["type"], item["status"]) == ("Accepted", "True") for item in status.get("conditions", ()))
+    return mesh_service.get("spec", {}).get("scale") is not None and (is_accepted or "scaling" in status)
 
 
 def _has_inject_label(resource: KubeObject) -> bool:

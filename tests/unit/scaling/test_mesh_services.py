@@ -5,24 +5,27 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.scaling.deployment import ScaleTarget
 from meshq.scaling.mesh_services import MeshServiceScaling
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS
+
+ACCEPTED = {"conditions": [{"type": "Accepted", "status": "True"}]}
 
 
 class FakeCluster:
     """Each namespace has an accepted MeshService and a Deployment with the same name."""
 
     def __init__(self, owners: Mapping[str, str], workloads: Mapping[str, tuple[str, Any]]) -> None:
-        status = {"conditions": [{"type": "Accepted", "status": "True"}]}
         self.objects: dict[str, list[Any]] = {
             "meshserviceclaims": [{"metadata": {"name": name}, "spec": {"namespace": owners[name]}} for name in owners],
             "meshservices": [],
         }
         for namespace, (name, container) in workloads.items():
             metadata = {"namespace": namespace, "name": name}
-            self.objects["meshservices"].append({"metadata": metadata, "spec": {"scale": {}}, "status": status})
+            self.objects["meshservices"].append({"metadata": metadata, "spec": {"scale": {}}, "status": ACCEPTED})
             spec = {"template": {"spec": {"containers": [container]}}}
             self.objects[f"{namespace}/deployments"] = [{"metadata": metadata, "spec": spec}]
 
@@ -32,19 +35,22 @@ class FakeCluster:
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         yield await asyncio.Future()
 
-    async def get_object(self, path: str) -> Any:
+    async def send(self, method: str, path: str, body: object = None, ignored_statuses: object = ()) -> Any:
         return {"metadata": {"labels": {"meshq.io/inject": "enabled"}}}
 
-    async def patch_object(self, path: str, patch: Mapping[str, Any]) -> None:
-        pass
 
-
-def test_forged_status_and_invalid_template_affect_no_other_namespace() -> None:
+@pytest.mark.parametrize(
+    "status",
+    [ACCEPTED, {"conditions": [{"type": "Accepted", "status": "False"}], "scaling": {"state": "Active"}}],
+    ids=["accepted", "typo after acceptance"],
+)
+def test_scaling_survives_typos_and_other_namespaces_forged_status_and_invalid_templates(status: Any) -> None:
     app = {"name": "app", "image": "app"}
     cluster = FakeCluster(
         {"orders": "shop", "odd": "broken"},
         {"shop": ("orders", app), "forger": ("orders", app), "broken": ("odd", app | {"lifecycle": "none"})},
     )
+    cluster.objects["meshservices"][0]["status"] = status
 
     async def find_targets() -> Sequence[ScaleTarget]:
         found: asyncio.Future[Sequence[ScaleTarget]] = asyncio.Future()
