@@ -3,8 +3,9 @@
 import asyncio
 import os
 import signal
+import socket
 import ssl
-from collections.abc import Coroutine, Iterable, Iterator
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
@@ -27,8 +28,8 @@ from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
 from meshq.settings.servers import load_server_settings, tls_files
 
-CERTIFICATE_TIMEOUT_SECONDS = 2.0
-"""Timeout for fetching a server's certificate."""
+CONNECT_TIMEOUT_SECONDS = 2.0
+"""Timeout for a test connection, such as the one that fetches a server's certificate."""
 
 
 class ServerAdmin:
@@ -74,6 +75,13 @@ class ServerAdmin:
             has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in broker_info.nodes)
             if has_alarm or url.vhost not in {vhost["name"] for vhost in broker_info.vhosts}:
                 return  # already reported above; the test operations would only fail too
+            if _is_closed_local_port(url.hosts):
+                hint = (
+                    "the management API responds, so forward the AMQP port too, as in `kubectl port-forward ... 5672`"
+                )
+                message = f"the broker operations were not tested: nothing listens on local port {url.hosts[0][1]}"
+                yield Finding(CheckStatus.WARNING, message, hint)
+                return
         yield from _run_operation_checks(
             probe_broker(url, create_client_context(*tls_files(os.environ)) if url.tls else None, self._stats_sources)
         )
@@ -104,6 +112,17 @@ class ServerAdmin:
         yield from operation_findings
 
 
+def _is_closed_local_port(hosts: Sequence[tuple[str, int]]) -> bool:
+    """Return whether the only host is this machine, and it refuses connections on that port."""
+    if len(hosts) != 1 or hosts[0][0] not in ("localhost", "127.0.0.1", "::1"):
+        return False
+    try:
+        socket.create_connection(hosts[0], CONNECT_TIMEOUT_SECONDS).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
 def _run_operation_checks(checks: Coroutine[None, None, list[Finding]]) -> list[Finding]:
     """Run a coroutine that tests a server's operations, and return its findings.
 
@@ -124,9 +143,7 @@ def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
         address = f"{host}:{port}"
         try:
             certificates.append(
-                ServerCertificate(
-                    address, fetch_certificate_expiry((host, port), ssl_context, CERTIFICATE_TIMEOUT_SECONDS)
-                )
+                ServerCertificate(address, fetch_certificate_expiry((host, port), ssl_context, CONNECT_TIMEOUT_SECONDS))
             )
         except ssl.SSLError as error:
             certificates.append(

@@ -1,6 +1,7 @@
 """`meshq check --pre` on real servers."""
 
 import json
+import re
 
 import pytest
 from typer.testing import CliRunner
@@ -56,6 +57,16 @@ def test_preflight_check_passes_on_healthy_servers_and_fails_on_wrong_urls(
     assert result.exit_code == 1
     assert "× virtual host no-such-host does not exist" in result.stdout.splitlines()
     assert "× cannot complete the checks" in result.stdout.splitlines()
+
+
+def test_preflight_check_warns_if_only_the_management_port_is_forwarded(
+    rabbitmq: Cluster, vhost: str, redis_url: str, free_port: int
+) -> None:
+    broker_url = re.sub("@[^/]+", f"@127.0.0.1:{free_port}", rabbitmq.url(vhost))
+    environment = build_environment(rabbitmq, vhost, redis_url) | {"MESHQ_BROKER_URL": broker_url}
+    result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+    assert result.exit_code == 0, result.stdout
+    assert "‼ the broker operations were not tested" in result.stdout
 
 
 @pytest.mark.parametrize("denied", [pytest.param("configure", marks=pytest.mark.long), "write"])
