@@ -12,10 +12,10 @@ from meshq.core.registry.snapshot_codec import encode_snapshot
 from meshq.interfaces import Delivery, Publication
 from meshq.messaging.route_lookup import STATUS_FROM_SNAPSHOT, STATUS_OWN_VERSION_ONLY
 from meshq.messaging.sender import Sender
+from meshq.tasks import wait_for_event
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.membership.watcher import RegistryWatcher
 
-POLL_INTERVAL_SECONDS = 2.0
 MIN_OUTAGE_SECONDS = 10.0
 """How long the registry must be unavailable before the lookup queue is declared.
 
@@ -41,20 +41,15 @@ class RouteResponder:
         await serving_event.wait()
         broker = self._sender.broker
         while True:
-            await self._wait_for_outage()
+            await self._watcher.unavailable_event.wait()
+            if await wait_for_event(self._watcher.available_event, MIN_OUTAGE_SECONDS):
+                continue
             topology = route_lookup_topology(self._identity.service, self._identity.instance, secrets.token_hex(4))
             await broker.declare(topology)
             consumer = broker.subscribe(topology.queues[0].name, PREFETCH, self._on_lookup)
-            while self._watcher.error:  # noqa: ASYNC110 - the watcher reports snapshots, not errors
-                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            await self._watcher.available_event.wait()
             consumer.cancel()
             await broker.undeclare(topology)
-
-    async def _wait_for_outage(self) -> None:
-        outage_seconds = 0.0
-        while outage_seconds < MIN_OUTAGE_SECONDS:
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            outage_seconds = outage_seconds + POLL_INTERVAL_SECONDS if self._watcher.error else 0.0
 
     def _on_lookup(self, delivery: Delivery) -> None:
         delivery.ack()

@@ -189,6 +189,8 @@ async def _run(
         return EXIT_INVALID_SETTINGS
     _freeze_and_tune_gc()
     _trim_heap_periodically()
+    if isinstance(component, Sidecar):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, component.begin_drain)
     if release_ports is not None:  # as late as possible, because the app may already be using them
         await release_ports()
     try:
@@ -196,8 +198,6 @@ async def _run(
     except (PortUnavailableError, KubernetesApiError) as startup_error:
         print(f"{name}: {startup_error}", file=sys.stderr)
         return EXIT_INVALID_SETTINGS
-    if isinstance(component, Sidecar):
-        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, component.begin_drain)
     await shutdown_event.wait()
     logger.info("shutting down: draining first")
     await component.drain()

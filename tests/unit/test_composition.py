@@ -78,7 +78,9 @@ async def test_sidecar_connects_with_the_current_passwords_of_its_config_file(
     environment = ORDERS | adapters.environment | {"MESHQ_CONFIG": str(file), "XDG_CACHE_HOME": str(tmp_path)}
     set_environment(monkeypatch, environment)
 
-    running = harness.spawn(runner._run(with_instance_defaults(load_settings(environment)), Sidecar, "meshq-sidecar"))
+    running = harness.spawn(
+        runner._run(with_instance_defaults(load_settings(environment)), Sidecar, "meshq-sidecar", adapters.sigterm)
+    )
     await asyncio.sleep(1)
     file.write_text(file.read_text().replace("b1", "b2").replace("r1", "r2"))
 
@@ -233,13 +235,13 @@ def test_drain_hook_sends_its_auth_header_and_bypasses_the_http_proxy(
     assert header in request.header_items()
 
 
-def test_startup_hook_polls_sidecar_admin_port_for_one_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_hook_polls_sidecar_admin_port_for_two_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
     delays: list[float] = []
     monkeypatch.setattr(hooks, "time", SimpleNamespace(monotonic=lambda: sum(delays), sleep=delays.append))
-    monkeypatch.setattr(hooks, "_send", send := Mock(side_effect=[ConnectionRefusedError()] * 700))
+    monkeypatch.setattr(hooks, "_send", send := Mock(side_effect=[ConnectionRefusedError()] * 1300))
 
     with pytest.raises(ConnectionRefusedError):
         hooks.wait(hook_settings())
 
-    assert sum(delays) == pytest.approx(60, abs=1)
-    assert send.call_args.args[0].full_url == "http://127.0.0.1:4101/livez"
+    assert sum(delays) == pytest.approx(120, abs=1)
+    assert send.call_args.args[0].full_url == "http://127.0.0.1:4101/startupz"

@@ -56,6 +56,9 @@ class RegistryWatcher:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
         """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
+        self.available_event, self.unavailable_event = asyncio.Event(), asyncio.Event()
+        """Exactly one of these is set, depending on `error`."""
+        self.unavailable_event.set()
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
         """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
@@ -177,3 +180,5 @@ class RegistryWatcher:
         elif self.error and not error:
             logger.info("the registry is available (%d services)", len(self.snapshot.services))
         self.error = error
+        (self.unavailable_event if error else self.available_event).set()
+        (self.available_event if error else self.unavailable_event).clear()

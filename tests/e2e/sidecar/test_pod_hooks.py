@@ -49,7 +49,7 @@ def test_sigusr1_drains_the_sidecar_without_stopping_it(tmp_path: Path) -> None:
         "orders", {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}, tmp_path / "log"
     )
     try:
-        sidecar.start()
+        sidecar.start().wait_ready()
         sidecar.terminate(signal.SIGUSR1)
         assert http_request(sidecar.port, "/v1/self/drain/wait").status == 200
     finally:

@@ -448,8 +448,9 @@ def test_every_command_has_examples_and_untruncated_summary() -> None:
     program: Any = typer.main.get_command(app)
     for command in walk_commands(program):
         assert "\n  meshq " in (command.epilog or ""), command.name
-    max_width = 78 - 6 - max(map(len, program.commands))  # in an 80-column terminal
-    assert [name for name, each in program.commands.items() if each.get_short_help_str(max_width).endswith("...")] == []
+    listed = {name: each for name, each in program.commands.items() if not each.hidden}
+    max_width = 78 - 6 - max(map(len, listed))  # in an 80-column terminal
+    assert [name for name, each in listed.items() if each.get_short_help_str(max_width).endswith("...")] == []
 
 
 @pytest.mark.parametrize("example", [line for lines in EXAMPLES.values() for line in lines])

@@ -130,6 +130,11 @@ async def test_app_health_is_probed_and_decides_readiness(harness: Harness) -> N
     assert not await orders.is_ready()
 
 
+async def test_app_health_headers_are_sent_with_the_probe(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_HEALTH="/healthz", MESHQ_APP_HEALTH_HEADERS="X-Token: a\nHost: b")
+    assert {(probe.headers["X-Token"], probe.headers["Host"]) for probe in orders.app.probes} == {("a", "b")}
+
+
 async def test_app_host_replaces_the_host_of_requests_and_probes(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_HOST="shop.example", MESHQ_APP_HEALTH="/healthz")
     checkout = await harness.start_client("checkout")
