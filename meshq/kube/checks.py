@@ -23,6 +23,8 @@ from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, 
 
 MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS = (1, 29)
 """The first Kubernetes version with native sidecar containers, which stop after the app."""
+MIN_KUBERNETES_VERSION_FOR_ADMISSION_POLICIES = (1, 30)
+"""The first Kubernetes version with the stable ValidatingAdmissionPolicy API, which the chart uses by default."""
 STARTUP_GRACE_PERIOD = timedelta(minutes=2)
 """How long a pod or another resource may be unready before that is a failure, so that a rollout is not one."""
 BROKER_NAME = "meshq-rabbitmq"
@@ -81,11 +83,15 @@ def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
 
 def check_version(version: KubeResource) -> Finding:
     text = str(version.get("gitVersion"))
-    hint = "use `meshq inject --classic`, or install the webhook with `webhook.classic: true`; Jobs cannot be injected"
+    major_minor = parse_major_minor(text)
+    hint = "install with `controller.admissionPolicy: false`"
+    if major_minor < MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS:
+        hint += " and `webhook.classic: true`, or use `meshq inject --classic`; Jobs cannot be injected"
+        return Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support native sidecars", hint)
     return finding_for_problem(
-        parse_major_minor(text) < MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS,
+        major_minor < MIN_KUBERNETES_VERSION_FOR_ADMISSION_POLICIES,
         f"Kubernetes {text}",
-        Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support native sidecars", hint),
+        Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support admission policies", hint),
     )
 
 

@@ -27,8 +27,6 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
     "and": lambda *values: next((value for value in values if not value), values[-1]),
     "or": lambda *values: next((value for value in values if value), values[-1]),
     "not": lambda value: not value,
-    "eq": lambda left, right: left == right,
-    "gt": lambda left, right: left > right,
     "int": int,
     "add1": lambda number: number + 1,
     "until": range,

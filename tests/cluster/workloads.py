@@ -168,6 +168,7 @@ def run_job(undo: ExitStack, job: Object) -> list[Response]:
 
 IDEMPOTENT_METHODS = ("GET", "PUT", "DELETE")
 WARM_UP_SECONDS = 3
+"""How long a load runs before the disruption, so that calls are in flight when it begins."""
 COOL_DOWN_SECONDS = 5
 """How long a load continues after the disruption, to catch its delayed effects."""
 

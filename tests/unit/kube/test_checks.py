@@ -64,6 +64,7 @@ def test_healthy_cluster_passes_every_check() -> None:
 @pytest.mark.parametrize(
     ("overrides", "health", "summary", "hint"),
     [
+        ({"version": {"gitVersion": "v1.29.4"}}, CheckStatus.WARNING, "Kubernetes v1.29.4", "admissionPolicy"),
         ({"version": {"gitVersion": "v1.28.9+k3s1"}}, CheckStatus.WARNING, "Kubernetes v1.28.9", "--classic"),
         (
             {"ca_expires_at": NOW + timedelta(days=9)},

@@ -122,10 +122,10 @@ def test_unknown_service_gets_404(signals: FakeSignals) -> None:
 
 def test_scale_endpoints_return_503_with_reason_without_statistics(signals: FakeSignals) -> None:
     signals.clear()
-    signals.error = "the registry is away: is redis running?"
+    signals.error = "the registry is unavailable: is redis running?"
     for target, detail in (
-        ("/v1/scale", "the registry is away: is redis running?"),
-        ("/v1/scale/orders", "orders: the registry is away: is redis running?"),
+        ("/v1/scale", "the registry is unavailable: is redis running?"),
+        ("/v1/scale/orders", "orders: the registry is unavailable: is redis running?"),
     ):
         status, body = get_json(signals, target)
         assert (status, body["code"], body["detail"]) == (503, "unavailable", detail)
@@ -199,20 +199,20 @@ def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals
 def test_server_stays_ready_during_an_outage_once_it_has_collected_statistics() -> None:
     signals = FakeSignals()
     client, responses = make_client(signals), []
-    for error in ("no statistics have been collected yet", "", "the broker is away"):
+    for error in ("no statistics have been collected yet", "", "the broker is unavailable"):
         signals.error = error
         responses.append(client.get("/readyz"))
 
     assert [(response.status_code, response.json()) for response in responses] == [
         (503, {"ready": False, "checks": {"statistics": "no statistics have been collected yet"}, **NO_LEADER}),
         (200, {"ready": True, "checks": {"statistics": "ok"}, **NO_LEADER}),
-        (200, {"ready": True, "checks": {"statistics": "the broker is away"}, **NO_LEADER}),
+        (200, {"ready": True, "checks": {"statistics": "the broker is unavailable"}, **NO_LEADER}),
     ]
 
 
 def test_server_that_starts_during_an_outage_becomes_ready_after_30_seconds() -> None:
     signals, clock = FakeSignals(), ManualClock()
-    signals.error = "the broker is away"
+    signals.error = "the broker is unavailable"
     client = TestClient(create_app(signals, bytes, CONTENT_TYPE, clock))
     assert client.get("/readyz").status_code == 503
     clock.advance(30)
