@@ -19,13 +19,15 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from meshq.core.streams import BodyStream
+
 Headers = list[tuple[bytes, bytes]]
 
 READ_METHODS = (b"GET", b"HEAD")
 
 
 class HttpRequest(NamedTuple):
-    """A fully buffered request. `target` is from the request line (origin-form, absolute-form or `*`)."""
+    """An HTTP request. `target` is from the request line (origin-form, absolute-form or `*`)."""
 
     method: bytes
     target: bytes
@@ -36,6 +38,10 @@ class HttpRequest(NamedTuple):
 
     The app receives the request with the same distinction.
     """
+    stream: BodyStream | None = None
+    """A body that is too large to buffer, or the client's side of a WebSocket connection. `body` is then None."""
+    accepts_stream: bool = False
+    """For a request to an `HttpClient`: whether the response may have a `stream`. Otherwise it is buffered."""
 
 
 RAW_REQUEST_KEY = "meshq.request"
@@ -52,11 +58,16 @@ def method_only_request(method: bytes) -> HttpRequest:
 
 
 class HttpResponse(NamedTuple):
-    """A fully buffered response. `headers` are the end-to-end headers; the server adds the framing."""
+    """An HTTP response. `headers` are the end-to-end headers; the server adds the framing."""
 
     status: int
     headers: Headers
     body: bytes = b""
+    stream: BodyStream | None = None
+    """The body, if it is forwarded as it arrives; with status 101, the app's side of a WebSocket connection.
+
+    `body` is then empty. Only a request that accepts a stream gets such a response.
+    """
 
 
 class BaseHttpExchange:

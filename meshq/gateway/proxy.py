@@ -287,7 +287,7 @@ class _PendingRequest:
             response = proxy.async_results.build_accepted_response(
                 response, proxy.rules.status_path, self.principal, limiter_id, self.headers
             )
-        status, headers, body = response
+        status, headers, body, _ = response
         _respond(
             self.exchange,
             rule,

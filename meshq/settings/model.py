@@ -90,8 +90,13 @@ class Settings:
     """The maximum number of concurrent requests to the app. Set it to the app's number of threads or workers: with a
     higher value, requests queue inside the app.
     """
+    app_max_open: int = 1024
+    """The maximum number of open requests to the app, including streamed responses and WebSockets, which do not count
+    toward `MESHQ_APP_CONCURRENCY`. At this limit, further calls stay in the queue. Set it to the number of streams that
+    the app can produce concurrently.
+    """
     app_timeout: float = 60.0
-    """The timeout for the app's response. Set it slightly above the duration of the slowest successful request."""
+    """The time that the app has to start its response. Set it slightly above that of the slowest successful request."""
     mesh: str = "default"
     """The name of the mesh, used as the prefix of its registry keys. On the broker, a mesh is the virtual host in the
     broker URL.
@@ -145,7 +150,15 @@ class Settings:
     request-reply queue and one reply queue per instance, instead of five queues.
     """
     max_body: int = 4 * 2**20
-    """The maximum size of a request or response body. A smaller `max_message_size` on the broker lowers the limit."""
+    """The maximum size of a body that is sent in one message. Larger bodies of request-reply calls are streamed. A
+    smaller `max_message_size` on the broker lowers the limit.
+    """
+    max_stream_body: int = 10 * 2**30
+    """The maximum size of a request body that is streamed, and of a body that is stored at `MESHQ_BLOB_URL`."""
+    stream_idle_timeout: float = 300.0
+    """The time after which a stream or WebSocket is aborted if no data has moved. Both sidecars of a call apply their
+    own value.
+    """
     max_header: int = 64 * 2**10
     """The maximum total size of a message's headers, and the maximum length of the request line."""
     max_memory: int = 128 * 2**20

@@ -75,7 +75,7 @@ LIBRARY_OWNERS = {
 }
 """Maps each third-party library to the packages or modules that may import it."""
 
-BASE_LAYER = ("meshq.core", "meshq.interfaces", "meshq.tasks")
+BASE_LAYER = ("meshq.core", "meshq.interfaces", "meshq.tasks", "meshq.stream_io")
 SHARED_LAYER = (
     *BASE_LAYER,
     "meshq.dns",

@@ -570,7 +570,7 @@ class Client:
 
 def _encode_head(request: HttpRequest) -> bytes | None:
     """Serialise the request line and headers. Return None if any part is not valid HTTP."""
-    method, target, headers, body = request
+    method, target, headers, body, _, _ = request
     names, values = [name for name, _ in headers], [value for _, value in headers]
     if has_control_chars(b"".join(values)) or not (
         are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)

@@ -293,7 +293,7 @@ class Http2Connection(HttpConnection):
     def _on_request_end(self, stream: _Stream) -> None:
         if stream.declared_length not in (None, CHUNKED, len(stream.body)):
             raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
-        method, target, headers, _ = stream.request
+        method, target, headers, *_ = stream.request
         body = None if stream.declared_length is None else bytes(stream.body)
         stream.request = HttpRequest(method, target, join_cookie_headers(headers), body)
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
@@ -547,7 +547,7 @@ class Http2Connection(HttpConnection):
 
 def _prepare_response(response: HttpResponse, method: bytes) -> tuple[Headers, bytes]:
     """Return the headers and the body to send. h2 lowercases the names and removes connection-specific headers."""
-    status, headers, body = response
+    status, headers, body, _ = response
     names, values = [name for name, _ in headers], b"".join([value for _, value in headers])
     if not 200 <= status <= 999 or not are_valid_header_names(names) or has_control_chars(values):
         return _prepare_response(bad_gateway_response(), method)

@@ -54,7 +54,9 @@ class Limits:
     """The size limits (in bytes) and timeouts (in seconds) that a server applies to its clients."""
 
     max_body: int = 4 * 1024 * 1024
-    """Maximum size of a request body after chunked decoding. A larger one gets a 413."""
+    """Maximum size of a request body after chunked decoding. A larger one is streamed, or gets a 413."""
+    max_stream_body: int = 0
+    """Maximum size of a streamed request body. With 0, handlers receive neither streamed bodies nor WebSockets."""
     max_buffered_bytes: int = 64 * 1024 * 1024
     """Memory budget for the large bodies of all requests in flight. When it is exhausted, further uploads wait.
 

@@ -49,7 +49,7 @@ def bad_gateway_response() -> HttpResponse:
 
 def _encode_head(response: HttpResponse, method: bytes, minor_version: int, close: bool) -> bytes | None:
     """Serialise the status line and headers. Return None if a header is invalid or the status is not final."""
-    status, headers, _ = response
+    status, headers, _, _ = response
     if not 200 <= status <= 999:
         return None
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]

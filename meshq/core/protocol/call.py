@@ -30,6 +30,7 @@ from meshq.core.http import (
 from meshq.core.names import InvalidNameError
 from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH, ErrorReply, Response
 from meshq.core.selectors import Address, Selector, parse_address, parse_selector
+from meshq.core.streams import BodyStream
 from meshq.core.units import parse_duration_ms
 
 PATH_PREFIX = b"/v1/call/"
@@ -73,6 +74,10 @@ class Call(NamedTuple):
     """Whether the caller forwarded an idempotency key that it received with another request."""
     key_generated: bool = False
     """Whether the caller's SDK generated the idempotency key."""
+    stream: BodyStream | None = None
+    """The request's `HttpRequest.stream`."""
+    accepts_stream: bool = False
+    """Whether the response may have a `stream`. Only such a call is cancelled when its client disconnects."""
 
 
 def without_headers_and_body(call: Call) -> Call:
@@ -150,6 +155,7 @@ def parse_call(
     route: str = "",
     *,
     transparent: bool = False,
+    accepts_stream: bool = False,
 ) -> Call:
     """Build a `Call` from an app's HTTP request.
 
@@ -161,6 +167,7 @@ def parse_call(
         presplit_headers: The result of `split_headers`, if it is already available.
         route: The addressing mode, as a metric label.
         transparent: Whether the caller is unaware of the mesh, so that its Prefer header is meant for the app.
+        accepts_stream: Whether the response may be streamed.
 
     Raises:
         ProblemError: The method or a `Meshq-*` header is invalid.
@@ -194,7 +201,10 @@ def parse_call(
         if control_headers or b"prefer" in inspected_headers
         else None,
         prefix,
-        key_generated=parse_key_generated_header(control_headers),
+        False,
+        parse_key_generated_header(control_headers),
+        request.stream,
+        accepts_stream,
     )
 
 

@@ -277,7 +277,7 @@ class OutboundProxy:
         """
         if not self._checks_origin:
             return
-        method, _, headers, _ = exchange.request
+        method, _, headers, *_ = exchange.request
         origin, host = (
             parsed_headers.inspected_headers.get(name, b"").decode("latin-1") for name in (b"origin", b"host")
         )
