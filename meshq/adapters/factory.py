@@ -8,8 +8,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
+from meshq.core.blobs import parse_blob_url
 from meshq.extras import describe_missing_package
-from meshq.interfaces import Broker, Clock, Registry, Spool, Store, Tracer
+from meshq.interfaces import BlobStore, Broker, Clock, Registry, Spool, Store, Tracer
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +103,19 @@ def create_spool(directory: Path | None, max_bytes: int) -> Spool | None:
     from meshq.adapters.spool.disk import DiskSpool
 
     return DiskSpool(directory, max_bytes)
+
+
+def create_blob_store(url: str, mesh: str) -> BlobStore | None:
+    """Create the object store of `mesh`, which connects on first use. Return None if `url` is empty.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+    if not url:
+        return None
+    from meshq.adapters.blobs import ObjectStore
+
+    return ObjectStore(parse_blob_url(url), mesh)
 
 
 def create_tracer(

@@ -10,6 +10,14 @@ Two rules apply to all interfaces:
 - Callbacks must not raise. An exception in a broker or parser callback can close a shared connection.
 """
 
+from meshq.interfaces.blobs import (
+    BlobCorruptError,
+    BlobError,
+    BlobInfo,
+    BlobMissingError,
+    BlobStore,
+    BlobUnavailableError,
+)
 from meshq.interfaces.broker import (
     Broker,
     BrokerState,
@@ -49,6 +57,12 @@ from meshq.interfaces.telemetry import Metrics, Tracer
 __all__ = [
     "BROADCAST_START",
     "MAX_RETAINED_BROADCASTS",
+    "BlobCorruptError",
+    "BlobError",
+    "BlobInfo",
+    "BlobMissingError",
+    "BlobStore",
+    "BlobUnavailableError",
     "BroadcastChannel",
     "Broker",
     "BrokerState",

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from meshq.core import names
+from meshq.core.blobs import parse_blob_url
 from meshq.core.names import Version, parse_event
 from meshq.core.registry.route_policy_codec import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
@@ -192,6 +193,12 @@ def _parse_headers(value: Any) -> tuple[tuple[str, str], ...]:
     return _list_parser(parse_header, "headers such as `Host: shop.example`")(lines)
 
 
+def _parse_blob_url(value: Any) -> str:
+    if url := _parse_text(value):
+        parse_blob_url(url)
+    return url
+
+
 def _parse_host(text: str) -> str:
     """Return the host in lower case and without brackets, for comparison with the hosts of URLs."""
     ipv6_pattern = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
@@ -235,6 +242,7 @@ SETTING_RULES = {
     "durable": _FLAG_RULE,
     "max_body": _size_rule(maximum="15 MiB"),
     "max_stream_body": _size_rule(),
+    "blob_url": SettingRule("URL", _parse_blob_url),
     "stream_idle_timeout": _duration_rule(),
     "max_header": _size_rule(maximum="120 KiB"),
     "max_memory": _size_rule(minimum="16 MiB"),
@@ -269,7 +277,7 @@ def variable_name(name: str) -> str:
 
 FIELD_BY_VARIABLE = {variable_name(name): name for name in SETTING_RULES}
 """Maps each environment variable to its `Settings` field."""
-_SECRET_FIELDS = {"api_token", "app_health_headers", "app_token", "broker_url", "registry_url"}
+_SECRET_FIELDS = {"api_token", "app_health_headers", "app_token", "blob_url", "broker_url", "registry_url"}
 _SERVICE_LINK_PATTERN = re.compile(
     r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(TCP|UDP|SCTP)|_PORT=(tcp|udp|sctp)://"
 )

@@ -155,6 +155,12 @@ class Settings:
     """
     max_stream_body: int = 10 * 2**30
     """The maximum size of a request body that is streamed, and of a body that is stored at `MESHQ_BLOB_URL`."""
+    blob_url: str = ""
+    """The object store for durable calls, results and events that exceed `MESHQ_MAX_BODY`: `s3://bucket/prefix` or
+    `file:///path`. All services of a mesh need the same store. S3 credentials come from the `AWS_*` variables, and so
+    do the endpoint and region unless the URL has `?endpoint=` or `?region=`. Without a store, such messages are
+    rejected.
+    """
     stream_idle_timeout: float = 300.0
     """The time after which a stream or WebSocket is aborted if no data has moved. Both sidecars of a call apply their
     own value.

@@ -48,6 +48,7 @@ LIBRARY_OWNERS = {
     "sqlite3": ("meshq.adapters.embedded", "meshq.adapters.spool", "meshq.adapters.sqlite"),
     "httptools": ("meshq.adapters.http",),
     "prometheus_client": ("meshq.adapters.metrics",),
+    "obstore": ("meshq.adapters.blobs",),
     "dns": ("meshq.dns",),
     "grpc": ("meshq.adapters.keda_grpc",),
     "google.protobuf": ("meshq.adapters.keda_proto",),
