@@ -242,7 +242,7 @@ SETTING_RULES = {
     "durable": _FLAG_RULE,
     "max_body": _size_rule(maximum="15 MiB"),
     "max_stream_body": _size_rule(),
-    "blob_url": SettingRule("URL", _parse_blob_url),
+    "blob_url": SettingRule("text", _parse_blob_url),
     "stream_idle_timeout": _duration_rule(),
     "max_header": _size_rule(maximum="120 KiB"),
     "max_memory": _size_rule(minimum="16 MiB"),
