@@ -238,6 +238,7 @@ class Sidecar:
             settings.app_timeout,
             settings.app_token,
             settings.app_host,
+            settings.app_max_open,
         )
         self._app_client.on_unversioned_call = self._membership.current_version_writer.on_unversioned_call
 

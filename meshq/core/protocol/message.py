@@ -1,9 +1,10 @@
-"""The records that cross the mesh: requests, responses, error replies, dead letters and permit records.
+"""The records that cross the mesh: requests, responses, error replies, dead letters, permit records and stream frames.
 
 `message_codec` defines their wire format, and documents each field.
 """
 
 import re
+from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
@@ -44,6 +45,14 @@ class NativeMessage(NamedTuple):
     """The error from decoding the properties, or "". A request with such an error must not reach the app."""
     body: bytes | None = None
     """The original message body, or None if it is identical to the request's body."""
+
+
+class StreamedBody(NamedTuple):
+    """Describes a request body that follows in stream frames. The fields are the arguments of `BodyStream`."""
+
+    length: int | None
+    is_tunnel: bool = False
+    expects_continue: bool = False
 
 
 class Request(NamedTuple):
@@ -102,6 +111,9 @@ class Request(NamedTuple):
 
     It is empty if every instance must claim a permit, and None if the call needs no permit.
     """
+    sent_ms: int | None = None
+    """When a request-reply call was first sent, in mesh time; None if its caller does not accept stream frames."""
+    streamed_body: StreamedBody | None = None
 
     @property
     def durable(self) -> bool:
@@ -199,7 +211,47 @@ class PermitRecord(NamedTuple):
     """In a release: for how far back the instance remembers all calls that it has started."""
 
 
-Message = Request | Response | ErrorReply | DeadLetter | PermitRecord
+class FrameType(Enum):
+    """The meaning of a `StreamFrame` (docs/internals/streaming.md)."""
+
+    # numbered frames, which are acknowledged and retransmitted
+    HEAD = "head"  # the payload is a response without its body, or an error reply
+    UPGRADE = "upgrade"  # the same for a 101 response. The status in the payload is ignored
+    DATA = "data"
+    END = "end"  # the sender's body is complete, or truncated if `error` is set
+    # other frames, which may be lost
+    ACK = "ack"  # acknowledges frames, grants credit, and shows that the sender is alive
+    RESET = "reset"  # the sender has ended the call
+    CHECK = "check"  # to the caller: the call is about to start. The response is `WAITING` or `RESET`
+    WAITING = "waiting"
+    RUNNING = "running"  # to the caller: the call is in flight. The response is `RESET` or nothing
+
+
+class StreamAddress(NamedTuple):
+    """Identifies one attempt at a call: the called instance, and a number that is unique in that instance."""
+
+    service: str
+    inbox: int
+    number: int
+
+
+class StreamFrame(NamedTuple):
+    """A record that the two sidecars of the request-reply call `id` exchange after an instance has taken the call."""
+
+    id: str
+    type: FrameType
+    address: StreamAddress
+    from_caller: bool
+    sequence: int = 0
+    """The number of earlier numbered frames from the sender; in an `ACK`, the number of those it has received."""
+    size: int | None = None
+    """In a head, the length of the body if it is known. In an `ACK`, the credit: the total bytes that may be sent."""
+    payload: bytes = b""
+    error: str = ""
+    trailers: Sequence[tuple[bytes, bytes]] = ()
+
+
+Message = Request | Response | ErrorReply | DeadLetter | PermitRecord | StreamFrame
 
 
 def is_valid_message_id(text: str) -> bool:

@@ -2,7 +2,7 @@
 
 A body is a sequence of one or more records. A reader accepts up to MAX_RECORDS. Each record is:
 
-    u8   wire version, 1
+    u8   wire version, 1; or 2 if the HTTP body is not in the payload (see below)
     u32  length of the header, big-endian
     u32  length of the payload, big-endian
     header   a msgpack map with short string keys, listed below
@@ -13,13 +13,16 @@ MAX_RECORD_HEADER_BYTES. Strings are msgpack str (UTF-8) and bytes are bin. A `w
 it becomes an HTTP header value. A reader ignores unknown keys, and a missing key has its default value. Test vectors
 are in tests/data/vectors/message-v1.json.
 
-A release may therefore add keys and error codes without breaking older releases. Any other change needs wire version
-2, rolled out in two steps: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE have
-the same meaning in every version.
+A release may therefore add keys and error codes without breaking older releases. Any other change needs a new wire
+version, rolled out in two steps: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE
+have the same meaning in every version.
+
+Version 2 has the same format as version 1. It marks a record whose HTTP body is elsewhere, which an older release would
+otherwise deliver with an empty body. Such a release could not have carried that body either.
 
     every record
       k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter,
-                "p" permit record, which is sent only for a request that has pm
+                "p" permit record, which is sent only for a request that has pm, "s" stream frame, likewise for sm
       i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; a reply has the id of its request
     request
       m   str   method
@@ -54,6 +57,9 @@ the same meaning in every version.
                 That body is then the end of the payload
       pm  bin   the call needs a start permit: the digest of the holders of permit 0, or empty if it has none.
                 With this key, t is increased by PERMIT_CRASH_COUNT
+      sm  uint  request-reply call: the caller accepts stream frames; when it sent the call, mesh time in milliseconds
+      sb  array version 2: the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
+                tunnel (bool), and whether the client expects 100 Continue (bool)
     response
       s   uint  status
       h   array as above
@@ -87,6 +93,14 @@ the same meaning in every version.
       b   uint  the inbox number of the called instance
       n   uint  the number of the permit, default 0
       h   uint  release: for how many milliseconds back the instance remembers all calls that it started, default 0
+    stream frame (docs/internals/streaming.md); its payload is body data, or the record of a response or error reply
+      a   word  type, as in FrameType
+      s   array the called service (word), the inbox number of the called instance, and its number for the attempt
+      c   bool  sent by the caller, default false
+      n   uint  sequence number, or in an acknowledgement the number of frames received; default 0
+      z   uint  head: the length of the body, absent if unknown. Acknowledgement: the credit, in bytes
+      t   str   end or reset: what went wrong; absent if nothing did
+      h   array end: the trailers, like headers
 
 AMQP properties duplicate the values that brokers and operators need (message_id, type, reply_to, expiration, user_id).
 An AMQP header table would cost more to encode than this whole format. Every message in this format has the content
@@ -116,18 +130,23 @@ from meshq.core.protocol.message import (
     MESSAGE_ID_REGEX,
     DeadLetter,
     ErrorReply,
+    FrameType,
     Message,
     NativeMessage,
     PermitAction,
     PermitRecord,
     Request,
     Response,
+    StreamAddress,
+    StreamedBody,
+    StreamFrame,
     is_valid_trace_list,
 )
 
 CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
 WIRE_VERSION = 1
-NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
+DETACHED_BODY_WIRE_VERSION = 2
+NEWER_WIRE_VERSIONS = range(DETACHED_BODY_WIRE_VERSION + 1, 9)
 """The values of a record's first byte that indicate a wire version from a newer release.
 
 The range ends before 9 (a tab), because higher values may be the first character of plain text.
@@ -163,7 +182,7 @@ def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int,
 _REQUEST_FIELDS = _optional_fields(
     Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
     x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
-    gk="key_generated",
+    gk="key_generated", sm="sent_ms",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
@@ -177,6 +196,7 @@ _ERROR_REPLY_FIELDS = _optional_fields(
 )
 _DEAD_LETTER_FIELDS = _optional_fields(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size")
 _PERMIT_FIELDS = _optional_fields(PermitRecord, n="number", h="history_ms")
+_FRAME_FIELDS = _optional_fields(StreamFrame, n="sequence", z="size", t="error")
 
 
 def _add_optional_fields(
@@ -214,6 +234,9 @@ def encode_request(message: Request) -> bytes:
             None if native_message.body is None else len(native_message.body),
         ]
         body = (body or b"") + (native_message.body or b"")
+    if message.streamed_body is not None:
+        header["sb"] = list(message.streamed_body)
+        return _encode_record(header, b"", DETACHED_BODY_WIRE_VERSION)
     return _encode_record(header, body or b"")
 
 
@@ -234,6 +257,15 @@ def encode_dead_letter(message: DeadLetter) -> bytes:
     return _encode_record(_add_optional_fields(header, message, _DEAD_LETTER_FIELDS), body)
 
 
+def encode_frame(frame: StreamFrame) -> bytes:
+    header: dict[str, Any] = {"k": "s", "i": frame.id, "a": frame.type.value, "s": list(frame.address)}
+    if frame.from_caller:
+        header["c"] = True
+    if frame.trailers:
+        header["h"] = _flatten_headers(list(frame.trailers))
+    return _encode_record(_add_optional_fields(header, frame, _FRAME_FIELDS), frame.payload)
+
+
 def encode(message: Message) -> bytes:
     match message:
         case Request():
@@ -247,6 +279,8 @@ def encode(message: Message) -> bytes:
         case PermitRecord():
             header = {"k": "p", "i": message.id, "a": message.action.value, "s": message.service, "b": message.inbox}
             return _encode_record(_add_optional_fields(header, message, _PERMIT_FIELDS), b"")
+        case StreamFrame():
+            return encode_frame(message)
 
 
 def decode(data: bytes) -> list[Message]:
@@ -267,11 +301,9 @@ def decode(data: bytes) -> list[Message]:
                 f"truncated record: {end - offset} bytes at offset {offset}, expected at least {_RECORD_PREFIX.size}"
             )
         version, header_size, payload_size = _RECORD_PREFIX.unpack_from(data, offset)
-        if version != WIRE_VERSION:
+        if version != WIRE_VERSION and version != DETACHED_BODY_WIRE_VERSION:
             error_type = UnsupportedWireVersionError if version in NEWER_WIRE_VERSIONS else DecodeError
-            raise error_type(
-                f"wire version {version} at offset {offset}; this release reads only version {WIRE_VERSION}"
-            )
+            raise error_type(f"wire version {version} at offset {offset}; this release reads only versions 1 and 2")
         start = offset + _RECORD_PREFIX.size
         if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
             raise DecodeError(
@@ -286,9 +318,9 @@ def decode(data: bytes) -> list[Message]:
             raise DecodeError(f"more than {MAX_RECORDS_PER_MESSAGE} records in one body")
 
 
-def _encode_record(header: dict[str, Any], payload: bytes) -> bytes:
+def _encode_record(header: dict[str, Any], payload: bytes, version: int = WIRE_VERSION) -> bytes:
     packed_header: bytes = _pack(header)
-    return _RECORD_PREFIX.pack(WIRE_VERSION, len(packed_header), len(payload)) + packed_header + payload
+    return _RECORD_PREFIX.pack(version, len(packed_header), len(payload)) + packed_header + payload
 
 
 def _flatten_headers(headers: Headers) -> list[bytes]:
@@ -317,6 +349,8 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
         return _decode_request(message_id, fields, payload)
     if kind == "r":
         return _decode_response(message_id, fields, payload)
+    if kind == "s":
+        return _decode_frame(message_id, fields, payload)
     if kind == "f":
         return _decode_error_reply(message_id, fields)
     if kind == "x":
@@ -324,7 +358,7 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
     if kind == "p":
         return _decode_permit_record(message_id, fields)
     raise DecodeError(
-        f"record field k is {kind[:20]!r}, not q, r, f, x or p"
+        f"record field k is {kind[:20]!r}, not q, r, f, x, p or s"
         if isinstance(kind, str)
         else "record field k is not a str"
     )
@@ -374,7 +408,16 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         native_message,
         _decode_uint(fields["dl"], "dl") or 0 if accepted_ms is not None and "dl" in fields else 0,
         permit,
+        _decode_uint(fields["sm"], "sm") if accepted_ms is None and "sm" in fields else None,
+        _decode_streamed_body(fields) if "sb" in fields else None,
     )
+
+
+def _decode_streamed_body(fields: dict[str, Any]) -> StreamedBody:
+    value = fields["sb"]
+    if not isinstance(value, list) or len(value) < 3 or fields.get("sm") is None or "a" in fields:
+        raise DecodeError("record field sb does not describe the streamed body of a request-reply call")
+    return StreamedBody(_decode_uint(value[0], "sb"), _decode_flag(value[1], "sb"), _decode_flag(value[2], "sb"))
 
 
 def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
@@ -480,6 +523,31 @@ def _decode_permit_record(message_id: str, fields: dict[str, Any]) -> PermitReco
         raise DecodeError("record field a is not a permit action")
     numbers = (_decode_uint(fields.get(key), key) or 0 for key in "bnh")
     return PermitRecord(message_id, action, _decode_token(fields.get("s"), "s", 63), *numbers)
+
+
+_FRAME_TYPES_BY_VALUE = {frame_type.value: frame_type for frame_type in FrameType}
+MAX_FRAME_ERROR_LENGTH = 1000
+
+
+def _decode_frame(message_id: str, fields: dict[str, Any], payload: bytes) -> StreamFrame:
+    frame_type, address = _FRAME_TYPES_BY_VALUE.get(_decode_token(fields.get("a"), "a", 63)), fields.get("s")
+    if frame_type is None:
+        raise DecodeError("record field a is not a frame type")
+    if not isinstance(address, list) or len(address) < 3:
+        raise DecodeError("record field s is not a stream address")
+    return StreamFrame(
+        message_id,
+        frame_type,
+        StreamAddress(
+            _decode_token(address[0], "s", 63), _decode_uint(address[1], "s") or 0, _decode_uint(address[2], "s") or 0
+        ),
+        "c" in fields and _decode_flag(fields["c"], "c"),
+        _decode_uint(fields["n"], "n") or 0 if "n" in fields else 0,
+        _decode_uint(fields["z"], "z") if "z" in fields else None,
+        payload,
+        _decode_text(fields["t"], "t", MAX_FRAME_ERROR_LENGTH) if "t" in fields else "",
+        decode_headers(fields["h"]) if "h" in fields else (),
+    )
 
 
 def _decode_excerpt(value: Any) -> bytes:

@@ -1,11 +1,13 @@
 """Converts a message into an HTTP request to the local app and reports the response or failure."""
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.protocol.message import Request
+from meshq.core.streams import BodyStream
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.core.url_rewriting import PathMount, add_mount_prefix, has_rewritable_headers
 from meshq.interfaces import Clock, HttpClient, Metrics
@@ -55,6 +57,7 @@ class AppClient:
         timeout: Time allowed for one request, in seconds.
         token: Value of `Meshq-App-Token`, with which the app authenticates its sidecar. Empty to omit the header.
         host: Replacement for the caller's `Host` header. Empty to keep the caller's.
+        max_open: Maximum number of open requests, including those whose response is being streamed.
     """
 
     def __init__(
@@ -66,11 +69,12 @@ class AppClient:
         timeout: float,
         token: str = "",
         host: str = "",
+        max_open: int = sys.maxsize,
     ) -> None:
         self._client = client
         self._clock = clock
         self._metrics = metrics
-        self.limiter = ConcurrencyLimiter(limit)
+        self.limiter = ConcurrencyLimiter(limit, max_open)
         self.timeout = timeout
         self._app_token = token.encode()
         self._host_override = host.encode()
@@ -90,8 +94,24 @@ class AppClient:
         """
         return self._received_idempotency_keys.get(hash(key)) is not None
 
-    def send(self, request: Request, source: QueueSource, sender: SenderIdentity, on_done: AppOutcomeCallback) -> None:
-        """Send a request to the app, holding a concurrency slot until `on_done` has been called (exactly once)."""
+    def send(
+        self,
+        request: Request,
+        source: QueueSource,
+        sender: SenderIdentity,
+        on_done: AppOutcomeCallback,
+        *,
+        stream: BodyStream | None = None,
+        accepts_stream: bool = False,
+    ) -> Callable[[], None]:
+        """Send a request to the app, holding a concurrency slot until `on_done` has been called (exactly once).
+
+        A durable message keeps its slot while its response is streamed. `stream` and `accepts_stream` are those of
+        `HttpRequest`.
+
+        Returns:
+            A function that cancels the request, as in `HttpClient.request`.
+        """
         self.limiter.acquire()
         if request.unversioned:
             self.on_unversioned_call(source.topic)
@@ -102,25 +122,28 @@ class AppClient:
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
-        http_request = HttpRequest(request.method.encode(), target, headers, request.body)
+        http_request = HttpRequest(request.method.encode(), target, headers, request.body, stream, accepts_stream)
         if request.prefix:
             on_done = partial(self._add_path_prefix_to_response, request, on_done)
-        on_outcome = partial(self._on_outcome, source.topic, message_topic, self._clock.monotonic(), on_done)
-        self._client.request(http_request, self.timeout, on_outcome)
+        on_outcome = partial(
+            self._on_outcome, source.topic, message_topic, self._clock.monotonic(), request.durable, on_done
+        )
+        return self._client.request(http_request, self.timeout, on_outcome)
 
     def _on_outcome(
         self,
         topic: str,
         message_topic: str,
         started_at: float,
+        is_durable: bool,
         on_done: AppOutcomeCallback,
         outcome: HttpResponse | RequestFailure,
     ) -> None:
         now = self._clock.monotonic()
         duration_seconds = now - started_at
-        connection_refused = False
+        connection_refused, stream = False, None
         if isinstance(outcome, HttpResponse):
-            code = str(outcome.status)
+            code, stream = str(outcome.status), outcome.stream
         else:
             code = outcome.kind.label
             connection_refused = outcome.kind is FailureKind.CONNECTION_REFUSED
@@ -137,8 +160,18 @@ class AppClient:
                 self.on_connection_refused()
         finally:
             # Release the slot only after `on_done`, so that follow-up requests queue behind those already waiting.
-            self.limiter.release()
-            self.limiter.dispatch()
+            if stream is None:
+                self._release_slot()
+            elif is_durable:
+                stream.add_done_callback(lambda _: self._release_slot())
+            else:
+                self.limiter.release()
+                self.limiter.add_open_streams(1)
+                stream.add_done_callback(lambda _: self.limiter.add_open_streams(-1))
+
+    def _release_slot(self) -> None:
+        self.limiter.release()
+        self.limiter.dispatch()
 
     def _build_headers(self, request: Request, topic: str, sender: SenderIdentity) -> Headers:
         mesh_headers = [

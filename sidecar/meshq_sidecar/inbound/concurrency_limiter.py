@@ -1,6 +1,7 @@
 """The limit on concurrent requests to the app, which both pipelines share."""
 
 import asyncio
+import sys
 from collections import deque
 from collections.abc import Callable, Sized
 
@@ -13,10 +14,17 @@ class ConcurrencyLimiter:
 
     Each pipeline registers once with `add_source`. Free slots are offered to the pipelines round-robin, so that neither
     request-reply calls nor durable messages can starve the other.
+
+    Args:
+        limit: Maximum number of requests that await their response.
+        max_open: Maximum number of those requests and streamed responses together.
     """
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, limit: int, max_open: int = sys.maxsize) -> None:
+        self._configured_limit = limit
+        self._limit = min(limit, max_open)
+        self.max_open = max_open
+        self.open_streams = 0
         self.in_flight = 0
         self.became_busy_event = asyncio.Event()
         """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
@@ -25,8 +33,14 @@ class ConcurrencyLimiter:
 
     def set_limit(self, limit: int) -> None:
         """Change the limit. In-flight requests above a lowered limit continue; a limit of 0 blocks new requests."""
-        self._limit = limit
+        self._configured_limit = limit
+        self._limit = min(limit, self.max_open - self.open_streams)
         self.dispatch()
+
+    def add_open_streams(self, count: int) -> None:
+        """Change the number of streamed responses, which count only toward `max_open`."""
+        self.open_streams += count
+        self.set_limit(self._configured_limit)
 
     @property
     def has_capacity(self) -> bool:

@@ -15,17 +15,22 @@ from meshq.core.errors import Code
 from meshq.core.protocol.message import (
     DeadLetter,
     ErrorReply,
+    FrameType,
     Message,
     NativeMessage,
     PermitAction,
     PermitRecord,
     Request,
     Response,
+    StreamAddress,
+    StreamedBody,
+    StreamFrame,
 )
 from meshq.core.protocol.message_codec import decode, encode
 
 VECTORS_FILE = Path(__file__).with_name("message-v1.json")
 
+STREAM_ADDRESS = StreamAddress("orders", 2**52, 7)
 MINIMAL_REQUEST = Request("m1", "GET", b"/", [], None, "checkout")
 FULL_REQUEST = Request(
     "0123456789abcdef0123456789ABCDEF",
@@ -134,6 +139,17 @@ VALID: list[tuple[str, list[Message]]] = [
     ("request: with a start permit that has no holders", [MINIMAL_REQUEST._replace(method="POST", permit=b"")]),
     ("permit records: one of each action", [PermitRecord("m1", action, "orders", 2**52) for action in PermitAction]),
     ("permit record: all fields", [PermitRecord("m1", PermitAction.RELEASE, "orders", 2**53 - 1, 2, 1_800_000)]),
+    ("request: its caller accepts stream frames", [MINIMAL_REQUEST._replace(sent_ms=1_800_000_000_000)]),
+    (
+        "request: with a streamed body",
+        [MINIMAL_REQUEST._replace(sent_ms=1, streamed_body=StreamedBody(2**33, False, True))],
+    ),
+    ("request: a WebSocket", [MINIMAL_REQUEST._replace(sent_ms=1, streamed_body=StreamedBody(None, True))]),
+    ("stream frames: one of each type", [StreamFrame("m1", type_, STREAM_ADDRESS, False) for type_ in FrameType]),
+    (
+        "stream frame: all fields",
+        [StreamFrame("m1", FrameType.END, STREAM_ADDRESS, True, 3, 0, b"x", "failed", [(b"grpc-status", b"0")])],
+    ),
 ]
 
 
@@ -178,7 +194,7 @@ INVALID: list[tuple[str, bytes]] = [
     ("cut off in the header", record(MINIMAL_HEADER)[:-1]),
     ("cut off in the payload", record(MINIMAL_HEADER, b"xyz")[:-1]),
     ("something behind the record", record(MINIMAL_HEADER) + b"\x01"),
-    ("another wire version", record(MINIMAL_HEADER, version=2)),
+    ("another wire version", record(MINIMAL_HEADER, version=3)),
     ("a header longer than all there is", b"\x01\xff\xff\xff\xff\x00\x00\x00\x00"),
     ("a header longer than is allowed", record(MINIMAL_HEADER | {"zz": b"x" * 2**18})[:64]),
     ("a payload longer than all there is", b"\x01\x00\x00\x00\x01\xff\xff\xff\xff\x80"),
@@ -258,6 +274,14 @@ INVALID: list[tuple[str, bytes]] = [
     ("a dead letter whose excerpt is too long", record({"k": "x", "i": "m1", "c": "rejected", "e": b"x" * 1025})),
     ("a dead letter with attempts below none", record({"k": "x", "i": "m1", "c": "rejected", "n": -1})),
     ("a dead letter whose sender has two lines", record({"k": "x", "i": "m1", "c": "rejected", "u": "a\nb"})),
+    ("a streamed body whose caller accepts no frames", record(MINIMAL_HEADER | {"sb": [1, False, False]}, version=2)),
+    ("a durable message with a streamed body", record(MINIMAL_HEADER | {"a": 1, "sm": 1, "sb": [1, False, False]})),
+    ("a frame of an unknown type", record({"k": "s", "i": "m1", "a": "push", "s": ["orders", 9, 1]})),
+    ("a frame without an address", record({"k": "s", "i": "m1", "a": "data"})),
+    (
+        "a frame with a line break in a trailer",
+        record({"k": "s", "i": "m1", "a": "end", "s": ["a", 9, 1], "h": [b"a", b"\n"]}),
+    ),
 ]
 
 
@@ -270,11 +294,11 @@ def _to_json_value(value: Any) -> Any:
     match value:
         case bytes():
             return value.hex()
-        case NativeMessage():
+        case NativeMessage() | StreamedBody() | StreamAddress():
             return {name: _to_json_value(item) for name, item in value._asdict().items()}
-        case Code() | PermitAction():
+        case Code() | PermitAction() | FrameType():
             return value.value
-        case list():
+        case list() | tuple():
             return [[name.hex(), content.hex()] for name, content in value]
     return value
 
@@ -285,6 +309,13 @@ def from_json(fields: dict[str, Any]) -> Message:
     if fields["kind"] == "PermitRecord":
         del arguments["kind"]
         return PermitRecord(**arguments | {"action": PermitAction(fields["action"])})
+    if fields["kind"] == "StreamFrame":
+        del arguments["kind"]
+        arguments |= {"type": FrameType(fields["type"]), "address": StreamAddress(**fields["address"])}
+        trailers = [(bytes.fromhex(name), bytes.fromhex(value)) for name, value in fields["trailers"]]
+        return StreamFrame(**arguments | {"payload": bytes.fromhex(fields["payload"]), "trailers": trailers or ()})
+    if arguments.get("streamed_body") is not None:
+        arguments["streamed_body"] = StreamedBody(**arguments["streamed_body"])
     if arguments.get("permit") is not None:
         arguments["permit"] = bytes.fromhex(arguments["permit"])
     message_class = {"Request": Request, "Response": Response, "ErrorReply": ErrorReply, "DeadLetter": DeadLetter}[

@@ -19,7 +19,7 @@ from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
 CALL = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "checkout", accepted_ms=1)
-NEWER_VERSION = b"\x02" + encode(CALL)[1:]
+NEWER_VERSION = b"\x03" + encode(CALL)[1:]
 WEEK_MS = 7 * 24 * 3600 * 1000
 
 

@@ -175,7 +175,7 @@ async def test_hundreds_of_expired_calls_of_one_key_do_not_overflow_the_stack(ha
 
 async def test_ordered_message_in_a_newer_wire_version_is_dead_lettered_instead_of_deferred(harness: Harness) -> None:
     await start_orders(harness)
-    await publish_raw(harness, b"\x02" + encode(Request("m1", "POST", b"/", [], b"", "checkout", key="a"))[1:])
+    await publish_raw(harness, b"\x03" + encode(Request("m1", "POST", b"/", [], b"", "checkout", key="a"))[1:])
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["undecodable"]
 
 

@@ -675,7 +675,7 @@ async def test_batch_is_requeued_if_one_of_its_calls_is_requeued(harness: Harnes
         (b"garbage!!", "m1", "m1", "wire version 103"),
         (b"", "no id / at all", "unknown", "truncated record"),
         (b"\xff" * 9, "é" * 64, "unknown", "wire version 255"),
-        (b"\x02" + encode(GET)[1:], "m1", "m1", "wire version 2"),
+        (b"\x03" + encode(GET)[1:], "m1", "m1", "wire version 3"),
         (encode(Response("m1", 200, [], b"", "")), "m1", "m1", "Response"),
         (encode(GET._replace(selector="nonsense")), "m1", "m1", "nonsense"),
     ],
@@ -712,7 +712,7 @@ async def test_call_in_a_newer_wire_version_fails_as_retryable(harness: Harness)
     orders = await harness.start("orders")
 
     for user in ("checkout", "intruder"):
-        await publish(harness, GET, user, body=b"\x02" + encode(GET)[1:], reply_to="checkout.i.1")
+        await publish(harness, GET, user, body=b"\x03" + encode(GET)[1:], reply_to="checkout.i.1")
 
     (reply,) = published(orders, "reply")
     (error_reply,) = decode(reply.body)

@@ -15,7 +15,7 @@ from tests.support.harness import Harness, Pod
 OPERATOR = "meshq-control"
 WORK = "meshq.orders.v1.work"
 DURABLE = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "shop", accepted_ms=1)
-NEWER_VERSION = b"\x02" + encode(DURABLE)[1:]
+NEWER_VERSION = b"\x03" + encode(DURABLE)[1:]
 MODES = {
     "request-reply": {},
     "ordered request-reply": {"Meshq-Key": "k"},
