@@ -92,13 +92,20 @@ class HttpClient(Protocol):
 
         Args:
             request: The request. Its target must be in origin-form. Its headers are sent unchanged, and framing headers
-                are added.
-            timeout: Time allowed for the response, in seconds.
-            on_done: Called exactly once, with the response or the failure.
+                are added. Its `stream` is started only after the app is connected, and is cancelled when the response
+                ends. After a failure, a stream that was not started still belongs to the caller, who can retry the
+                request. If the stream is aborted, the request fails with `CANCELLED`, or the response is aborted.
+            timeout: Time allowed for the response, or for the head of a streamed response, in seconds. It restarts
+                whenever the request's stream makes progress.
+            on_done: Called exactly once, with the response or the failure. With `request.accepts_stream`, the response
+                has a `stream` if it is an unfinished event stream, too large to buffer, incomplete
+                `STREAM_DELAY_SECONDS` after its head, or a WebSocket connection. Cancelling that stream stops the app's
+                response.
 
         Returns:
-            A function that cancels the request. `on_done` then receives a failure of kind `CANCELLED`.
+            A function that cancels the request, until `on_done` is called. `on_done` then receives a failure of kind
+            `CANCELLED`.
         """
 
     async def close(self) -> None:
-        """Close all connections."""
+        """Cancel all requests, abort all streams and close all connections."""

@@ -224,7 +224,8 @@ class Sidecar:
                 port,
                 max_response=settings.max_body,
                 max_header=settings.max_header,
-                max_connections=max_concurrency,
+                max_connections=settings.app_max_open,
+                max_concurrency=max_concurrency,
             )
         )
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
@@ -407,7 +408,13 @@ class Sidecar:
             ),
         )
         self._passthrough_proxy = PassthroughProxy(
-            lambda ip, port: Client(ip, port, max_response=settings.max_body, max_header=settings.max_header),
+            lambda ip, port: Client(
+                ip,
+                port,
+                max_response=settings.max_body,
+                max_header=settings.max_header,
+                stream_idle_timeout=settings.stream_idle_timeout,
+            ),
             self._dns_server.lookup,
         )
         self._outbound_proxy = OutboundProxy(

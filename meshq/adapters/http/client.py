@@ -8,7 +8,7 @@ Failures are classified by whether the request is safe to retry:
 - If no response arrives on a new connection, the outcome is unknown: CONNECTION_BROKEN or TIMEOUT.
 - If the app closes a reused connection just as a request is written, it has probably not seen the request. Only
   idempotent methods are retried in this case, and only once. It is rare, because the client closes idle connections
-  sooner than apps do.
+  sooner than apps do. A request with a stream cannot be sent twice, so it always gets a new connection.
 
 Requests are sent together in the next event-loop iteration: the first write, which makes the kernel schedule the app,
 costs more than the rest of a request, while further writes are much cheaper. Response callbacks are batched too,
@@ -21,8 +21,9 @@ from dataclasses import dataclass
 from typing import cast
 
 from meshq.adapters.http.address import HttpAddress
+from meshq.adapters.http.request_writer import RequestStreamWriter, encode_stream_headers
 from meshq.adapters.http.response_reader import ResponseReader
-from meshq.adapters.http.sockets import is_accepted, read_data_after_reset, send_quick_ack
+from meshq.adapters.http.sockets import is_accepted, is_reset, read_data_after_reset, send_quick_ack
 from meshq.core.http import (
     FailureKind,
     Headers,
@@ -35,6 +36,7 @@ from meshq.core.http import (
     is_valid_method,
     is_valid_target,
 )
+from meshq.core.streams import STREAM_DELAY_SECONDS
 from meshq.tasks import BackgroundTasks, noop
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
@@ -69,7 +71,7 @@ ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
 
 @dataclass(slots=True, eq=False)
 class _PendingRequest:
-    """The state of one request, from `Client.request` until its callback runs."""
+    """The state of one request, from `Client.request` until its response ends."""
 
     client: "Client"
     request: HttpRequest
@@ -80,6 +82,10 @@ class _PendingRequest:
     """Whether the body is so large that the app may close the connection rather than drain it."""
     uses_connection_auth: bool
     """Whether the request uses NTLM or Negotiate, which authenticate the whole connection."""
+    timeout: float
+    """The time allowed without progress, in seconds."""
+    last_progress_at: float | None = None
+    """The event loop's time at which a stream last moved data, or None if none has since the timer was set."""
     connection: "_ClientConnection | None" = None
     send_count: int = 0
     """How many times the request has been sent."""
@@ -103,6 +109,16 @@ class _PendingRequest:
             )
             outcome = outcome._replace(kind=failure_kind, possible_start_count=self.send_count)
         on_done(outcome)
+        if (stream := self.request.stream) is not None and (
+            stream.is_started if isinstance(outcome, RequestFailure) else outcome.stream is None
+        ):
+            stream.cancel()
+
+    def on_stream_closed(self) -> None:
+        """Cancel the rest of the request's stream, because the streamed response has ended."""
+        self.detach()
+        if self.request.stream is not None:
+            self.request.stream.cancel()
 
     def fail(self, failure_kind: FailureKind, detail: str) -> None:
         self.finish(RequestFailure(failure_kind, detail))
@@ -111,10 +127,17 @@ class _PendingRequest:
         self._abandon(RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request"))
 
     def on_timeout(self) -> None:
-        if self.connection is None:
+        if self.last_progress_at is not None:
+            deadline, self.last_progress_at = self.last_progress_at + self.timeout, None
+            self.timeout_timer = asyncio.get_running_loop().call_at(deadline, self.on_timeout)
+        elif self.connection is None:
             self._abandon(
                 RequestFailure(FailureKind.CONNECTION_REFUSED, "the app did not accept the connection in time")
             )
+        elif self.on_done is None:
+            self.connection.abort(f"no data moved for {self.timeout:g} s")
+        elif self.connection.reader.headers_complete and self.request.accepts_stream:
+            self.connection.start_streaming()
         elif self.connection.reader.headers_complete:
             status = self.connection.reader.status
             self._abandon(RequestFailure(FailureKind.TOO_LARGE, "the app did not finish its response in time", status))
@@ -147,6 +170,8 @@ class _ClientConnection(asyncio.Protocol):
         self.connected_at = self._get_loop_time()
         self.response_count_at_connect = client.response_count
         self._is_accepted: bool | None = None
+        self._stream_writer: RequestStreamWriter | None = None
+        self._stream_delay_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -175,33 +200,103 @@ class _ClientConnection(asyncio.Protocol):
         self._pending_request = pending_request
         pending_request.connection = self
         pending_request.send_count += 1
-        self.reader.start_response(pending_request.request.method)
-        body = pending_request.request.body
+        method, _, _, body, stream, accepts_stream = pending_request.request
+        self.reader.start_response(method, accepts_stream, stream is not None and stream.is_tunnel and accepts_stream)
         if not body:
             self._transport.write(pending_request.encoded_head)
         elif len(body) <= _MAX_COALESCED_BODY_BYTES:
             self._transport.write(pending_request.encoded_head + body)
         else:
             self._transport.writelines([pending_request.encoded_head, body])
+        if stream is not None:
+            self._stream_writer = RequestStreamWriter(
+                stream,
+                self._transport,
+                self._record_progress,
+                lambda error: self.abort(f"the request body is incomplete: {error}"),
+            )
+            self._stream_writer.on_head_sent()
+
+    def pause_writing(self) -> None:
+        if self._stream_writer is not None:
+            self._stream_writer.pause()
+
+    def resume_writing(self) -> None:
+        if self._stream_writer is not None:
+            self._stream_writer.resume()
 
     def data_received(self, data: bytes) -> None:
-        if self._pending_request is None:
+        pending_request, reader = self._pending_request, self.reader
+        if pending_request is None:
             self.close()  # unsolicited data from the app
             return
-        self.reader.feed(data)
-        if self.reader.outcome is None:
-            send_quick_ack(self._transport)
-        else:
+        had_head = reader.headers_complete
+        reader.feed(data)
+        if reader.outcome is not None:
             self._finish_request()
+            return
+        send_quick_ack(self._transport)
+        if reader.stream is not None:
+            self.start_streaming()
+        elif reader.headers_complete and not had_head and pending_request.request.accepts_stream:
+            if reader.is_event_stream:
+                self.start_streaming()
+            else:
+                loop = asyncio.get_running_loop()
+                self._stream_delay_timer = loop.call_later(STREAM_DELAY_SECONDS, self.start_streaming)
+        if self._stream_writer is not None and (
+            reader.status == 101 or (reader.has_continue and not self._stream_writer.is_tunnel)
+        ):
+            self._stream_writer.start()
+
+    def start_streaming(self) -> None:
+        """Deliver the response with a stream, unless that has happened, and read only while the stream has room."""
+        pending_request = self._pending_request
+        if pending_request is None:
+            return
+        response = self.reader.start_stream()
+        assert response.stream is not None
+        self._client.response_count += 1
+        self._record_progress()
+        if (on_done := pending_request.on_done) is not None:
+            pending_request.detach()
+            pending_request.on_done, pending_request.connection = None, self
+            if (idle_timeout := self._client.stream_idle_timeout) is not None:
+                pending_request.timeout = idle_timeout
+                pending_request.on_timeout()  # sets the timer, because progress was just recorded
+            response.stream.on_writable = self._resume_reading
+            response.stream.on_cancel = lambda: self.abort("the response was cancelled")
+            on_done(response)
+        if not response.stream.is_writable and self.reader.outcome is None and self.is_usable:
+            self._transport.pause_reading()
+
+    def _resume_reading(self) -> None:
+        if self.is_usable:
+            self._transport.resume_reading()
+
+    def _record_progress(self) -> None:
+        if self._pending_request is not None:
+            self._pending_request.last_progress_at = self._get_loop_time()
 
     def eof_received(self) -> None:
-        if self._pending_request is not None and self.reader.has_started:
+        if self._pending_request is None or not self.reader.has_started:
+            return
+        if is_reset(self._transport):
+            self._on_broken(was_reset=True)
+        else:
             self.reader.on_eof()
             self._finish_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._client.on_connection_lost(self)
-        if exc is not None and self._pending_request is not None and self._pending_request.has_large_body:
+        if self._pending_request is not None:
+            self._on_broken(was_reset=exc is not None)
+        self.reader.take_outcome()  # drop any partial response
+
+    def _on_broken(self, was_reset: bool) -> None:
+        pending_request = self._pending_request
+        assert pending_request is not None
+        if was_reset and pending_request.has_large_body:
             # Writing the body failed before the event loop had read the app's early response, so read it now.
             for data in read_data_after_reset(self._transport):
                 self.reader.feed(data)
@@ -211,24 +306,24 @@ class _ClientConnection(asyncio.Protocol):
             if self.reader.outcome is not None:
                 self._finish_request()
                 return
-        self.reader.take_outcome()  # drop any partial response
-        pending_request = self._pending_request
-        if pending_request is None:
-            return
-        self._pending_request = None
         if self.is_reused and not self.reader.has_started and pending_request.request.method in _IDEMPOTENT_METHODS:
             # Retry on a new connection. That connection is not `is_reused`, so there is at most one retry.
-            pending_request.connection = None
+            self._pending_request = pending_request.connection = None
             self._client.connect(pending_request)
             return
-        reason = "reset the connection" if exc is not None else "closed the connection"
+        reason = "reset the connection" if was_reset else "closed the connection"
         response_stage = "in the middle of its response" if self.reader.has_started else "without a response"
-        pending_request.fail(FailureKind.CONNECTION_BROKEN, f"the app {reason} {response_stage}")
+        self.abort(f"the app {reason} {response_stage}", FailureKind.CONNECTION_BROKEN)
 
     def _finish_request(self) -> None:
-        pending_request, self._pending_request = self._pending_request, None
+        stream = self.reader.stream
+        if stream is not None:
+            self.start_streaming()  # the head and the end may have arrived together
+        pending_request = self._take_request()
+        if pending_request is None:
+            return  # the stream's reader has cancelled it
+        trailers = () if stream is None else self.reader.trailers
         outcome = self.reader.take_outcome()
-        assert pending_request is not None
         assert outcome is not None
         unsent_bytes = self._transport.get_write_buffer_size()
         is_reusable = self.reader.is_reusable and not (
@@ -241,7 +336,25 @@ class _ClientConnection(asyncio.Protocol):
             self._client.return_to_pool(self, self.reader.keep_alive_timeout, self._get_loop_time())
         else:
             self.close()
-        self._client.schedule_completion(pending_request, outcome)
+        if stream is None:
+            self._client.schedule_completion(pending_request, outcome)
+            return
+        if isinstance(outcome, RequestFailure):
+            stream.abort(outcome.detail)
+        else:
+            stream.end(trailers)
+        pending_request.on_stream_closed()
+
+    def _take_request(self) -> _PendingRequest | None:
+        """Return the request in flight, if any, and stop working on it."""
+        pending_request, self._pending_request = self._pending_request, None
+        if self._stream_writer is not None:
+            self._stream_writer.stop()
+            self._stream_writer = None
+        if self._stream_delay_timer is not None:
+            self._stream_delay_timer.cancel()
+            self._stream_delay_timer = None
+        return pending_request
 
     @property
     def is_usable(self) -> bool:
@@ -250,17 +363,22 @@ class _ClientConnection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection and stop counting it toward the limit. A request in flight is aborted."""
         self._client.on_connection_closing(self)
-        pending_request, self._pending_request = self._pending_request, None
-        if pending_request is not None or self._transport.get_write_buffer_size():
+        if self._take_request() is not None or self._transport.get_write_buffer_size():
             self._transport.abort()
         else:
             self._transport.close()
 
-    def cancel(self) -> None:
-        if self._pending_request is not None:
-            self._pending_request.cancel()
-        else:
-            self.close()
+    def abort(self, detail: str, failure_kind: FailureKind = FailureKind.CANCELLED) -> None:
+        """Close the connection, and fail its request or abort its streamed response."""
+        pending_request = self._pending_request
+        self.close()
+        if pending_request is None:
+            return
+        if pending_request.on_done is not None:
+            pending_request.fail(failure_kind, detail)
+        elif self.reader.stream is not None:
+            self.reader.stream.abort(detail)
+            pending_request.on_stream_closed()
 
 
 class Client:
@@ -269,10 +387,15 @@ class Client:
     Args:
         host: The app's host. `LOCALHOST` tries both loopback addresses.
         port: The app's port.
-        max_response: Maximum size of a response body, in bytes. A larger one fails with TOO_LARGE.
+        max_response: Maximum size of a buffered response body, in bytes. A larger one is streamed if the request
+            accepts a stream, and otherwise fails with TOO_LARGE.
         max_header: Maximum size of a response's status line and headers, in bytes. A larger head fails with
             CONNECTION_BROKEN.
         max_connections: Maximum number of open connections. A request that needs another fails with CONNECTION_REFUSED.
+        max_concurrency: How many requests the caller runs concurrently, not counting streamed responses. The default is
+            `max_connections`. An `app_connection_limit` that leaves room for this many is lifted.
+        stream_idle_timeout: How long a streamed response may go without data in either direction before it is aborted,
+            in seconds. None means no limit.
         idle_timeout: How long an idle connection stays open, in seconds. Keep it below the idle timeouts of app servers
             (Node.js 5 s, gunicorn 2 s).
         sibling: Another client of the same app. Its idle connections are closed when one of this client's connections
@@ -287,6 +410,8 @@ class Client:
         max_response: int,
         max_header: int = 64 * 1024,
         max_connections: int = 512,
+        max_concurrency: int | None = None,
+        stream_idle_timeout: float | None = None,
         idle_timeout: float = 1.0,
         sibling: "Client | None" = None,
     ) -> None:
@@ -294,6 +419,8 @@ class Client:
         self._max_response_bytes = max_response
         self._max_header_bytes = max_header
         self._max_connections = max_connections
+        self._max_concurrency = max_concurrency or max_connections
+        self.stream_idle_timeout = stream_idle_timeout
         self._idle_timeout = idle_timeout
         self._idle_connections: list[_ClientConnection] = []  # used as a stack (LIFO)
         self._open_connections: dict[_ClientConnection, None] = {}  # oldest first
@@ -302,8 +429,9 @@ class Client:
         self._sibling_client = sibling
         self._short_keepalive_until = 0.0
         self.response_count = 0
+        """The number of responses and pieces of streamed responses received, which shows that the app is running."""
         self.app_connection_limit: int | None = None
-        """The number of connections that the app serves concurrently, or None if no limit has been detected."""
+        """The number of connections that the app serves concurrently, including streams; None if it shows no limit."""
         self.on_limit_change: Callable[[], None] = noop
         """Called when `app_connection_limit` changes."""
         self._is_limit_reached = False
@@ -323,9 +451,9 @@ class Client:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""
         loop = asyncio.get_running_loop()
         head = _encode_head(request)
-        has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES
+        has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES or request.stream is not None
         pending_request = _PendingRequest(
-            self, request, head or b"", on_done, has_large_body, _uses_connection_auth(request.headers)
+            self, request, head or b"", on_done, has_large_body, _uses_connection_auth(request.headers), timeout
         )
         if head is None:
             loop.call_soon(
@@ -354,6 +482,9 @@ class Client:
 
     def _send(self, pending_request: _PendingRequest, loop: asyncio.AbstractEventLoop) -> None:
         connection = self._pop_idle_connection(loop.time())
+        if connection is not None and pending_request.request.stream is not None:
+            connection.close()  # the new connection replaces it, so that it cannot block a single-threaded app
+            connection = None
         if connection is not None:
             connection.send(pending_request)
         elif self._closed:
@@ -366,20 +497,20 @@ class Client:
             )
         else:
             self.connect(pending_request)
-        if (
-            self.app_connection_limit is not None
-            and len(self._open_connections) + len(self._connecting_requests) - len(self._idle_connections)
-            >= self.app_connection_limit
-        ):
+        if self.app_connection_limit is not None and self._busy_connection_count >= self.app_connection_limit:
             self._is_limit_reached = True
 
+    @property
+    def _busy_connection_count(self) -> int:
+        return len(self._open_connections) + len(self._connecting_requests) - len(self._idle_connections)
+
     async def close(self) -> None:
-        """Cancel all requests and close every connection."""
+        """Cancel all requests, abort all streams and close every connection."""
         self._closed = True
         for pending_request in (*self._queued_requests, *self._connecting_requests):
             pending_request.cancel()
         for connection in list(self._open_connections):
-            connection.cancel()
+            connection.abort("the HTTP client is closed")
         for timer in (self._idle_timer, self._limit_increase_timer, self._backlog_check_timer):
             if timer is not None:
                 timer.cancel()
@@ -500,11 +631,12 @@ class Client:
             for connection in self._open_connections
         ):
             self._record_app_connection_limit(self._accepted_connection_count)
-        elif self._is_limit_reached:
+        elif self._is_limit_reached or self._busy_connection_count >= self.app_connection_limit:
             self._is_limit_reached = False
             self._set_app_connection_limit(2 * self.app_connection_limit)
             self._schedule_limit_increase(MIN_LIMIT_INCREASE_DELAY_SECONDS)
         else:
+            self._set_app_connection_limit(self.app_connection_limit)  # lifts it if enough streams have ended
             self._schedule_limit_increase(self._limit_increase_delay)
 
     def _schedule_limit_increase(self, delay: float) -> None:
@@ -514,7 +646,8 @@ class Client:
             )
 
     def _set_app_connection_limit(self, limit: int) -> None:
-        if limit >= self._max_connections:
+        stream_count = sum(connection.reader.stream is not None for connection in self._open_connections)
+        if limit >= min(self._max_connections, stream_count + self._max_concurrency):
             self.app_connection_limit, self._limit_increase_delay = None, MIN_LIMIT_INCREASE_DELAY_SECONDS
         else:
             self.app_connection_limit = limit
@@ -570,13 +703,15 @@ class Client:
 
 def _encode_head(request: HttpRequest) -> bytes | None:
     """Serialise the request line and headers. Return None if any part is not valid HTTP."""
-    method, target, headers, body, _, _ = request
+    method, target, headers, body, stream, _ = request
     names, values = [name for name, _ in headers], [value for _, value in headers]
     if has_control_chars(b"".join(values)) or not (
         are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)
     ):
         return None
     head_terminator = b"\r\n" if body is None else b"Content-Length: %d\r\n\r\n" % len(body)
+    if stream is not None:
+        head_terminator = encode_stream_headers(stream) + b"\r\n"
     return b"\r\n".join([b"%b %b HTTP/1.1" % (method, target), *map(b": ".join, headers), head_terminator])
 
 

@@ -50,7 +50,7 @@ def check_trailers(lines: bytes) -> None:
 class ChunkedBodyDecoder:
     """Incrementally decodes the chunked body of a request or response.
 
-    Call `feed` until `done` is set. Trailers are validated and discarded.
+    Call `feed` until `done` is set. Trailers are validated and kept in `trailers`.
 
     Args:
         max_body: Maximum size of the decoded body, in bytes.
@@ -66,11 +66,13 @@ class ChunkedBodyDecoder:
         "_remaining_chunk_bytes",
         "body",
         "done",
+        "trailers",
     )
 
     def __init__(self, max_body: int, max_trailer_bytes: int) -> None:
         self.body = bytearray()
         self.done = False
+        self.trailers: list[tuple[bytes, bytes]] = []
         self._max_body = max_body
         self._max_trailer_bytes = max_trailer_bytes
         self._remaining_chunk_bytes: int | None = None  # unread bytes of the current chunk; None between chunks
@@ -142,6 +144,8 @@ class ChunkedBodyDecoder:
             self._checked_trailer_bytes = len(data) - position
             return position
         check_trailers(data[position : end + 2])
+        lines = (line.partition(b":") for line in data[position:end].split(b"\r\n"))
+        self.trailers = [(name, value.strip(b" \t")) for name, _, value in lines]
         self.done = True
         return end + 4
 

@@ -7,6 +7,8 @@ follow RFC 9112 exactly.
 """
 
 import re
+import sys
+from collections.abc import Sequence
 
 import httptools
 
@@ -19,7 +21,9 @@ from meshq.core.http import (
     Headers,
     HttpResponse,
     RequestFailure,
+    get_header,
 )
+from meshq.core.streams import BodyStream
 
 MAX_HEADERS = 256
 _CONTENT_HEADERS = frozenset({b"content-type", b"content-encoding", b"content-digest"})
@@ -32,10 +36,11 @@ _HEAD_END_PATTERN = re.compile(rb"\n\r?\n")
 class ResponseReader:
     """Incrementally parses the responses on one client connection.
 
-    For each request, call `start_response`, then `feed` until `outcome` is set, and then `take_outcome`.
+    For each request, call `start_response`, then `feed` until `outcome` is set, and then `take_outcome`. Once
+    `stream` is set, the body is written to it, and `outcome` tells the caller whether to end or to abort the stream.
 
     Args:
-        max_body: Maximum size of a response body, in bytes.
+        max_body: Maximum size of a buffered response body, in bytes.
         max_header: Maximum total size of the status line, headers, interim responses and trailers, in bytes.
     """
 
@@ -50,12 +55,13 @@ class ResponseReader:
         """The idle timeout from the app's Keep-Alive header, or None if it sent none."""
         self._max_body = max_body
         self._max_header_bytes = max_header
-        self._is_head_request = False
+        self._is_head_request = self._accepts_stream = self._is_upgrade = False
         self._remaining_header_bytes = max_header
         self._clear()
 
-    def start_response(self, method: bytes) -> None:
-        """Prepare for the response to a request with this method."""
+    def start_response(self, method: bytes, accepts_stream: bool = False, is_upgrade: bool = False) -> None:
+        """Prepare for the response to a request with this method. Status 101 is valid only with `is_upgrade`."""
+        self._accepts_stream, self._is_upgrade = accepts_stream, is_upgrade
         self.has_started = self.headers_complete = self.is_reusable = False
         self.keep_alive_timeout = None
         self._is_head_request = method == b"HEAD"
@@ -70,6 +76,9 @@ class ResponseReader:
     def _clear(self) -> None:
         self.status = 0
         """The response's status code, or 0 until its headers are complete."""
+        self.has_continue = False
+        """Whether the app has sent `100 Continue`."""
+        self.stream: BodyStream | None = None
         self._unparsed_data = b""
         self._headers: Headers = []
         self._keep_alive = False
@@ -77,6 +86,23 @@ class ResponseReader:
         """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
         self._chunked_decoder: ChunkedBodyDecoder | None = None
         self._body = bytearray()
+
+    @property
+    def is_event_stream(self) -> bool:
+        content_type = get_header(self._headers, b"content-type") or b""
+        return content_type.partition(b";")[0].strip().lower() == b"text/event-stream"
+
+    @property
+    def trailers(self) -> Sequence[tuple[bytes, bytes]]:
+        return () if self._chunked_decoder is None else self._chunked_decoder.trailers
+
+    def start_stream(self) -> HttpResponse:
+        """Stop buffering the body, unless that has happened, and return the response with its stream."""
+        if self.stream is None:
+            self.stream = BodyStream(self._content_length, is_tunnel=self.status == 101)
+            self.stream.write(bytes(self._body))
+            self._body = bytearray()
+        return HttpResponse(self.status, self._headers, b"", self.stream)
 
     def feed(self, data: bytes) -> None:
         self.has_started = True
@@ -104,16 +130,14 @@ class ResponseReader:
         if self._chunked_decoder is not None:
             self._read_chunks(self._chunked_decoder, data)
         elif self._content_length is None:
-            self._body += data
-            if len(self._body) > self._max_body:
-                self._fail_too_large()
-        elif len(data) == self._content_length and not self._body:
+            self._append(data)
+        elif len(data) == self._content_length and not self._body and self.stream is None:
             self._complete(data, self._keep_alive)
         else:
-            self._body += data
-            if (surplus_bytes := len(self._body) - self._content_length) >= 0:
-                del self._body[self._content_length :]
-                self._complete(bytes(self._body), self._keep_alive and not surplus_bytes)
+            missing_bytes = self._content_length - (self.stream.written_bytes if self.stream else len(self._body))
+            self._append(data[:missing_bytes])
+            if len(data) >= missing_bytes:
+                self._complete(bytes(self._body), self._keep_alive and len(data) == missing_bytes)
 
     def on_eof(self) -> None:
         """Handle EOF from the app. It completes a response without a declared length, and fails any other response."""
@@ -133,7 +157,7 @@ class ResponseReader:
         An app that rejects a request and closes the socket without reading the body causes a reset, and its kernel
         discards the unsent part of the response (RFC 9112 section 9.6).
         """
-        if self.outcome is None and self.headers_complete and 400 <= self.status < 500:
+        if self.outcome is None and self.stream is None and 400 <= self.status < 500:
             self._headers = [header for header in self._headers if header[0].lower() not in _CONTENT_HEADERS]
             self._complete(b"", False)
 
@@ -158,11 +182,13 @@ class ResponseReader:
             len(head) > MAX_HEADER_NAME_BYTES and any(len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers)
         ):
             self._fail_head_too_large()
-        elif status == 101:
-            self._fail("the app switched protocols (101) although no upgrade was requested")
-        elif status >= 200:  # otherwise the final response follows
+        elif status >= 200 or (status == 101 and self._is_upgrade):
             self.status, self.headers_complete = status, True
             self._read_headers(headers, head.startswith(b"HTTP/1.1"))
+        elif status == 101:
+            self._fail("the app switched protocols (101) although no upgrade was requested")
+        elif status == 100:  # the final response follows, as after any other interim response
+            self.has_continue = True
 
     def _read_headers(self, headers: Headers, is_http11: bool) -> None:
         """Keep the end-to-end headers, and choose the framing of the body (RFC 9112 section 6.3)."""
@@ -192,18 +218,35 @@ class ResponseReader:
             # 204). That happens slightly later, when the next request could already be in flight, so reuse the
             # connection only after an explicit `Content-Length: 0`.
             self._keep_alive &= length == 0 and not codings
+        elif self.status == 101:
+            self.start_stream()
         elif codings == [b"chunked"]:
-            self._chunked_decoder = ChunkedBodyDecoder(self._max_body, self._remaining_header_bytes)
+            max_body = sys.maxsize if self._accepts_stream else self._max_body
+            self._chunked_decoder = ChunkedBodyDecoder(max_body, self._remaining_header_bytes)
             # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
             # connection.
             self._keep_alive &= length is None and is_http11
         elif codings:
             coding = b", ".join(codings)[:40].decode("latin-1")
             self._fail(f"the app used the unsupported transfer coding {coding!r}")
-        elif length is not None and length > self._max_body:
-            self._fail_too_large()
         else:
             self._content_length = length
+            if length is not None and length > self._max_body:
+                self._on_too_large()
+
+    def _append(self, data: bytes) -> None:
+        if self.stream is not None:
+            self.stream.write(data)
+            return
+        self._body += data
+        if len(self._body) > self._max_body:
+            self._on_too_large()
+
+    def _on_too_large(self) -> None:
+        if self._accepts_stream:
+            self.start_stream()
+        else:
+            self._fail_too_large()
 
     def _read_chunks(self, chunked_decoder: ChunkedBodyDecoder, data: bytes) -> None:
         try:
@@ -214,8 +257,12 @@ class ResponseReader:
             else:
                 self._fail(f"the app's chunked response is invalid: {error.detail}")
             return
+        self._append(bytes(chunked_decoder.body))
+        chunked_decoder.body.clear()
+        if self.outcome is not None:
+            return
         if chunked_decoder.done:
-            self._complete(bytes(chunked_decoder.body), self._keep_alive and not remaining_data)
+            self._complete(bytes(self._body), self._keep_alive and not remaining_data)
         else:
             self._unparsed_data = remaining_data
 

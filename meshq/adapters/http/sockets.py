@@ -6,6 +6,7 @@ another operating system or in a sandbox, the peer's state is unknown.
 """
 
 import asyncio
+import errno
 import os
 import socket
 import struct
@@ -83,6 +84,12 @@ def _get_peer_inode(sock: Any) -> int:
         code = -struct.unpack_from("=i", response, _NETLINK_HEADER_STRUCT.size)[0]
         raise OSError(code, os.strerror(code))
     return int(struct.unpack_from("=I", response, _INODE_OFFSET)[0])
+
+
+def is_reset(transport: asyncio.Transport) -> bool:
+    """Return whether an EOF is really a reset. libuv reports EOF if a reset arrives together with the last data."""
+    sock = transport.get_extra_info("socket")
+    return sock is not None and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
 
 
 def read_data_after_reset(transport: asyncio.Transport) -> Iterator[bytes]:
