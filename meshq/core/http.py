@@ -80,6 +80,7 @@ class BaseHttpExchange:
     __slots__ = ("_connection", "_disconnect_callback", "request")
 
     request: HttpRequest
+    accepts_stream = True
     _connection: object
     """The client's connection; None once the response is sent or the client has disconnected."""
     _disconnect_callback: Callable[[], object] | None

@@ -13,6 +13,10 @@ class HttpExchange(Protocol):
     def request(self) -> HttpRequest:
         """The HTTP request. After `release_request`, only its HTTP method is still available."""
 
+    @property
+    def accepts_stream(self) -> bool:
+        """Whether the response may have a `stream`. Over HTTP it always may; over a link, the request decides."""
+
     def respond(self, response: HttpResponse) -> None:
         """Send the response. Call this once; it does nothing if the client has disconnected."""
 

@@ -13,6 +13,7 @@ Flow control bounds every buffer:
 - No new requests are sent while the write buffer is full. The peer counts a request as in flight until it has read the
   response, so the number of unread responses cannot exceed the announced limit plus `MAX_EXTRA_UNREAD_RESPONSES`. If it does,
   reading pauses until the peer has read its responses.
+- Each stream has its own credit (streams.py), and sends nothing while the write buffer is full.
 
 Reading never pauses for a peer that observes these limits. If each peer stopped reading whenever it could not write,
 two peers sending each other large frames would deadlock.
@@ -24,15 +25,18 @@ import socket
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import cast
 
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure, problem_response
 from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
 from meshq.interfaces import UpgradedConnection
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
+from meshq.link.streams import SentStream, StreamMultiplexer
 from meshq.tasks import call_logging_errors, noop, resolve_future, run_with_timeout
 
 logger = logging.getLogger(__name__)
@@ -58,16 +62,24 @@ _CANCELLED_FAILURE = RequestFailure(FailureKind.CANCELLED, "the caller cancelled
 class LinkExchange(BaseHttpExchange):
     """Implementation of `interfaces.HttpExchange` for a request received over a link."""
 
-    __slots__ = ("request_id",)
+    __slots__ = ("_discard_request_stream", "accepts_stream", "max_buffered_body", "request_id")
 
     def __init__(self, link: "Link", request_id: int, request: HttpRequest) -> None:
         self.request = request
         self.request_id = request_id
+        self.accepts_stream = request.accepts_stream
+        self.max_buffered_body = link.peer_max_body
+        """The size of the largest response body that the peer accepts without a stream, in bytes."""
+        self._discard_request_stream: Callable[[], None] | None = None
         self._connection: Link | None = link
         self._disconnect_callback = None
 
     def respond(self, response: HttpResponse) -> None:
-        if (link := self._detach()) is not None:
+        if response.stream is not None:
+            self._respond_with_stream(response, response.stream)
+        elif len(response.body) > self.max_buffered_body and self.accepts_stream:
+            self.respond(HttpResponse(response.status, response.headers, b"", BodyStream.from_bytes(response.body)))
+        elif (link := self._detach()) is not None:
             response, reservation = link.reserve_response(self.request, response)
             try:
                 frame = frames.encode_response(self.request_id, response)
@@ -77,12 +89,48 @@ class LinkExchange(BaseHttpExchange):
                 )
             link.send_response(self.request_id, frame, reservation)
 
+    def _respond_with_stream(self, response: HttpResponse, stream: BodyStream) -> None:
+        if (link := self._connection) is not None:
+            try:
+                if not self.accepts_stream:
+                    raise frames.FrameTooLargeError("the response is a stream, but the request does not accept one")
+                link.send_streamed_response(self.request_id, response, stream)
+            except frames.FrameTooLargeError as error:
+                self.fail(RequestFailure(FailureKind.TOO_LARGE, str(error), response.status))
+            else:
+                self._connection = self._disconnect_callback = None
+                if (discard := self._discard_request_stream) is not None:
+                    self._discard_request_stream = None
+                    stream.add_done_callback(lambda _: discard())
+                return
+        stream.cancel()
+
+    def receive_stream(self, streams: StreamMultiplexer, stream_id: int, body: BodyStream, max_bytes: float) -> None:
+        """Receive the request's stream until the response ends. A body of more than `max_bytes` gets a 413."""
+        streams.receive(stream_id, body, max_bytes, partial(self._reject_stream, max_bytes))
+        self._discard_request_stream = partial(streams.discard, stream_id, body, "the request has ended")
+
+    def _reject_stream(self, max_bytes: float) -> None:
+        on_disconnect = self._disconnect_callback
+        self.respond(_stream_too_large_response(max_bytes))
+        if on_disconnect is not None:
+            on_disconnect()
+
+    def notify_disconnect(self) -> None:
+        try:
+            super().notify_disconnect()
+        finally:
+            self._detach()
+
     def fail(self, failure: RequestFailure) -> None:
         if (link := self._detach()) is not None:
             link.send_response(self.request_id, frames.encode_failed_frame(self.request_id, failure))
 
     def _detach(self) -> "Link | None":
         link, self._connection, self._disconnect_callback = self._connection, None, None
+        if (discard := self._discard_request_stream) is not None:
+            self._discard_request_stream = None
+            discard()
         return link
 
 
@@ -94,6 +142,7 @@ class _PendingRequest:
     request: HttpRequest
     on_done: ResponseCallback
     timeout_timer: asyncio.TimerHandle | None = None
+    sent_stream: SentStream | None = None
 
 
 class Link(asyncio.Protocol):
@@ -104,7 +153,8 @@ class Link(asyncio.Protocol):
         serves: Announced in HELLO: whether this app has request handlers.
         has_port: Announced in HELLO: whether this app also runs an HTTP server, for requests that match no handler.
         max_concurrent_requests: Announced in HELLO: how many requests the peer can have in flight.
-        max_body: Maximum size of a received request or response body, in bytes.
+        max_body: Maximum size of a received request or response body that is not streamed, in bytes.
+        max_stream_body: Maximum size of a received request stream, in bytes. With 0, requests with a stream get a 413.
         get_health: Returns the health status to send in a PONG.
         response_budget: Memory budget for large responses that the peer has not read yet, or None for no limit.
         on_hello: Called when the peer's HELLO arrives.
@@ -120,6 +170,7 @@ class Link(asyncio.Protocol):
         has_port: bool = False,
         max_concurrent_requests: int = DEFAULT_MAX_CONCURRENT_REQUESTS,
         max_body: int = frames.MAX_FRAME_BYTES,
+        max_stream_body: float = float("inf"),
         get_health: Callable[[], Pong] = Pong,
         response_budget: ResponseBufferBudget | None = None,
         on_hello: Callable[["Link"], None] = noop,
@@ -128,12 +179,16 @@ class Link(asyncio.Protocol):
     ) -> None:
         self.peer: Hello | None = None
         """The peer's HELLO, or None until it arrives."""
+        self.peer_max_body = frames.MAX_BODY_BYTES
+        """The size of the largest body that can be sent without a stream, in bytes."""
         self.is_draining = False
         self.is_peer_draining = False
         self.closed = asyncio.Event()
         self._on_request = on_request
-        self._local_hello = Hello(max_concurrent_requests, serves, has_port)
+        self._local_hello = Hello(max_concurrent_requests, serves, has_port, min(max_body, frames.MAX_BODY_BYTES))
         self._max_body = max_body
+        self._max_stream_body = max_stream_body
+        self._streams = StreamMultiplexer(self._write, self._close_if_drained)
         self._get_health = get_health
         self._response_budget = response_budget
         self._on_hello = on_hello
@@ -198,6 +253,7 @@ class Link(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._write_paused = True
+        self._streams.set_paused(True)
         self._reset_write_timeout()
 
     def resume_writing(self) -> None:
@@ -207,6 +263,7 @@ class Link(asyncio.Protocol):
             self._read_paused = False
             self._transport.resume_reading()
         self._send_queued_requests()
+        self._streams.set_paused(False)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
@@ -222,6 +279,7 @@ class Link(asyncio.Protocol):
             self._run_response_callback(pending_request, _LINK_CLOSED_FAILURE)
         for exchange in exchanges.values():
             call_logging_errors(exchange.notify_disconnect)
+        self._streams.abort_all("the link between the app and its sidecar was disconnected")
         for future in pong_futures.values():
             resolve_future(future, None)
         self._on_close(self)
@@ -234,14 +292,18 @@ class Link(asyncio.Protocol):
 
     @property
     def pending_count(self) -> int:
-        """The number of outbound requests that are queued or in flight."""
-        return len(self._in_flight_requests) + len(self._queued_requests)
+        """The number of outbound requests that are queued or in flight, plus the number of open streams."""
+        return len(self._in_flight_requests) + len(self._queued_requests) + len(self._streams)
 
     def request(self, request: HttpRequest, timeout: float | None, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request like `interfaces.HttpClient`, and return a function that cancels it.
 
         Unlike with that interface, `on_done` can be called before this method returns. A CONNECTION_REFUSED failure
         means that the peer has not processed the request.
+
+        A body that is too large for the peer to accept in one frame is streamed. `timeout` restarts whenever a part of
+        the request's stream is sent. That stream is cancelled when the response ends. If it was never started, it stays
+        usable after a failure, and after a response with `Meshq-Unhandled`.
         """
         if self.is_peer_draining or self._transport.is_closing():
             on_done(_LINK_CLOSED_FAILURE)
@@ -282,20 +344,34 @@ class Link(asyncio.Protocol):
         return self.peer is not None and len(self._in_flight_requests) < self.peer.requests and not self._write_paused
 
     def _send_request(self, pending_request: _PendingRequest) -> None:
+        request, request_id = pending_request.request, pending_request.request_id
+        if request.stream is not None or (request.body is not None and len(request.body) > self.peer_max_body):
+            if self.peer is not None and self.peer.stream_above is not None:
+                stream = request.stream or BodyStream.from_bytes(request.body or b"")
+                request = pending_request.request = request._replace(body=None, stream=stream)
+            elif request.stream is not None:
+                self._run_response_callback(pending_request, _streams_unsupported_response(request.stream))
+                return
         try:
-            frame = frames.encode_request(pending_request.request_id, pending_request.request)
+            frame = frames.encode_request(request_id, request, request_id)
         except frames.FrameTooLargeError as error:
             self._run_response_callback(pending_request, _too_large_response(str(error)))
             return
-        self._in_flight_requests[pending_request.request_id] = pending_request
+        self._in_flight_requests[request_id] = pending_request
         self._write(frame)
+        if request.stream is not None:
+            pending_request.sent_stream = self._streams.send(request_id, request.stream, is_request=True)
 
     def _send_queued_requests(self) -> None:
         while self._queued_requests and self._can_send:
             self._send_request(self._queued_requests.pop(next(iter(self._queued_requests))))
 
     def _on_timeout(self, pending_request: _PendingRequest, timeout: float) -> None:
-        if pending_request.request_id in self._queued_requests:
+        stream = pending_request.sent_stream
+        if stream is not None and (remaining_seconds := stream.last_sent_at + timeout - self._loop.time()) > 0.001:
+            timer = self._loop.call_later(remaining_seconds, self._on_timeout, pending_request, timeout)
+            pending_request.timeout_timer = timer
+        elif pending_request.request_id in self._queued_requests:
             self._abandon_request(
                 pending_request,
                 RequestFailure(
@@ -320,12 +396,26 @@ class Link(asyncio.Protocol):
     def _run_response_callback(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
         if pending_request.timeout_timer is not None:
             pending_request.timeout_timer.cancel()
+        if pending_request.request.stream is not None:
+            if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+                outcome.stream.add_done_callback(lambda _: self._end_request_stream(pending_request, outcome))
+            else:
+                self._end_request_stream(pending_request, outcome)
         call_logging_errors(pending_request.on_done, outcome)
+
+    def _end_request_stream(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
+        if pending_request.sent_stream is not None:
+            self._streams.withdraw(pending_request.sent_stream)
+        stream = pending_request.request.stream
+        if stream is not None and isinstance(outcome, HttpResponse) and not frames.is_unhandled(outcome):
+            call_logging_errors(stream.cancel)
 
     def _handle_hello(self, frame: list[object]) -> None:
         if self.peer is not None:
             raise DecodeError("received a second HELLO")
         self.peer = frames.decode_hello(frame)
+        if self.peer.stream_above is not None:
+            self.peer_max_body = min(self.peer.stream_above, frames.MAX_BODY_BYTES)
         self._on_hello(self)
         self._send_queued_requests()
 
@@ -341,9 +431,14 @@ class Link(asyncio.Protocol):
             return
         exchange = LinkExchange(self, request_id, request)
         self._inbound_exchanges[request_id] = exchange
+        if (stream := request.stream) is not None:
+            max_bytes = float("inf") if stream.is_tunnel else self._max_stream_body
+            exchange.receive_stream(self._streams, frames.get_stream_id(frame), stream, max_bytes)
         if self.is_draining:
             exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's peer is shutting down"))
-        elif request.body is not None and len(request.body) > self._max_body:
+        elif stream is not None and 0 < self._max_stream_body < (stream.length or 0):
+            exchange.respond(_stream_too_large_response(self._max_stream_body))
+        elif len(request.body or b"") > self._max_body if stream is None else not self._max_stream_body:
             detail = f"the body is over {self._max_body} bytes, the limit of MESHQ_MAX_BODY"
             exchange.respond(_too_large_response(detail))
         else:
@@ -358,15 +453,25 @@ class Link(asyncio.Protocol):
     def _handle_response(self, frame: list[object]) -> None:
         pending_request = self._in_flight_requests.pop(frames.decode_id(frame), None)
         if pending_request is None:  # already cancelled or timed out
+            self._refuse_stream(frame)
             return
         try:
-            response: HttpResponse | RequestFailure = frames.decode_response(frame)
+            outcome: HttpResponse | RequestFailure
+            outcome = response = frames.decode_response(frame)
+            if response.stream is not None:
+                _check_stream_is_accepted(pending_request.request, response.stream)
+                self._streams.receive(frames.get_stream_id(frame), response.stream)
+            elif len(response.body) > self._max_body:
+                detail = f"the response is over the limit of {self._max_body} bytes"
+                outcome = RequestFailure(FailureKind.TOO_LARGE, detail, response.status)
         except DecodeError as error:
-            response = RequestFailure(FailureKind.CONNECTION_BROKEN, str(error))
-        if isinstance(response, HttpResponse) and len(response.body) > self._max_body:
-            detail = f"the response is over the limit of {self._max_body} bytes"
-            response = RequestFailure(FailureKind.TOO_LARGE, detail, response.status)
-        self._complete_request(pending_request, response)
+            self._refuse_stream(frame)
+            outcome = RequestFailure(FailureKind.CONNECTION_BROKEN, str(error))
+        self._complete_request(pending_request, outcome)
+
+    def _refuse_stream(self, response_frame: list[object]) -> None:
+        if (stream_id := frames.get_stream_id(response_frame)) >= 0:
+            self._write(frames.encode_stop(stream_id))
 
     def _handle_failed_frame(self, frame: list[object]) -> None:
         request_id, failure = frames.decode_id(frame), frames.decode_failed_frame(frame)
@@ -423,8 +528,15 @@ class Link(asyncio.Protocol):
             self._write_response(frame, reservation)
             self._close_if_drained()
 
+    def send_streamed_response(self, request_id: int, response: HttpResponse, stream: BodyStream) -> None:
+        """Send a response with a stream. Raise `FrameTooLargeError` if its headers exceed the link's limits."""
+        self._last_frame_id += 1
+        frame = frames.encode_response(request_id, response, self._last_frame_id)
+        self._streams.send(self._last_frame_id, stream, is_request=False)
+        self.send_response(request_id, frame)
+
     def send_goodbye(self) -> None:
-        """Start a graceful shutdown: reject new requests, and close once none are in flight. Idempotent."""
+        """Start a graceful shutdown: reject new requests, and close once no requests or streams remain. Idempotent."""
         if not self.is_draining and not self._transport.is_closing():
             self.is_draining = True
             self._last_frame_id += 1
@@ -433,9 +545,9 @@ class Link(asyncio.Protocol):
             self._write(frames.encode_ping(self._goodbye_ping_id))
 
     def _close_if_drained(self) -> None:
-        """Close the connection if the peer has acknowledged GOODBYE and no requests remain in either direction."""
+        """Close the connection if the peer has acknowledged GOODBYE, and no requests or streams remain."""
         if self._is_goodbye_acked and not (
-            self._inbound_exchanges or self._in_flight_requests or self._queued_requests
+            self._inbound_exchanges or self._in_flight_requests or self._queued_requests or self._streams
         ):
             self._flush()
             self._reset_write_timeout()
@@ -511,7 +623,28 @@ _FRAME_HANDLERS: dict[int, Callable[[Link, list[object]], None]] = {
     FrameKind.GOODBYE: Link._handle_goodbye,
     FrameKind.PING: Link._handle_ping,
     FrameKind.PONG: Link._handle_pong,
+    FrameKind.DATA: lambda link, frame: link._streams.handle_data(frame),
+    FrameKind.END: lambda link, frame: link._streams.handle_end(frame),
+    FrameKind.ABORT: lambda link, frame: link._streams.handle_abort(frame),
+    FrameKind.CREDIT: lambda link, frame: link._streams.handle_credit(frame),
+    FrameKind.STOP: lambda link, frame: link._streams.handle_stop(frame),
 }
+
+
+def _check_stream_is_accepted(request: HttpRequest, stream: BodyStream) -> None:
+    if not request.accepts_stream or (stream.is_tunnel and not (request.stream and request.stream.is_tunnel)):
+        raise DecodeError("the RESPONSE frame has a stream that its request does not accept")
+
+
+def _streams_unsupported_response(stream: BodyStream) -> HttpResponse:
+    hint = "upgrade the app's meshq package and its sidecar to the same version"
+    if stream.is_tunnel:
+        return problem_response(501, "Not implemented", f"the link's peer does not support WebSockets: {hint}")
+    return _too_large_response(f"the body must be streamed, which the link's peer does not support: {hint}")
+
+
+def _stream_too_large_response(max_bytes: float) -> HttpResponse:
+    return _too_large_response(f"the body is over {max_bytes} bytes, the limit of MESHQ_MAX_STREAM_BODY")
 
 
 def _too_large_response(detail: str) -> HttpResponse:

@@ -7,13 +7,16 @@ and the sidecar delivers messages.
 A frame is a big-endian u32 length (at most `MAX_FRAME_BYTES`), followed by a msgpack array whose first element is the
 frame kind:
 
-    HELLO     [0, {"requests": uint, "serves": bool, "port": true}]
+    HELLO     [0, {"requests": uint, "serves": bool, "port": true, "stream_above": uint}]
               The first frame from each peer, sent once. `requests`: how many concurrent requests the sender
               accepts. `serves`: whether the app has handlers. `port` (optional): the app also runs an HTTP server
-              on its port, for requests that match no handler.
-    REQUEST   [1, id, method, target, headers, body]
-              Strings are bin. `headers` is a flat array of names and values. `body` is nil if there is none.
+              on its port, for requests that match no handler. `stream_above` (optional): the sender supports
+              streams, and a body of more bytes than this must be one.
+    REQUEST   [1, id, method, target, headers, body, accepts_stream]
+              Strings are bin. `headers` is a flat array of names and values. `body` is bin, a stream (see below),
+              or nil if there is none. `accepts_stream` (optional) is true if the response's body may be a stream.
     RESPONSE  [2, id, status, headers, body]
+              `body` is bin or a stream.
     FAILED    [3, id, failure, detail, status]
               Sent instead of a response. `failure` is a `FailureKind` value and `detail` an error message.
               `status` is the status of a response that was too large, otherwise nil.
@@ -25,28 +28,48 @@ frame kind:
               Requests a PONG, which is sent in order with the other frames.
     PONG      [8, id, error, overloaded]
               `error` is "" or the reason why the sender is unhealthy. `overloaded` requests less traffic.
+    DATA      [10, stream_id, data]
+              The next bytes of a stream, as bin. A stream's total must not exceed its total credit.
+    END       [11, stream_id, trailers]
+              The body is complete. `trailers` has the format of `headers`.
+    ABORT     [12, stream_id, error]
+              The body is truncated. `error` is a message.
+    CREDIT    [13, stream_id, bytes]
+              From the reader: the writer may send this many more bytes.
+    STOP      [14, stream_id]
+              From the reader: the rest of the body is not needed.
 
 A request ID is a uint below 2^53, chosen by the sender and unique among its requests in flight. A request is in flight
 from REQUEST until RESPONSE, FAILED or CANCEL. A sender that has reached the peer's limit must wait. Receivers ignore
 unknown frame kinds, extra elements and unknown keys. Test vectors: tests/data/vectors/link-v1.json.
 
+Streams: in place of a body, the map `{"id": uint, "length": uint, "tunnel": true, "continue": true}` opens a stream.
+Only `id` is required. The writer chooses it, and never reuses it on the link. `length` is the size in bytes. `tunnel`
+marks one direction of a WebSocket connection, whose response has status 101. `continue` means that the client has sent
+`Expect: 100-continue`. A REQUEST may have a stream only if the peer announced `stream_above`, and a RESPONSE only if its
+request has `accepts_stream`.
+
+A stream starts without credit, so the first CREDIT tells the writer that the reader has started. Until then, a request
+can still be sent elsewhere. A stream is open until END, ABORT or STOP; frames for any other stream ID are ignored. Open
+streams do not count toward `requests`. A request's stream ends with its response, and all streams end with the link.
+
 Shutdown: a peer sends GOODBYE followed by a PING, and closes the connection once the PONG has arrived and no requests
-are in flight in either direction. A REQUEST that was sent before the GOODBYE arrived precedes the PONG. It gets FAILED
-with the value of CONNECTION_REFUSED, so that it can be retried elsewhere.
+or streams remain in either direction. A REQUEST that was sent before the GOODBYE arrived precedes the PONG. It gets
+FAILED with the value of CONNECTION_REFUSED, so that it can be retried elsewhere.
 
 A RESPONSE with the header `Meshq-Unhandled` means that no handler matched the request. If HELLO announced a port, the
 sidecar then sends the request there.
 
 Errors: an invalid REQUEST, such as one with an invalid header or target, gets a 400, and an invalid RESPONSE fails its
 request. Every other violation (a malformed frame, a frame before HELLO, an ID that is already in flight, too many
-concurrent requests) closes the link.
+concurrent requests, data without credit) closes the link.
 
 Requests and responses have the same meaning as over HTTP, on the sidecar's port and on the app's. Framing headers,
 `Host` and `Connection` are not required.
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from functools import lru_cache
 from itertools import chain
@@ -60,10 +83,12 @@ from meshq.core.http import (
     HttpRequest,
     HttpResponse,
     RequestFailure,
+    get_header,
     is_valid_method,
     is_valid_target,
 )
 from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS, DecodeError, decode_headers
+from meshq.core.streams import BodyStream
 
 PROTOCOL = "meshq-link/1"
 PATH = b"/v1/link"
@@ -80,6 +105,7 @@ MAX_FRAME_OVERHEAD_BYTES = 256 * 1024
 No valid request or response needs more, and decoding many small objects would take a lot of memory.
 """
 
+_MAX_ERROR_BYTES = 1024
 _LENGTH_PREFIX_STRUCT = struct.Struct(">I")
 _MAX_ARRAY_LENGTH = 2 * (MAX_HTTP_HEADERS + 64)  # header names and values, with headroom for the mesh's own
 _MSGPACK_BIN_MARKERS = (0xC4, 0xC5, 0xC6)  # the first byte of bin 8, bin 16 and bin 32
@@ -101,6 +127,11 @@ class FrameKind(IntEnum):
     GOODBYE = 6
     PING = 7
     PONG = 8
+    DATA = 10
+    END = 11
+    ABORT = 12
+    CREDIT = 13
+    STOP = 14
 
 
 class Hello(NamedTuple):
@@ -110,6 +141,8 @@ class Hello(NamedTuple):
     """How many concurrent requests the sender accepts."""
     serves: bool = False
     port: bool = False
+    stream_above: int | None = None
+    """The size of the largest body that the sender accepts in one frame, or None if it does not support streams."""
 
 
 class Pong(NamedTuple):
@@ -119,27 +152,47 @@ class Pong(NamedTuple):
     overloaded: bool = False
 
 
+def is_unhandled(response: HttpResponse) -> bool:
+    """Return whether the response reports that no handler matched its request."""
+    return get_header(response.headers, b"meshq-unhandled") is not None
+
+
 def encode_hello(hello: Hello) -> bytes:
-    port_option = {"port": True} if hello.port else {}
-    return _encode_frame([0, {"requests": hello.requests, "serves": hello.serves, **port_option}])
+    options: dict[str, object] = {"requests": hello.requests, "serves": hello.serves}
+    if hello.port:
+        options["port"] = True
+    if hello.stream_above is not None:
+        options["stream_above"] = hello.stream_above
+    return _encode_frame([0, options])
 
 
-def encode_request(request_id: int, request: HttpRequest) -> bytes:
+def encode_request(request_id: int, request: HttpRequest, stream_id: int = 0) -> bytes:
     """Encode a REQUEST frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(request.headers))
-    return _check_frame_size(
-        _encode_frame([1, request_id, request.method, request.target, flat_headers, request.body]),
-        flat_headers,
-        request.body or b"",
-    )
+    body = request.body if request.stream is None else _describe_stream(stream_id, request.stream)
+    elements = [1, request_id, request.method, request.target, flat_headers, body]
+    if request.accepts_stream:
+        elements.append(True)
+    return _check_frame_size(_encode_frame(elements), flat_headers, request.body or b"")
 
 
-def encode_response(request_id: int, response: HttpResponse) -> bytes:
+def encode_response(request_id: int, response: HttpResponse, stream_id: int = 0) -> bytes:
     """Encode a RESPONSE frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(response.headers))
-    return _check_frame_size(
-        _encode_frame([2, request_id, response.status, flat_headers, response.body]), flat_headers, response.body
-    )
+    body = response.body if response.stream is None else _describe_stream(stream_id, response.stream)
+    frame = _encode_frame([2, request_id, response.status, flat_headers, body])
+    return _check_frame_size(frame, flat_headers, response.body)
+
+
+def _describe_stream(stream_id: int, stream: BodyStream) -> dict[str, int]:
+    description = {"id": stream_id}
+    if stream.length is not None:
+        description["length"] = stream.length
+    if stream.is_tunnel:
+        description["tunnel"] = True
+    if stream.expects_continue:
+        description["continue"] = True
+    return description
 
 
 def encode_failed_frame(request_id: int, outcome: RequestFailure) -> bytes:
@@ -160,6 +213,29 @@ def encode_ping(ping_id: int) -> bytes:
 
 def encode_pong(ping_id: int, pong: Pong) -> bytes:
     return _encode_frame([8, ping_id, pong.error, pong.overloaded])
+
+
+def encode_data(stream_id: int, data: bytes) -> bytes:
+    return _encode_frame([10, stream_id, data])
+
+
+def encode_end(stream_id: int, trailers: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """Encode an END frame. Raise `FrameTooLargeError` if the trailers exceed the link's limits."""
+    flat_trailers = list(chain.from_iterable(trailers))
+    return _check_frame_size(_encode_frame([11, stream_id, flat_trailers]), flat_trailers, b"")
+
+
+def encode_abort(stream_id: int, error: str) -> bytes:
+    # The message may quote an exception, which can be of any length and need not be valid Unicode.
+    return _encode_frame([12, stream_id, error.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")])
+
+
+def encode_credit(stream_id: int, credit_bytes: int) -> bytes:
+    return _encode_frame([13, stream_id, credit_bytes])
+
+
+def encode_stop(stream_id: int) -> bytes:
+    return _encode_frame([14, stream_id])
 
 
 _pack = msgpack.Packer(autoreset=True).pack
@@ -248,7 +324,7 @@ def _check_frame_overhead(packed_frame: memoryview) -> None:
 
 
 def decode_id(frame: list[Any]) -> int:
-    """Return a frame's request or ping ID. Like all `decode_*` functions, raise `DecodeError` on invalid input."""
+    """Return a frame's request, ping or stream ID. Like all `decode_*` functions, raise `DecodeError` on invalid input."""
     frame_id = frame[1] if len(frame) > 1 else None
     if not _is_uint(frame_id):
         raise DecodeError(f"a frame of kind {frame[0]} has no valid ID")
@@ -259,7 +335,8 @@ def decode_hello(frame: list[Any]) -> Hello:
     options = frame[1] if len(frame) > 1 else None
     if not isinstance(options, dict) or not _is_uint(options.get("requests")):
         raise DecodeError("the HELLO frame has no valid `requests` limit")
-    return Hello(options["requests"], options.get("serves") is True, options.get("port") is True)
+    stream_above = options["stream_above"] if _is_uint(options.get("stream_above")) else None
+    return Hello(options["requests"], options.get("serves") is True, options.get("port") is True, stream_above)
 
 
 def decode_request(frame: list[Any]) -> HttpRequest:
@@ -270,23 +347,63 @@ def decode_request(frame: list[Any]) -> HttpRequest:
         raise DecodeError("the REQUEST frame has no valid method")
     if not isinstance(target, bytes) or len(target) > MAX_TARGET_BYTES or not is_valid_target(target, method):
         raise DecodeError(f"the REQUEST frame has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
+    stream = None
     if body is not None and not isinstance(body, bytes):
-        raise DecodeError("the body of a REQUEST frame is neither msgpack bin nor nil")
+        body, stream = None, _decode_stream(body)
     headers = _decode_headers(flat_headers)
     if sum(map(_is_host_header, flat_headers[::2])) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
-    return HttpRequest(method, target, headers, body)
+    return HttpRequest(method, target, headers, body, stream, len(frame) > 6 and frame[6] is True)
 
 
 def decode_response(frame: list[Any]) -> HttpResponse:
     if len(frame) < 5:
         raise DecodeError("the RESPONSE frame has too few elements")
     _, _, status, flat_headers, body = frame[:5]
-    if not _is_valid_status(status):
-        raise DecodeError("the RESPONSE frame has no valid status")
+    stream = None
     if not isinstance(body, bytes):
-        raise DecodeError("the body of a RESPONSE frame is not msgpack bin")
-    return HttpResponse(status, _decode_headers(flat_headers), body)
+        body, stream = b"", _decode_stream(body)
+    if not (status == 101 and type(status) is int if stream and stream.is_tunnel else _is_valid_status(status)):
+        raise DecodeError("the RESPONSE frame has no valid status")
+    return HttpResponse(status, _decode_headers(flat_headers), body, stream)
+
+
+def get_stream_id(frame: list[Any]) -> int:
+    """Return the ID of the stream that a REQUEST or RESPONSE opens, even if the frame is invalid; -1 if it opens none."""
+    index = 5 if frame[0] == FrameKind.REQUEST else 4
+    stream_id = frame[index].get("id") if len(frame) > index and isinstance(frame[index], dict) else None
+    return stream_id if _is_uint(stream_id) else -1
+
+
+def _decode_stream(description: Any) -> BodyStream:
+    if not isinstance(description, dict) or not _is_uint(description.get("id")):
+        raise DecodeError("the frame's body is neither msgpack bin nor a stream")
+    if not _is_uint(description.get("length", 0)):
+        raise DecodeError("the frame's stream has no valid length")
+    is_tunnel, expects_continue = description.get("tunnel") is True, description.get("continue") is True
+    return BodyStream(description.get("length"), is_tunnel=is_tunnel, expects_continue=expects_continue)
+
+
+def decode_data(frame: list[Any]) -> bytes:
+    if len(frame) < 3 or not isinstance(data := frame[2], bytes):
+        raise DecodeError("the DATA frame has no msgpack bin")
+    return data
+
+
+def decode_trailers(frame: list[Any]) -> Headers:
+    return _decode_headers(frame[2] if len(frame) > 2 else None)
+
+
+def decode_abort(frame: list[Any]) -> str:
+    if len(frame) < 3 or not isinstance(error := frame[2], str):
+        raise DecodeError("the ABORT frame has no error message")
+    return error
+
+
+def decode_credit(frame: list[Any]) -> int:
+    if len(frame) < 3 or not _is_uint(credit_bytes := frame[2]):
+        raise DecodeError("the CREDIT frame has no valid number of bytes")
+    return credit_bytes
 
 
 def decode_failed_frame(frame: list[Any]) -> RequestFailure:

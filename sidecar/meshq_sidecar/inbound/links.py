@@ -3,7 +3,7 @@
 An app may open several links, for example one per worker process. Each message goes to the link with the fewest pending
 requests, among those that passed the last health check. While a serving link (one with handlers) is open, the app's
 HTTP port receives only requests that no handler matches, and only if the app announced a server on that port. When the
-last serving link closes, all requests go to the port again.
+last serving link closes, all requests go to the port again. WebSockets are routed like any other request.
 """
 
 import asyncio
@@ -19,7 +19,6 @@ from meshq.link.connection import Link, LinkExchange, ResponseCallback
 from meshq.tasks import noop
 from meshq_sidecar.membership.health import HealthCheckResult
 
-_UNHANDLED_HEADER = frames.UNHANDLED_HEADER[0].lower()
 UPGRADE_REQUIRED = 426
 NOT_FOUND = 404
 PORT_STARTUP_GRACE_SECONDS = 3.0
@@ -36,9 +35,10 @@ class LinkPool:
 
     Args:
         http_client: Client for the app's HTTP port; None if the app has no port.
-        max_body_bytes: Maximum body size, in bytes.
+        max_body_bytes: Maximum size of a body that is not streamed, in bytes.
         on_serving_change: Called with True when the first serving link opens, and with False when the last one closes.
         response_budget: Limits the memory used by responses that the app has not read yet.
+        max_stream_body: Maximum size of a request stream from the app, in bytes. With 0, such requests get a 413.
     """
 
     def __init__(
@@ -47,9 +47,11 @@ class LinkPool:
         max_body_bytes: int,
         on_serving_change: Callable[[bool], None],
         response_budget: ResponseBufferBudget,
+        max_stream_body: int = 0,
     ) -> None:
         self._http_client = http_client
         self._max_body_bytes = max_body_bytes
+        self._max_stream_body = max_stream_body
         self._on_serving_change = on_serving_change
         self._response_budget = response_budget
         self._links: list[Link] = []
@@ -90,6 +92,7 @@ class LinkPool:
         link = Link(
             handle_request,
             max_body=self._max_body_bytes,
+            max_stream_body=self._max_stream_body,
             response_budget=self._response_budget,
             on_hello=self._on_hello,
             on_goodbye=self._on_goodbye,
@@ -129,6 +132,9 @@ class LinkPool:
                 else min(self._serving_links, key=self._load_balancing_key)
             )
             if self._http_client is not None and self.has_http_fallback:
+                is_tunnel = request.stream is not None and request.stream.is_tunnel
+                if is_tunnel and link.peer is not None and link.peer.stream_above is None:  # an older SDK
+                    return self._http_client.request(request, timeout, on_done)
                 return _FallbackRequest(self._http_client, self._port_seen_open, request, timeout, on_done).send(link)
             return link.request(request, timeout, on_done)
         if self._http_client is not None:
@@ -226,8 +232,11 @@ class _FallbackRequest:
             self._cancel_request()
 
     def _on_link_outcome(self, outcome: HttpResponse | RequestFailure) -> None:
-        if isinstance(outcome, RequestFailure) or get_header(outcome.headers, _UNHANDLED_HEADER) is None:
+        if isinstance(outcome, RequestFailure) or not frames.is_unhandled(outcome):
             self._on_done(outcome)
+            return
+        if outcome.stream is not None or (self._request.stream is not None and self._request.stream.is_started):
+            self._on_done(outcome)  # the app has begun to handle the request after all
             return
         remaining_seconds = self._deadline - asyncio.get_running_loop().time()
         self._cancel_request = self._http_client.request(
@@ -244,6 +253,10 @@ class _FallbackRequest:
             use_link_response = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_seen_open
         else:
             use_link_response = outcome.status == NOT_FOUND and link_response.status < NOT_FOUND
+        if use_link_response:
+            for stream in (self._request.stream, outcome.stream if isinstance(outcome, HttpResponse) else None):
+                if stream is not None:
+                    stream.cancel()
         self._on_done(link_response if use_link_response else outcome)
 
 

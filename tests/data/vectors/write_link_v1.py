@@ -12,6 +12,7 @@ from typing import Any
 import msgpack
 
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.streams import BodyStream
 from meshq.link import frames
 from meshq.link.frames import Hello, Pong
 
@@ -21,8 +22,8 @@ MAX_REQUEST_ID = 2**53 - 1
 
 ENCODERS = {
     "HELLO": lambda hello: frames.encode_hello(Hello(**hello)),
-    "REQUEST": lambda id, request: frames.encode_request(id, _parse_request(request)),
-    "RESPONSE": lambda id, response: frames.encode_response(id, _parse_response(response)),
+    "REQUEST": lambda id, request: frames.encode_request(id, _parse_request(request), _get_stream_id(request)),
+    "RESPONSE": lambda id, response: frames.encode_response(id, _parse_response(response), _get_stream_id(response)),
     "FAILED": lambda id, failed: frames.encode_failed_frame(
         id, RequestFailure(FailureKind(failed["failure"]), failed["detail"], failed["status"])
     ),
@@ -30,6 +31,11 @@ ENCODERS = {
     "GOODBYE": lambda: frames.encode_goodbye(),
     "PING": lambda number: frames.encode_ping(number),
     "PONG": lambda number, pong: frames.encode_pong(number, Pong(**pong)),
+    "DATA": lambda id, data: frames.encode_data(id, bytes.fromhex(data)),
+    "END": lambda id, trailers: frames.encode_end(id, _parse_headers(trailers)),
+    "ABORT": lambda id, error: frames.encode_abort(id, error),
+    "CREDIT": lambda id, credit: frames.encode_credit(id, credit),
+    "STOP": lambda id: frames.encode_stop(id),
 }
 """From the words of JSON to the bytes of a frame."""
 
@@ -40,24 +46,24 @@ def as_json(frame: list[Any]) -> dict[str, Any]:
     match kind:
         case "HELLO":
             hello = frames.decode_hello(frame)._asdict()
-            data: dict[str, Any] = {"hello": {name: value for name, value in hello.items() if value or name != "port"}}
+            data: dict[str, Any] = {"hello": _without_defaults(hello, port=False, stream_above=None)}
         case "REQUEST":
-            request = frames.decode_request(frame)._asdict()
-            data = {
-                "id": frames.decode_id(frame),
-                "request": {name: _to_json_value(value) for name, value in request.items()},
-            }
+            data = {"id": frames.decode_id(frame), "request": _message_as_json(frames.decode_request(frame), frame)}
         case "RESPONSE":
-            response = frames.decode_response(frame)._asdict()
-            data = {
-                "id": frames.decode_id(frame),
-                "response": {name: _to_json_value(value) for name, value in response.items()},
-            }
+            data = {"id": frames.decode_id(frame), "response": _message_as_json(frames.decode_response(frame), frame)}
         case "FAILED":
             failed = frames.decode_failed_frame(frame)
             failure_data = {"failure": failed.kind.value, "detail": failed.detail, "status": failed.status}
             data = {"id": frames.decode_id(frame), "failed": failure_data}
-        case "CANCEL":
+        case "DATA":
+            data = {"id": frames.decode_id(frame), "data": frames.decode_data(frame).hex()}
+        case "END":
+            data = {"id": frames.decode_id(frame), "trailers": _to_json_value(frames.decode_trailers(frame))}
+        case "ABORT":
+            data = {"id": frames.decode_id(frame), "error": frames.decode_abort(frame)}
+        case "CREDIT":
+            data = {"id": frames.decode_id(frame), "credit": frames.decode_credit(frame)}
+        case "CANCEL" | "STOP":
             data = {"id": frames.decode_id(frame)}
         case "PING":
             data = {"number": frames.decode_id(frame)}
@@ -74,6 +80,28 @@ def from_json(data: dict[str, Any]) -> bytes:
     return ENCODERS[arguments.pop("kind")](**arguments)
 
 
+def _without_defaults(fields: dict[str, Any], **defaults: object) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if name not in defaults or value is not defaults[name]}
+
+
+def _message_as_json(message: HttpRequest | HttpResponse, frame: list[Any]) -> dict[str, Any]:
+    data = {name: _to_json_value(value) for name, value in message._asdict().items()}
+    if (stream := message.stream) is not None:
+        options = {"length": stream.length, "tunnel": stream.is_tunnel, "continue": stream.expects_continue}
+        data["stream"] = {"id": frames.get_stream_id(frame), **options}
+    return _without_defaults(data, stream=None, accepts_stream=False)
+
+
+def _get_stream_id(data: dict[str, Any]) -> int:
+    return int(data.get("stream", {}).get("id", 0))
+
+
+def _parse_stream(data: dict[str, Any]) -> BodyStream | None:
+    if (stream := data.get("stream")) is None:
+        return None
+    return BodyStream(stream["length"], is_tunnel=stream["tunnel"], expects_continue=stream["continue"])
+
+
 def _to_json_value(value: Any) -> Any:
     match value:
         case bytes():
@@ -85,11 +113,14 @@ def _to_json_value(value: Any) -> Any:
 
 def _parse_request(data: dict[str, Any]) -> HttpRequest:
     method, target = bytes.fromhex(data["method"]), bytes.fromhex(data["target"])
-    return HttpRequest(method, target, _parse_headers(data["headers"]), _parse_body(data["body"]))
+    headers, body = _parse_headers(data["headers"]), _parse_body(data["body"])
+    return HttpRequest(method, target, headers, body, _parse_stream(data), data.get("accepts_stream", False))
 
 
 def _parse_response(data: dict[str, Any]) -> HttpResponse:
-    return HttpResponse(data["status"], _parse_headers(data["headers"]), bytes.fromhex(data["body"]))
+    return HttpResponse(
+        data["status"], _parse_headers(data["headers"]), bytes.fromhex(data["body"]), _parse_stream(data)
+    )
 
 
 def _parse_headers(data: list[list[str]]) -> list[tuple[bytes, bytes]]:
@@ -147,6 +178,24 @@ VALID: list[tuple[str, bytes]] = [
     ("ping", frames.encode_ping(6)),
     ("pong: all is well", frames.encode_pong(6, Pong())),
     ("pong: with a fault, and wanting less", frames.encode_pong(6, Pong("the database is away", True))),
+    ("hello: with support for streams", frames.encode_hello(Hello(4096, stream_above=4 * 2**20))),
+    ("request: accepts a stream", frames.encode_request(1, MINIMAL_REQUEST._replace(accepts_stream=True))),
+    *(
+        (f"request: {name}", frames.encode_request(1, MINIMAL_REQUEST._replace(stream=stream), 7))
+        for name, stream in (
+            ("a stream of unknown length", BodyStream()),
+            ("a stream whose client expects 100 Continue", BodyStream(2**33, expects_continue=True)),
+            ("a tunnel", BodyStream(is_tunnel=True)),
+        )
+    ),
+    ("response: a stream", frames.encode_response(1, HttpResponse(200, [], b"", BodyStream(5)), 7)),
+    ("response: a tunnel", frames.encode_response(1, HttpResponse(101, [], b"", BodyStream(is_tunnel=True)), 7)),
+    ("data", frames.encode_data(7, b"hello")),
+    ("end: without trailers", frames.encode_end(7, [])),
+    ("end: with trailers", frames.encode_end(7, [(b"grpc-status", b"0")])),
+    ("abort", frames.encode_abort(7, "the handler failed")),
+    ("credit", frames.encode_credit(7, 131072)),
+    ("stop", frames.encode_stop(7)),
 ]
 
 
@@ -172,7 +221,7 @@ LENIENT: list[tuple[str, bytes]] = [
 
 UNKNOWN: list[tuple[str, bytes]] = [
     ("a kind that was never sent and is gone", frame([5, 17])),
-    ("the first kind that there is not yet", frame([9])),
+    ("a kind that is not assigned", frame([9])),
     ("any other", frame([2**53 - 1, {"a": [b"b", None, 1.5]}])),
 ]
 """Passed over."""
@@ -203,6 +252,10 @@ REJECTED: list[tuple[str, bytes]] = [
     ("response: a status over 999", frame([2, 7, 1000, [], b""])),
     ("response: a line break in a value", frame([2, 7, 200, [b"a", b"b\nc: d"], b""])),
     ("response: no body", frame([2, 7, 200, [], None])),
+    ("request: a stream without an ID", frame([1, 7, b"PUT", b"/", [], {"length": 1}])),
+    ("request: a stream with a negative length", frame([1, 7, b"PUT", b"/", [], {"id": 1, "length": -1}])),
+    ("response: status 101 without a tunnel", frame([2, 7, 101, [], {"id": 1}])),
+    ("response: a tunnel without status 101", frame([2, 7, 200, [], {"id": 1, "tunnel": True}])),
 ]
 """Not as they should be, but of a request that is known: it alone fails."""
 
@@ -229,6 +282,11 @@ INVALID: list[tuple[str, bytes]] = [
     ("ping: no number", frame([7])),
     ("pong: cut short", frame([8, 1, ""])),
     ("pong: a fault that is no str", frame([8, 1, None, False])),
+    ("data: str instead of bin", frame([10, 1, "data"])),
+    ("end: no ID", frame([11])),
+    ("abort: no error message", frame([12, 1])),
+    ("credit: a negative number", frame([13, 1, -1])),
+    ("stop: no ID", frame([14])),
 ]
 """These end the link."""
 

@@ -17,6 +17,8 @@ from tests.support.fakes.doubles import until
 class FakeHttpExchange:
     """An in-memory `meshq.interfaces.HttpExchange`."""
 
+    accepts_stream = True
+
     def __init__(self, method: str, target: str, headers: Headers | None = None, body: bytes | None = None) -> None:
         self.request = HttpRequest(method.encode(), target.encode(), headers or [], body)
         self.responses: list[HttpResponse] = []

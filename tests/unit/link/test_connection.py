@@ -580,7 +580,7 @@ def test_peer_that_stops_reading_is_disconnected(leaving: bool) -> None:
 def test_bodies_over_limit_fail_as_too_large() -> None:
     async def scenario() -> None:
         served, outcomes, back = RecordingLinkHandler(), OutcomeRecorder(), OutcomeRecorder()
-        left = Link(served, max_body=10)
+        left = Link(served, max_body=10, max_stream_body=0)
         right = Link(lambda exchange: exchange.respond(ok(exchange.request.body or b"")))
         joined = TransportPair(left, right)
         await joined.settle()
@@ -602,9 +602,8 @@ def test_message_too_large_for_frame_fails_only_its_request() -> None:
     async def scenario() -> None:
         served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
         left, _, joined = await connect_links(RecordingLinkHandler(), served)
-        left.request(post(huge), 5, outcomes.callback())
         left.request(HttpRequest(b"GET", b"/", many, None), 5, outcomes.callback())
-        assert summarize_outcomes(outcomes) == [413, 413]
+        assert summarize_outcomes(outcomes) == [413]
         for _ in range(3):
             left.request(GET, 5, outcomes.callback())
         await joined.settle()
@@ -612,7 +611,7 @@ def test_message_too_large_for_frame_fails_only_its_request() -> None:
         served.exchanges[1].respond(HttpResponse(200, many, b""))
         served.exchanges[2].respond(ok(bytes(MAX_BODY_BYTES)))
         await joined.settle()
-        assert summarize_outcomes(outcomes) == [413, 413, FailureKind.TOO_LARGE, FailureKind.TOO_LARGE, 200]
+        assert summarize_outcomes(outcomes) == [413, FailureKind.TOO_LARGE, FailureKind.TOO_LARGE, 200]
 
     run_scenario(scenario)
 

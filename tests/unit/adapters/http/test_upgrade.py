@@ -16,6 +16,7 @@ from tests.support.http_tools import LOOPS, WAIT_TIMEOUT_SECONDS, RawPeer, conne
 from tests.support.link_peers import RecordingLinkHandler, ok
 
 UPGRADE_REQUEST = b"GET /v1/link HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: meshq-link/1\r\n\r\n"
+HELLO = frames.encode_hello(frames.Hello(4096, stream_above=frames.MAX_BODY_BYTES))
 SWITCHING_PROTOCOLS = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n"
 
 
@@ -265,7 +266,7 @@ def test_link_carries_request_and_response_over_real_socket(run, host: str) -> N
                 await wait_for_requests(handler.served, 1)
                 assert handler.served.exchanges[0].request == request
                 handler.served.exchanges[0].respond(ok(bytes(300_000)))
-                expected = frames.encode_hello(frames.Hello(4096)) + frames.encode_response(1, ok(bytes(300_000)))
+                expected = HELLO + frames.encode_response(1, ok(bytes(300_000)))
                 assert await with_timeout(peer.reader.readexactly(len(expected))) == expected
 
     run(scenario())
@@ -284,7 +285,7 @@ def test_server_close_sends_goodbye_and_waits_for_link_responses(run) -> None:
             await peer.read_head()
             await wait_for_requests(handler.served, 1)
             closing = asyncio.ensure_future(server.close(WAIT_TIMEOUT_SECONDS))
-            expected = frames.encode_hello(frames.Hello(4096)) + frames.encode_goodbye() + frames.encode_ping(1)
+            expected = HELLO + frames.encode_goodbye() + frames.encode_ping(1)
             assert await with_timeout(peer.reader.readexactly(len(expected))) == expected
             peer.send(frames.encode_pong(1, frames.Pong()))
             handler.served.exchanges[0].respond(ok())
@@ -324,8 +325,7 @@ def test_link_without_hello_is_aborted_after_timeout(run, monkeypatch: pytest.Mo
         async with running_server(LinkUpgradeHandler(), limits) as (_, port), connected(port) as peer:
             peer.send(UPGRADE_REQUEST)
             await peer.read_head()
-            hello = frames.encode_hello(frames.Hello(4096))
-            assert await peer.read_to_eof() in (hello, b"")
+            assert await peer.read_to_eof() in (HELLO, b"")
 
     run(scenario())
 
