@@ -4,17 +4,20 @@ http2_session.py turns bytes into events with the h2 library. This module implem
 
 - A body of up to 64 KiB fits the stream's initial window. For a larger body, the window opens once memory is reserved
   for all of it.
+- A body above `Limits.max_body` is streamed (an "upload"), and its window opens only as the handler reads it.
 - Requests are dispatched after the frames of an event-loop iteration are read, so a request that the client has reset
   by then never reaches the handler.
 - Responses are interleaved frame by frame, as far as the client's windows and the transport allow.
+- A streamed response (a "download") that is aborted ends with RST_STREAM, so that it cannot look complete.
 - A client that reads slowly can still send requests. If it stops reading entirely, the server stops reading too.
 - A malformed request gets a 400 and a stream error. Other streams continue.
+
+Extended CONNECT (RFC 8441) is not advertised, so browsers open their WebSockets over HTTP/1.1.
 """
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
@@ -58,6 +61,7 @@ from meshq.core.http import (
     has_control_chars,
     method_only_request,
 )
+from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import UpgradedConnection
 from meshq.tasks import call_logging_errors, call_soon_if_open, noop
@@ -66,6 +70,10 @@ log = logging.getLogger(__name__)
 
 STREAM_WINDOW_BYTES = 64 * 1024 - 1
 """HTTP/2's initial window size, in bytes."""
+UPLOAD_WINDOW_BYTES = 1024 * 1024
+"""The window of an upload if the memory budget allows it. It is the default of Go's server: 20 MiB/s at 50 ms RTT."""
+MIN_UPLOAD_CHUNK_BYTES = 4096
+"""Smaller pieces of an upload are joined while the handler is behind, because each piece has a memory overhead."""
 MAX_FRAME_BYTES = 16 * 1024
 """The DATA frame payload size that every client must accept (the default SETTINGS_MAX_FRAME_SIZE)."""
 MAX_WRITE_BUFFER_BYTES = 4 * TLS_WRITE_CHUNK_BYTES
@@ -102,14 +110,21 @@ class _Stream(BaseHttpExchange):
     body: bytearray = field(default_factory=bytearray)
     body_reservation: MemoryReservation | None = None
     awaits_memory: bool = False
+    upload: BodyStream | None = None  # the streamed request body; `body` holds the bytes not yet written to it
+    upload_window_bytes: int = 0  # 0 until the handler starts to read the upload
+    has_response: bool = False  # the response headers have been sent
     unsent_body: memoryview = _EMPTY_BUFFER  # the rest of the response body
+    download: BodyStream | None = None  # the streamed response body
+    stalled_since: float | None = None  # the first timeout check since the last DATA frame was sent
     response_reservation: MemoryReservation | None = None
     _disconnect_callback: Callable[[], object] | None = None
 
     def respond(self, response: HttpResponse) -> None:
         connection, self._connection, self._disconnect_callback = self._connection, None, None
-        if connection is not None:
+        if connection is not None and not connection.is_closed:
             connection.send_response(self, response)
+        elif response.stream is not None:
+            response.stream.cancel()
 
 
 class Http2Connection(HttpConnection):
@@ -129,12 +144,13 @@ class Http2Connection(HttpConnection):
         self._session = Http2Session(server.limits.max_header_bytes)
         self._streams: dict[int, _Stream] = {}
         self._ready_streams: list[_Stream] = []  # to be dispatched or rejected
-        self._sending_streams: deque[_Stream] = deque()  # streams with `unsent_body` bytes
+        self._ready_uploads: dict[_Stream, None] = {}  # with new data, or whose handler wants more
+        self._sending_streams: dict[_Stream, None] = {}  # with response frames to send, in round-robin order
         self._received_bytes = 0  # total bytes received
         self._idle_since = server.now()  # when the last stream ended, or the connection was closed
         self._is_draining = False
-        self._is_closed = False
-        self._is_processing_scheduled = False  # `_process_frames` runs in the next event-loop iteration
+        self.is_closed = False
+        self._is_processing_scheduled = False  # `_process_frames` is about to run, or is about to send
         self._write_paused = False
         self._read_paused = False
 
@@ -146,7 +162,7 @@ class Http2Connection(HttpConnection):
             self.drain()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_closed:
+        if self.is_closed:
             return
         self._received_bytes += len(data)
         self._session.feed(data, self._server.now())
@@ -176,8 +192,8 @@ class Http2Connection(HttpConnection):
 
     def _process_frames(self) -> None:
         """Read some frames, dispatch the complete requests, and send what flow control allows."""
-        self._is_processing_scheduled = False
-        if not (self._is_closed or self._is_client_stalled):
+        self._is_processing_scheduled = True
+        if not (self.is_closed or self._is_client_stalled):
             now = self._server.now()
             try:
                 for event in self._session.read_events(now):
@@ -188,8 +204,11 @@ class Http2Connection(HttpConnection):
                 log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
                 self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
             self._dispatch_ready_streams()
+        while self._ready_uploads:
+            call_logging_errors(partial(self._forward_upload, self._ready_uploads.popitem()[0]))
+        self._is_processing_scheduled = False
         self._send_pending_data()
-        if self._session.has_unprocessed_input and not (self._is_closed or self._is_client_stalled):
+        if self._session.has_unprocessed_input and not (self.is_closed or self._is_client_stalled):
             self._schedule_processing()
         self._pause_or_resume_reading()
 
@@ -199,7 +218,7 @@ class Http2Connection(HttpConnection):
         return self._write_paused and self._transport.get_write_buffer_size() >= MAX_WRITE_BUFFER_BYTES
 
     def _pause_or_resume_reading(self) -> None:
-        should_pause = not self._is_closed and (self._session.has_unprocessed_input or self._is_client_stalled)
+        should_pause = not self.is_closed and (self._session.has_unprocessed_input or self._is_client_stalled)
         if should_pause is self._read_paused or self._transport.is_closing():
             return
         self._read_paused = should_pause
@@ -250,7 +269,9 @@ class Http2Connection(HttpConnection):
         stream.declared_length = head.body_length
         # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
         stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
-        if head.expects_continue:
+        if head.body_length is not None and head.body_length > self._limits.max_body:
+            self._begin_upload(stream, BodyStream(head.body_length, expects_continue=head.expects_continue))
+        elif head.expects_continue:
             self._session.send_headers(stream.id, [(b":status", b"100")])
         elif head.method == b"CONNECT":  # a CONNECT client sends no data until it has a response
             stream.is_receiving = False
@@ -258,11 +279,17 @@ class Http2Connection(HttpConnection):
 
     def _on_data(self, stream: _Stream, event: DataReceived) -> None:
         stream.body += event.data
-        if len(stream.body) > self._limits.max_body:
-            raise body_too_large_error(self._limits.max_body)
-        if len(stream.body) > stream.max_body_bytes:
+        limits, upload = self._limits, stream.upload
+        size = len(stream.body) if upload is None else len(stream.body) + upload.written_bytes
+        if size > (max_size := max(limits.max_body, limits.max_stream_body)):
+            raise body_too_large_error(max_size)
+        if stream.declared_length != CHUNKED and size > stream.max_body_bytes:
             raise MalformedRequestError(400, "the request body is longer than its Content-Length")
-        if event.stream_ended is None:
+        if upload is not None:
+            self._ready_uploads[stream] = None
+        elif size > limits.max_body:
+            self._begin_upload(stream, BodyStream())
+        elif event.stream_ended is None:
             if padding_bytes := event.flow_controlled_length - len(event.data):
                 self._session.increment_flow_control_window(padding_bytes, stream.id)
             if stream.max_body_bytes > STREAM_WINDOW_BYTES and len(stream.body) > STREAM_WINDOW_BYTES // 2:
@@ -290,9 +317,55 @@ class Http2Connection(HttpConnection):
             self._reserve_body_memory(stream)
             self._flush()
 
+    def _begin_upload(self, stream: _Stream, upload: BodyStream) -> None:
+        """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
+        method, target, headers, *_ = stream.request
+        stream.request, stream.upload = HttpRequest(method, target, join_cookie_headers(headers), None, upload), upload
+        upload.write(bytes(stream.body))
+        stream.body.clear()
+        upload.on_writable = partial(self._schedule_upload, stream)
+        upload.add_done_callback(lambda _: self._stop_receiving(stream))
+        self._ready_streams.append(stream)
+
+    def _schedule_upload(self, stream: _Stream) -> None:
+        self._ready_uploads[stream] = None
+        self._schedule_processing()
+
+    def _forward_upload(self, stream: _Stream) -> None:
+        """Pass the received bytes to the handler, and let the client send as many as the handler has read."""
+        upload = stream.upload
+        if upload is None:
+            return
+        if stream.has_end_stream or (
+            upload.is_writable and (len(stream.body) >= MIN_UPLOAD_CHUNK_BYTES or not upload.buffered_bytes)
+        ):
+            data, stream.body = bytes(stream.body), bytearray()
+            upload.write(data)
+        if stream.has_end_stream:
+            upload.end()
+        if not upload.is_writable:
+            return
+        if not stream.upload_window_bytes:
+            if upload.expects_continue and not stream.has_response:
+                self._session.send_headers(stream.id, [(b":status", b"100")])
+            stream.body_reservation, stream.upload_window_bytes = None, STREAM_WINDOW_BYTES
+        if stream.body_reservation is None and self._server.body_budget.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
+            stream.body_reservation = MemoryReservation(self._server.body_budget, UPLOAD_WINDOW_BYTES, self.client)
+            stream.upload_window_bytes = UPLOAD_WINDOW_BYTES
+        used_bytes = len(stream.body) + upload.buffered_bytes + self._session.get_receive_window(stream.id)
+        if (increment := stream.upload_window_bytes - used_bytes) >= stream.upload_window_bytes // 4:
+            self._session.increment_flow_control_window(increment, stream.id)
+
+    def _stop_receiving(self, stream: _Stream) -> None:
+        stream.body, stream.body_reservation, stream.is_receiving, stream.upload = bytearray(), None, False, None
+
     def _on_request_end(self, stream: _Stream) -> None:
-        if stream.declared_length not in (None, CHUNKED, len(stream.body)):
+        size = len(stream.body) if stream.upload is None else len(stream.body) + stream.upload.written_bytes
+        if stream.declared_length not in (None, CHUNKED, size):
             raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
+        if stream.upload is not None:
+            stream.is_receiving, self._ready_uploads[stream] = False, None
+            return
         method, target, headers, *_ = stream.request
         body = None if stream.declared_length is None else bytes(stream.body)
         stream.request = HttpRequest(method, target, join_cookie_headers(headers), body)
@@ -302,8 +375,11 @@ class Http2Connection(HttpConnection):
         self._ready_streams.append(stream)
 
     def _reject(self, stream: _Stream, response: HttpResponse) -> None:
+        if stream.has_response:
+            self._cancel_response(stream, ErrorCodes.PROTOCOL_ERROR if response.status == 400 else ErrorCodes.CANCEL)
+            return
         stream.rejection_response = response
-        stream.body, stream.body_reservation, stream.is_receiving = bytearray(), None, False
+        self._disconnect_handler(stream, f"the request was rejected with status {response.status}")
         self._ready_streams.append(stream)
 
     def _dispatch_ready_streams(self) -> None:
@@ -314,8 +390,8 @@ class Http2Connection(HttpConnection):
             try:
                 if stream.rejection_response is None:
                     self._handler(stream)
-                else:
-                    stream.respond(stream.rejection_response)
+                elif not stream.has_response:
+                    self.send_response(stream, stream.rejection_response)
             except ProblemError as error:
                 stream.respond(error.problem.as_response())
             except Exception:
@@ -325,24 +401,37 @@ class Http2Connection(HttpConnection):
     # --- responses ----------------------------------------------------------------------------------------------------
 
     def send_response(self, stream: _Stream, response: HttpResponse) -> None:
-        if self._is_closed:
-            return
         # A small body that can be sent immediately needs no memory reservation.
         is_blocked = self._sending_streams or self._write_paused
         sendable_bytes = 0 if is_blocked else min(SMALL_BODY_BYTES, self._get_max_frame_payload(stream))
         if len(response.body) > sendable_bytes:
             response, stream.response_reservation = self._server.response_budget.admit(stream.request, response, self)
-        headers, body = _prepare_response(response, stream.request.method)
-        stream.request, stream.body_reservation = _PLACEHOLDER_REQUEST, None  # the response may wait for a long time
-        self._session.send_headers(stream.id, headers, end_stream=not body)
-        stream.unsent_body = memoryview(body)
-        if not body:
+        headers, body, download = _prepare_response(response, stream.request.method)
+        stream.request, stream.has_response = _PLACEHOLDER_REQUEST, True  # the response may wait for a long time
+        if stream.upload is None:
+            stream.body_reservation = None
+        self._session.send_headers(stream.id, headers, end_stream=not body and download is None)
+        if not _is_malformed(stream):  # not at the end, which a client that cancels a download never reaches
+            self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
+        stream.unsent_body, stream.download = memoryview(body), download
+        if download is not None:
+            schedule = partial(self._schedule_download, stream)
+            download.add_done_callback(lambda _: schedule())  # someone else may cancel it
+            download.start(schedule)
+        elif not body:
             self._finish_stream(stream)
         elif len(body) <= sendable_bytes:
             self._send_frame(stream, len(body))
         else:
-            self._sending_streams.append(stream)
+            self._sending_streams[stream] = None
         self._send_pending_data()
+        if download is None and response.stream is not None:
+            response.stream.cancel()
+
+    def _schedule_download(self, stream: _Stream) -> None:
+        if stream.download is not None and stream not in self._sending_streams:
+            self._sending_streams[stream] = None
+            self._schedule_processing()
 
     def _get_max_frame_payload(self, stream: _Stream) -> int:
         """Return the largest payload that the stream's next DATA frame may have."""
@@ -354,55 +443,85 @@ class Http2Connection(HttpConnection):
         while blocked_stream_count < len(self._sending_streams) and not (
             self._write_paused or self._is_processing_scheduled
         ):
-            stream = self._sending_streams.popleft()
-            if size := self._get_max_frame_payload(stream):
+            stream = next(iter(self._sending_streams))
+            self._sending_streams[stream] = self._sending_streams.pop(stream)
+            size = self._get_max_frame_payload(stream)
+            if stream.download is not None and (size or not stream.download.buffered_bytes):
+                self._send_download_frame(stream, stream.download, size)
+            elif size:
                 self._send_frame(stream, size)
-                blocked_stream_count, sent_frame_count = 0, sent_frame_count + 1
-                if sent_frame_count % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
-                    self._flush()
-                if sent_frame_count == MAX_FRAMES_PER_ITERATION:
-                    self._schedule_processing()
             else:
                 blocked_stream_count += 1
-            if stream.unsent_body:
-                self._sending_streams.append(stream)
+                continue
+            blocked_stream_count, sent_frame_count = 0, sent_frame_count + 1
+            if sent_frame_count % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
+                self._flush()
+            if sent_frame_count == MAX_FRAMES_PER_ITERATION:
+                self._schedule_processing()
         self._flush()
-        if self._is_draining and not self._streams and not self._is_closed:
+        if self._is_draining and not self._streams and not self.is_closed:
             self._close("drained")
 
     def _send_frame(self, stream: _Stream, size: int) -> None:
         data, stream.unsent_body = stream.unsent_body[:size], stream.unsent_body[size:]
         self._session.send_body(stream.id, data, end_stream=not stream.unsent_body)
+        stream.stalled_since = None
         if not stream.unsent_body:
             self._finish_stream(stream)
 
+    def _send_download_frame(self, stream: _Stream, download: BodyStream, max_size: int) -> None:
+        """Send up to `max_size` bytes of a download, and end or reset the stream after its last byte."""
+        data = download.read(max_size)
+        if stream.download is None:  # removed by a callback of the download
+            return
+        is_complete = download.outcome is StreamOutcome.COMPLETED and _are_valid_headers(download.trailers)
+        end_stream = is_complete and not download.trailers
+        if data or end_stream:
+            self._session.send_body(stream.id, data, end_stream=end_stream)
+            stream.stalled_since = None
+        if is_complete:
+            if not end_stream:
+                self._session.send_headers(stream.id, download.trailers, end_stream=True)
+            self._finish_stream(stream)
+        elif download.outcome is not None:
+            self._cancel_response(stream, ErrorCodes.INTERNAL_ERROR)
+        elif not download.buffered_bytes:
+            del self._sending_streams[stream]
+
     def _flush(self) -> None:
         output = self._session.take_output()
-        if output and not (self._is_closed or self._transport.is_closing()):
+        if output and not (self.is_closed or self._transport.is_closing()):
             self._transport.write(output)
 
     def _finish_stream(self, stream: _Stream) -> None:
         """Close a stream after the last frame of its response has been queued for writing."""
-        if (
-            stream.rejection_response is not None and stream.rejection_response.status == 400
-        ):  # malformed (RFC 9113 section 8.1.1)
+        if _is_malformed(stream):  # RFC 9113 section 8.1.1
             self._session.send_stream_error(stream.id)
             self._session.charge_flood_budget()
-        else:
-            if not stream.has_end_stream:  # the rest of the request is not needed
-                self._session.reset_stream(stream.id, ErrorCodes.NO_ERROR)
-            self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
+        elif not stream.has_end_stream:  # the rest of the request is not needed
+            self._session.reset_stream(stream.id, ErrorCodes.NO_ERROR)
         self._remove_stream(stream)
+        if stream.upload is not None:
+            self._disconnect_handler(stream, "the response ended before the request")
 
     def _abandon_stream(self, stream: _Stream) -> None:
         """Remove a stream that was reset, and notify its handler."""
-        if stream.unsent_body:
-            self._sending_streams.remove(stream)
         self._remove_stream(stream)
+        self._disconnect_handler(stream, "the HTTP/2 stream was reset")
+
+    def _disconnect_handler(self, stream: _Stream, reason: str) -> None:
+        """Tell the handler that the exchange is over: abort its upload with `reason`, and cancel its download."""
+        upload, download, stream.download = stream.upload, stream.download, None
+        self._stop_receiving(stream)
         call_logging_errors(stream.notify_disconnect)
+        if upload is not None:
+            call_logging_errors(partial(upload.abort, reason))
+        if download is not None:
+            call_logging_errors(download.cancel)
 
     def _remove_stream(self, stream: _Stream) -> None:
         del self._streams[stream.id]
+        self._sending_streams.pop(stream, None)
         stream.unsent_body, stream.response_reservation = _EMPTY_BUFFER, None
         if not self._sending_streams:
             self._server.response_budget.recipients.pop(self, None)
@@ -415,20 +534,22 @@ class Http2Connection(HttpConnection):
         )
 
     def evict(self) -> None:
-        """Reset the streams with unsent responses. The client's other requests continue."""
-        while self._sending_streams:
-            self._cancel_response(self._sending_streams[0])
+        """Reset the streams with unsent buffered responses. The client's other requests continue."""
+        for stream in [stream for stream in self._sending_streams if stream.unsent_body]:
+            self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
         self._send_pending_data()
 
-    def _cancel_response(self, stream: _Stream) -> None:
-        self._session.reset_stream(stream.id, ErrorCodes.ENHANCE_YOUR_CALM)
+    def _cancel_response(self, stream: _Stream, code: ErrorCodes) -> None:
+        self._session.reset_stream(stream.id, code)
+        if code is ErrorCodes.PROTOCOL_ERROR:
+            self._session.charge_flood_budget()
         self._abandon_stream(stream)
 
     # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 
     def drain(self) -> None:
         """Send GOAWAY and let the open streams finish. New streams are rejected, and the client can retry them."""
-        if not (self._is_draining or self._is_closed):
+        if not (self._is_draining or self.is_closed):
             self._is_draining = True
             self._session.send_goaway(ErrorCodes.NO_ERROR)
             self._send_pending_data()
@@ -448,15 +569,16 @@ class Http2Connection(HttpConnection):
 
     def _release_resources(self) -> None:
         """Free the connection's memory, and notify the handlers of its open streams."""
-        self._is_closed, self._idle_since = True, self._server.now()
+        self.is_closed, self._idle_since = True, self._server.now()
         streams, self._streams = self._streams, {}
         self._ready_streams.clear()
+        self._ready_uploads.clear()
         self._sending_streams.clear()
         self._session.discard_input()
         self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
             stream.unsent_body, stream.response_reservation = _EMPTY_BUFFER, None
-            call_logging_errors(stream.notify_disconnect)
+            self._disconnect_handler(stream, "the client disconnected")
 
     def abort(self) -> None:
         self._transport.abort()
@@ -465,7 +587,7 @@ class Http2Connection(HttpConnection):
         """Enforce the header, body, write and idle timeouts, and refill the connection's `FLOOD_BUDGET`."""
         limits, session = self._limits, self._session
         session.refill_flood_budget(FLOOD_CREDIT_PER_SWEEP)
-        if self._is_closed:
+        if self.is_closed:
             if now - self._idle_since >= limits.idle_timeout:
                 self._transport.abort()  # the client is not reading the remaining output
             elif now - self._idle_since >= SHUTDOWN_LINGER_SECONDS:
@@ -483,25 +605,27 @@ class Http2Connection(HttpConnection):
             for stream in list(self._streams.values()):
                 if stream.is_receiving:
                     self._check_request_rate(stream, now)
-                elif stream.unsent_body:
+                if stream in self._sending_streams:
                     self._check_response_progress(stream, now)
             self._dispatch_ready_streams()
             self._send_pending_data()
 
     def _check_request_rate(self, stream: _Stream, now: float) -> None:
-        progress_bytes, elapsed = (
-            len(stream.body) + self._session.count_partial_data_bytes(stream.id),
-            now - stream.last_check_at,
-        )
-        is_server_busy = stream.awaits_memory or (self._session.has_unprocessed_input and self._is_processing_scheduled)
-        if not is_server_busy:
+        progress_bytes = len(stream.body) + self._session.count_partial_data_bytes(stream.id)
+        reserved_bytes = 0 if stream.body_reservation is None else stream.max_body_bytes
+        if stream.upload is not None:
+            progress_bytes += stream.upload.written_bytes
+            reserved_bytes = stream.upload_window_bytes
+        elapsed = now - stream.last_check_at
+        is_server_busy = self._session.has_unprocessed_input and self._is_processing_scheduled
+        if self._is_waiting_for_body(stream) and not is_server_busy:
             if elapsed < self._limits.body_grace_period:
                 return
-            min_rate = get_min_body_rate(self._server, 0 if stream.body_reservation is None else stream.max_body_bytes)
+            min_rate = get_min_body_rate(self._server, reserved_bytes)
             is_slow = progress_bytes - stream.stream_bytes_at_check < elapsed * min_rate
             if is_slow and min_rate <= self._limits.min_body_bytes_per_second:
                 # Bodies on one connection share its bandwidth, so also check their combined rate.
-                body_count = sum(other.is_receiving for other in self._streams.values())
+                body_count = sum(map(self._is_waiting_for_body, self._streams.values()))
                 is_slow = self._received_bytes - stream.connection_bytes_at_check < elapsed * min_rate * body_count
             if is_slow:
                 detail = f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
@@ -513,15 +637,22 @@ class Http2Connection(HttpConnection):
             progress_bytes,
         )
 
+    def _is_waiting_for_body(self, stream: _Stream) -> bool:
+        """Return whether the client, rather than the memory budget or the handler, is holding up the request body."""
+        if stream.upload is None:
+            return stream.is_receiving and not stream.awaits_memory
+        return stream.is_receiving and stream.upload.is_writable and self._session.get_receive_window(stream.id) > 0
+
     def _check_response_progress(self, stream: _Stream, now: float) -> None:
-        progress_bytes = -len(stream.unsent_body)
-        if progress_bytes != stream.stream_bytes_at_check:
-            stream.last_check_at, stream.stream_bytes_at_check = now, progress_bytes
-        elif now - stream.last_check_at >= self._limits.idle_timeout:
+        if stream.download is not None and not stream.download.is_closed:
+            return  # its writer applies MESHQ_STREAM_IDLE_TIMEOUT
+        if stream.stalled_since is None:
+            stream.stalled_since = now
+        elif now - stream.stalled_since >= self._limits.idle_timeout:
             if self._get_max_frame_payload(stream):  # the client does not read the socket at all
                 self._transport.abort()
             else:
-                self._cancel_response(stream)
+                self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
 
     @property
     def is_evictable(self) -> bool:
@@ -530,14 +661,14 @@ class Http2Connection(HttpConnection):
     def count_slow_request_bytes(self, now: float) -> int:
         slow_if_started_before = now - 2 * self._limits.sweep_interval
         slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= slow_if_started_before)
-        size = sum(len(stream.body) for stream in slow_streams if stream.body_reservation is None)
+        size = sum(len(stream.body) for stream in slow_streams if _is_unreserved_body(stream))
         return size + (
             self._session.buffered_bytes if self._session.partial_frame_started_at <= slow_if_started_before else 0
         )
 
     def reject_slow_requests(self) -> None:
         for stream in self._streams.values():
-            if stream.is_receiving and stream.body_reservation is None:
+            if _is_unreserved_body(stream):
                 self._reject(stream, SLOW_REQUESTS_PROBLEM.as_response())
         if self._ready_streams:
             self._dispatch_ready_streams()
@@ -545,13 +676,26 @@ class Http2Connection(HttpConnection):
             self._close(SLOW_REQUESTS_PROBLEM.detail, ErrorCodes.ENHANCE_YOUR_CALM)
 
 
-def _prepare_response(response: HttpResponse, method: bytes) -> tuple[Headers, bytes]:
-    """Return the headers and the body to send. h2 lowercases the names and removes connection-specific headers."""
-    status, headers, body, _ = response
+def _is_unreserved_body(stream: _Stream) -> bool:
+    """Return whether a body is arriving that no budget covers. The handler accounts for an upload's initial window."""
+    return stream.is_receiving and stream.body_reservation is None and stream.upload is None
+
+
+def _is_malformed(stream: _Stream) -> bool:
+    return stream.rejection_response is not None and stream.rejection_response.status == 400
+
+
+def _are_valid_headers(headers: Sequence[tuple[bytes, bytes]]) -> bool:
     names, values = [name for name, _ in headers], b"".join([value for _, value in headers])
-    if not 200 <= status <= 999 or not are_valid_header_names(names) or has_control_chars(values):
+    return are_valid_header_names(names) and not has_control_chars(values)
+
+
+def _prepare_response(response: HttpResponse, method: bytes) -> tuple[Headers, bytes, BodyStream | None]:
+    """Return the headers, and the body or stream. h2 lowercases the names and removes connection-specific headers."""
+    status, headers, body, download = response
+    if not 200 <= status <= 999 or not _are_valid_headers(headers):
         return _prepare_response(bad_gateway_response(), method)
     headers = [(b":status", b"%d" % status), *(header for header in headers if header[0].lower() != b"content-length")]
     if (length := get_content_length(response, method)) is not None:
         headers.append((b"content-length", length))
-    return headers, b"" if method == b"HEAD" or status in (204, 304) else body
+    return (headers, b"", None) if method == b"HEAD" or status in (204, 304) else (headers, body, download)

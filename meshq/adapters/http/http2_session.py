@@ -212,6 +212,8 @@ class Http2Session(H2Connection):
         events = [] if is_ignored else self._pass_to_h2(frame)
         if frame_type in (_WINDOW_UPDATE, _PING) and self._flood_exempt_frame_count:
             self._flood_exempt_frame_count -= 1
+        elif frame_type == _DATA and size > 1024:
+            pass  # even for a closed stream: after an early response, a whole window of an upload may be in transit
         elif not self._partial_header_block_bytes and not (events and _is_request_event(events[0])):
             self.charge_flood_budget(1 if frame_type == _DATA else 1 + size // 64)
         if frame_type == _DATA:
@@ -275,13 +277,21 @@ class Http2Session(H2Connection):
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
         """Send one DATA frame.
 
-        For each KiB sent, the client may send two WINDOW_UPDATE frames (stream and connection) that do not count
-        against its `FLOOD_BUDGET`.
+        For each KiB sent, and for each smaller piece of a streamed response, the client may send two WINDOW_UPDATE
+        frames (stream and connection) that do not count against its `FLOOD_BUDGET`.
         """
         self.send_data(stream_id, data, end_stream)
         # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
         # few KiB.
-        self._flood_exempt_frame_count += 2 * (len(data) // 1024)
+        kibibytes = len(data) // 1024
+        # A frame that is small because of the client's window earns nothing (CVE-2019-9511).
+        if not (kibibytes or end_stream) and self.local_flow_control_window(stream_id):
+            kibibytes = 1
+        self._flood_exempt_frame_count += 2 * kibibytes
+
+    def get_receive_window(self, stream_id: int) -> int:
+        """Return how many bytes the client may still send on the stream, regardless of the connection's window."""
+        return self.streams[stream_id].inbound_flow_control_window
 
     def send_stream_error(self, stream_id: int) -> None:
         """Reset the stream with PROTOCOL_ERROR, even if a complete response has already closed it.

@@ -416,8 +416,8 @@ def _parse_content_length(length_values: list[bytes], limits: Limits) -> int | N
     if not _CONTENT_LENGTH_PATTERN.fullmatch(length_values[0]):
         raise MalformedRequestError(400, f"Content-Length {_format_value(length_values[0])} is not a number of bytes")
     length = int(length_values[0])
-    if length > limits.max_body:
-        raise body_too_large_error(limits.max_body)
+    if length > limits.max_body and length > limits.max_stream_body:
+        raise body_too_large_error(max(limits.max_body, limits.max_stream_body))
     return length
 
 

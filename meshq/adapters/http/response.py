@@ -85,6 +85,8 @@ def get_content_length(response: HttpResponse, method: bytes) -> bytes | None:
     """Return the Content-Length value to send, or None if the header must be omitted."""
     if response.status == 204:
         return None
+    if response.stream is not None:
+        return None if response.stream.length is None else b"%d" % response.stream.length
     if method == b"HEAD" or response.status == 304:
         # No body is sent, so only the handler can supply the length that a GET would return.
         declared_length = get_header(response.headers, b"content-length")

@@ -241,7 +241,7 @@ def test_trailers_are_validated_and_dropped() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append)
     client.request(request_headers(method=b"POST"), b"hi", trailers=[(b"x-sum", b"1")])
-    assert received[0].request == (
+    assert received[0].request == HttpRequest(
         b"POST",
         b"/",
         [(b"host", b"shop.example"), (b"transfer-encoding", b"chunked")],
