@@ -45,6 +45,7 @@ class BodyStream:
         on_writable: Called when `is_writable` may have become true. It is never called from within `write`.
         on_cancel: Called once if the reader cancels before `end` or `abort`.
         error: Why the stream was aborted, as a sentence without a full stop; "" if it was not.
+        max_bytes: A size limit, which anyone may set. A write that would exceed it sets `is_too_large` and aborts.
         trailers: The trailers that were passed to `end`.
         outcome: None until the reader has read everything before the end or the abort, or has cancelled.
     """
@@ -58,8 +59,10 @@ class BodyStream:
         "error",
         "expects_continue",
         "is_closed",
+        "is_too_large",
         "is_tunnel",
         "length",
+        "max_bytes",
         "on_cancel",
         "on_writable",
         "outcome",
@@ -75,6 +78,8 @@ class BodyStream:
         self.on_writable: Callable[[], object] = _ignore
         self.on_cancel: Callable[[], object] = _ignore
         self.error = ""
+        self.max_bytes: int | None = None
+        self.is_too_large = False
         self.trailers: Sequence[tuple[bytes, bytes]] = ()
         self.outcome: StreamOutcome | None = None
         self.is_closed = False
@@ -123,6 +128,10 @@ class BodyStream:
             return
         if self.length is not None and self.written_bytes + len(data) > self.length:
             self.abort(f"the body is longer than its declared {self.length} bytes")
+            return
+        if self.max_bytes is not None and self.written_bytes + len(data) > self.max_bytes:
+            self.is_too_large = True
+            self.abort(f"the body exceeds the limit of {self.max_bytes} bytes")
             return
         self._chunks.append(data)
         self.written_bytes += len(data)

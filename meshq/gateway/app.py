@@ -48,7 +48,7 @@ MAX_REPORTED_ERROR_CHARS = 1000
 
 SIDECAR_ONLY_SETTINGS = (
     "api_token", "app_concurrency", "app_health", "app_health_headers",
-    "app_host", "app_port", "app_timeout", "app_token", "dns_capture",
+    "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "dns_capture",
     "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "port", "publish", "serves", "subscribe",
 )  # fmt: skip
 """Settings for a sidecar's app or its loopback ports. A gateway has neither, so it ignores them."""
@@ -81,7 +81,8 @@ class Gateway:
         account: Kubernetes service account. Required if the routes come from Kubernetes objects.
 
     Raises:
-        InvalidSettingsError: A file that the configuration references is unreadable or invalid.
+        InvalidSettingsError: A file that the configuration references is unreadable or invalid, or a `maxBody` exceeds
+            MESHQ_MAX_STREAM_BODY.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class Gateway:
         tracer: Tracer | None = None,
         account: "ServiceAccount | None" = None,
     ) -> None:
+        _check_body_limits(loaded_config, settings)
         self._loaded_config = loaded_config
         # Fingerprint the files now, not when `_watch_config` starts: they may change during startup, which takes
         # seconds.
@@ -122,6 +124,7 @@ class Gateway:
         self._max_pending_bytes = settings.max_memory // 2
         limits = HttpLimits(
             max_body=settings.max_body,
+            max_stream_body=settings.max_stream_body,
             max_header_bytes=settings.max_header,
             max_connections=2 * loaded_config.config.limits.waiting,
             max_slow_request_bytes=settings.max_memory // 4,
@@ -148,6 +151,8 @@ class Gateway:
         max_pending_requests = loaded_config.config.limits.waiting
         self.sidecar.caller.request_reply_client.set_limits(max_pending_requests, self._max_pending_bytes)
         self._proxy.set_max_pending(max_pending_requests)
+        max_body_bytes = loaded_config.config.limits.max_body
+        self._proxy.max_body_bytes = self._settings.max_body if max_body_bytes is None else max_body_bytes
 
     async def start(self) -> None:
         """Load the routes from Kubernetes if configured, start serving, and watch the configuration file.
@@ -261,6 +266,7 @@ class Gateway:
             try:
                 loaded_config = await asyncio.to_thread(load_config, file)
                 files = loaded_config.files
+                _check_body_limits(loaded_config, self._settings)
                 error_message = ""
                 if (loaded_config.config.kubernetes is None) is not (self._controller is None):
                     error_message = "the `kubernetes` section was added or removed, which requires a restart"
@@ -276,6 +282,26 @@ class Gateway:
             elif not error_message:
                 logger.info("reloaded configuration from %s", file)
             last_error = error_message
+
+
+def _check_body_limits(loaded_config: LoadedConfig, settings: Settings) -> None:
+    """Raise InvalidSettingsError if a `maxBody` is higher than the HTTP server allows."""
+    config, ceiling = loaded_config.config, max(settings.max_body, settings.max_stream_body)
+    sizes = {"limits": config.limits.max_body} | {
+        f"routes[{route_index}].rules[{rule_index}]": rule.max_body
+        for route_index, route in enumerate(config.routes)
+        for rule_index, rule in enumerate(route.rules)
+    }
+    errors = [
+        SettingError(
+            f"{location}.maxBody",
+            f"{size} bytes exceeds MESHQ_MAX_STREAM_BODY ({ceiling} bytes): lower it, or raise that setting",
+        )
+        for location, size in sizes.items()
+        if size is not None and size > ceiling
+    ]
+    if errors:
+        raise InvalidSettingsError(errors)
 
 
 def _get_file_fingerprints(files: Sequence[Path]) -> dict[Path, object]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import ceil
 
-from meshq.core.errors import Code, ProblemError, problem_error
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     Headers,
     HttpResponse,
@@ -24,6 +24,7 @@ from meshq.core.http import (
 from meshq.core.ip import get_client_id
 from meshq.core.names import bare_host
 from meshq.core.protocol.call import DurableOptions, parse_call
+from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.async_results import AsyncResults
 from meshq.gateway.cors import strip_cors_headers
@@ -53,7 +54,7 @@ class GatewayProxy:
         rules: The initial configuration.
         caller: Sends calls into the mesh.
         async_results: Issues and serves the status URLs of `mode: async`.
-        max_pending_bytes: Memory budget for requests that are waiting for a response.
+        max_pending_bytes: Memory budget for requests that are waiting for a response or streaming one.
     """
 
     def __init__(
@@ -61,6 +62,8 @@ class GatewayProxy:
     ) -> None:
         self.rules = rules
         """The current configuration. It may be replaced at any time."""
+        self.max_body_bytes = 0
+        """The request body limit of rules that do not set their own."""
         self._caller = caller
         self.async_results = async_results
         self._memory_budget = MemoryBudget(max_pending_bytes)
@@ -73,7 +76,7 @@ class GatewayProxy:
         """Returns the request handler for a port and peer. Cached, so a load balancer's connections share one."""
 
     def set_max_pending(self, max_pending_requests: int) -> None:
-        """Set the maximum number of requests that may be waiting for a response."""
+        """Set the maximum number of requests that may be waiting for a response or streaming one."""
         self._request_slots.max_bytes = max_pending_requests
         for slots in self._slots_by_service.values():
             slots.max_bytes = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
@@ -179,9 +182,11 @@ class GatewayProxy:
         client_id: str,
     ) -> None:
         request = exchange.request
-        size = len(request.body or b"")
-        if rule.max_body_bytes is not None and size > rule.max_body_bytes:
-            raise problem_error(Code.TOO_LARGE, f"the body exceeds the limit of {rule.max_body_bytes} bytes")
+        max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
+        upload = request.stream
+        size = len(request.body or b"") if upload is None else _admit_upload(upload, rule, max_body_bytes)
+        if upload is None and size > max_body_bytes:
+            raise ProblemError(_too_large_problem(max_body_bytes))
         principal = (
             rule.access_guard.get_principal(request.headers)
             if rule.is_durable and rule.access_guard is not None
@@ -207,6 +212,7 @@ class GatewayProxy:
             parsed_headers,
             rule.name,
             transparent=True,
+            accepts_stream=not rule.is_durable,
         )
         clock, timeout_ms = self._caller.sender.clock, rule.timeout_ms
         if rule.is_durable:
@@ -215,10 +221,16 @@ class GatewayProxy:
         elif timeout_ms is not None:
             call = call._replace(timeout_ms=timeout_ms)
         for mirror in rule.mirrors:
-            if random.random() < mirror.ratio:
-                self._caller.mirror(call._replace(address=mirror.backend_ref.name))
+            if random.random() >= mirror.ratio:
+                continue
+            if upload is None:
+                self._caller.mirror(call._replace(address=mirror.backend_ref.name, accepts_stream=False))
+            else:  # a stream has only one reader
+                self._caller.sender.metrics.count("mirror_dropped")
         retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
-        pending_request = _PendingRequest(self, exchange, rule, backend, reservation, principal, retained_headers)
+        pending_request = _PendingRequest(
+            self, exchange, rule, backend, reservation, principal, retained_headers, upload
+        )
         exchange.release_request()
         exchange.on_disconnect(self._caller.call(call, pending_request.on_response))
 
@@ -257,6 +269,12 @@ class _RequestReservation:
         service_slots.reserve(1, client)
         memory.reserve(size, client)
 
+    def hold_for(self, stream: BodyStream) -> None:
+        """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
+        self._memory_budget.release(self._size_bytes - REQUEST_OVERHEAD_BYTES, self._client_id)
+        self._size_bytes = REQUEST_OVERHEAD_BYTES
+        stream.add_done_callback(lambda _: self)
+
     def __del__(self) -> None:
         self._gateway_slots.release(1, self._client_id)
         self._service_slots.release(1, self._client_id)
@@ -276,24 +294,47 @@ class _PendingRequest:
     """The principal that may fetch the result of a `mode: async` request."""
     headers: Headers
     """The request headers, retained only if the response depends on them (CORS, `mode: async`)."""
+    upload: BodyStream | None
 
     def on_response(self, response: HttpResponse) -> None:
         proxy, rule = self.proxy, self.rule
         error_code = get_error_code(response)
-        if error_code:
+        if error_code and self.upload is not None and self.upload.is_too_large:
+            response = _too_large_problem(self.upload.max_bytes).as_response()
+        elif error_code:
             response = redact_error(response, Code(error_code))
         elif rule.is_durable:
             limiter_id = "" if rule.access_guard is None else rule.access_guard.limiter_id
             response = proxy.async_results.build_accepted_response(
                 response, proxy.rules.status_path, self.principal, limiter_id, self.headers
             )
-        status, headers, body, _ = response
-        _respond(
-            self.exchange,
-            rule,
-            HttpResponse(status, self.backend.response_header_change.apply(strip_internal_headers(headers)), body),
-            self.headers,
-        )
+        status, headers, body, stream = response
+        if stream is not None:
+            self.reservation.hold_for(stream)
+        headers = self.backend.response_header_change.apply(strip_internal_headers(headers))
+        _respond(self.exchange, rule, HttpResponse(status, headers, body, stream), self.headers)
+
+
+def _admit_upload(upload: BodyStream, rule: CompiledRule, max_body_bytes: int) -> int:
+    """Apply the rule's body limit to a streamed request, and return the bytes that it may buffer while it is queued.
+
+    Raises:
+        ProblemError: The body is too large, or the rule cannot serve WebSockets.
+    """
+    if upload.is_tunnel:
+        if rule.is_durable:
+            raise problem_error(Code.BAD_REQUEST, "this route has `mode: async`, so it cannot serve WebSockets")
+        return 0
+    if (upload.length or upload.written_bytes) > max_body_bytes:
+        raise ProblemError(_too_large_problem(max_body_bytes))
+    if rule.is_durable:
+        raise problem_error(Code.TOO_LARGE, "the body of a `mode: async` request cannot exceed MESHQ_MAX_BODY")
+    upload.max_bytes = max_body_bytes
+    return upload.written_bytes + HIGH_WATER_BYTES
+
+
+def _too_large_problem(max_body_bytes: int | None) -> Problem:
+    return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {max_body_bytes} bytes (the gateway's maxBody)")
 
 
 def _is_access_bypass(matched_rule: MatchedRule[CompiledRule], lenient_match: MatchedRule[CompiledRule] | None) -> bool:

@@ -184,7 +184,7 @@ async def _run(
             )
         store = factory.create_store(settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url)
         component = create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
-    except (ValueError, OSError, StorageUnavailableError) as error:
+    except (ValueError, OSError, InvalidSettingsError, StorageUnavailableError) as error:
         print(f"{name}: {error}", file=sys.stderr)
         return EXIT_INVALID_SETTINGS
     _freeze_and_tune_gc()

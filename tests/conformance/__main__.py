@@ -50,7 +50,6 @@ EXTRA_SERVICES = (
 """Additional Services that select the first Deployment's pods. In the mesh, each is a service of its own."""
 FILE_ONLY_REASON = "Client certificates can be configured only in `gateway.yaml`, with `clientCa`."
 NO_CONNECTION_REASON = "The gateway reaches backends through the broker, and never connects to them."
-NO_STREAMING_REASON = "The mesh carries complete requests and responses, not streams."
 RETRIES_REASON = "Retries follow the mesh's own rules, not those of a route."
 UNSUPPORTED = {
     "BackendTLSPolicy": NO_CONNECTION_REASON,
@@ -60,8 +59,8 @@ UNSUPPORTED = {
     "GatewayFrontendClientCertificateValidationInsecureFallback": FILE_ONLY_REASON,
     "GatewayInfrastructure": "A Gateway's Service is created in the namespace of the gateway's pods.",
     "GatewayStaticAddresses": "The load balancer chooses the address.",
-    "HTTPRouteBackendProtocolH2C": NO_STREAMING_REASON,
-    "HTTPRouteBackendProtocolWebSocket": NO_STREAMING_REASON,
+    "HTTPRouteBackendProtocolH2C": "The mesh reaches apps over HTTP/1.1.",
+    "HTTPRouteBackendProtocolWebSocket": "WebSockets are tunnelled, but this feature's test has not been run.",
     "HTTPRouteDestinationPortMatching": "This feature applies to service meshes that implement the API, not to gateways.",
     "HTTPRouteRetry": RETRIES_REASON,
     "HTTPRouteRetryBackendTimeout": RETRIES_REASON,

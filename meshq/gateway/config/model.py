@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from meshq.formats.model import StrictModel
-from meshq.formats.types import Port, Text, integer, matching_pattern
+from meshq.formats.types import Port, Size, Text, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import FilePath, Hostname, Network, UrlPath
 from meshq.gateway.config.routes import HttpRoute
@@ -59,7 +59,12 @@ class GatewayLimits(StrictModel):
     """Limits for the whole gateway."""
 
     waiting: Annotated[int, integer(2, 1_000_000)] = 10_000
-    """The maximum number of pending requests (those that are waiting for a response)."""
+    """The maximum number of pending requests: those that are waiting for a response, open streams and WebSockets."""
+    max_body: Size | None = None
+    """The maximum request body size for rules without `maxBody`, up to MESHQ_MAX_STREAM_BODY. Default: MESHQ_MAX_BODY.
+
+    A body above MESHQ_MAX_BODY is streamed.
+    """
 
 
 class KubernetesSettings(StrictModel):

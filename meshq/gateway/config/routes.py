@@ -312,7 +312,7 @@ class Rule(StrictModel):
     access: AccessRules | None = None
     """Access control for this rule. Replaces the route's `access`."""
     max_body: Size | None = None
-    """The maximum request body size, such as `64KiB`. It cannot exceed MESHQ_MAX_BODY."""
+    """The maximum request body size, such as `64KiB`. Default: `limits.maxBody`."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
