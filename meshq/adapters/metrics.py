@@ -38,6 +38,15 @@ EVENT_COUNTERS = {
         "Messages from a newer version of meshq, deferred for instances that can decode them",
     ),
     "unroutable": ("unroutable", "Calls that were not routed to any queue"),
+    "caller_checked": (
+        "caller_checks",
+        "Received calls that had waited so long that this instance asked whether their caller is still waiting",
+    ),
+    "call_cancelled": (
+        "cancelled_calls",
+        "Request-reply calls whose caller left before the response, queued or running",
+    ),
+    "stream_retransmitted": ("stream_retransmissions", "Times that a stream resent frames that were not acknowledged"),
     "permit_claimed": (
         "permit_claims",
         "Received calls for which this instance had to ask the caller for a start permit",

@@ -22,10 +22,12 @@ from meshq.core.http import HttpResponse
 from meshq.core.interop.celery import wrap_task
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, DurableOptions, without_headers_and_body
-from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message import ErrorReply, Request, Response, StreamedBody
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import fits_broker_limit
 from meshq.core.traffic.routing import (
     NoInstanceProblem,
     Route,
@@ -109,8 +111,8 @@ class Caller:
             on_response: Called exactly once with the response, possibly before this method returns.
 
         Returns:
-            A function to call if the client disconnects. `on_response` is then not called; a durable call is still
-            delivered.
+            A function to call if the client disconnects. `on_response` is then not called. A durable call is still
+            delivered, and a request-reply call that accepts a stream is cancelled.
         """
         snapshot = self._snapshot_source.snapshot
         if snapshot is EMPTY_SNAPSHOT and self._route_table.needs_lookup(call.address):
@@ -168,7 +170,7 @@ class Caller:
         """
         random_bytes = self._generate_random_bytes(16)
         route = self._route_table.find(call, self._snapshot_source.snapshot, random_bytes)
-        if isinstance(route, Problem):
+        if isinstance(route, Problem) or call.stream is not None:  # a stream can be read only once
             self.sender.metrics.count("mirror_dropped")
             return
         remaining_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
@@ -207,6 +209,7 @@ class Caller:
         callback: bytes = b"",
         reply_to: str = "",
         permit: bytes | None = None,
+        sent_ms: int | None = None,
     ) -> Request:
         return Request(
             call_id,
@@ -228,6 +231,7 @@ class Caller:
             unversioned=call.address.selector is None,
             delay_seconds=0 if call.durable is None else call.durable.delay_seconds,
             permit=permit,
+            sent_ms=sent_ms,
         )
 
     def _send_request_reply(
@@ -238,6 +242,8 @@ class Caller:
         remaining_ms = timeout_ms if call.deadline_ms is None else min(timeout_ms, call.deadline_ms - mesh_ms)
         destination = call_destination(route.topic, call.key)
         properties: dict[str, Any] | None = None
+        if call.stream is not None and (route.worker is not None or not call.accepts_stream):
+            return self._reject(call, call_id, STREAMED_BODY_UNSUPPORTED_PROBLEM, on_response, now)
         if route.worker is not None:
             try:
                 call, destination, properties = self._build_worker_message(
@@ -254,9 +260,26 @@ class Caller:
         # A recovered call could be overtaken by the next call with its ordering key.
         if properties is None and not call.key and not is_idempotent_call(call.method, call.headers):
             permit = self.request_reply_client.permit_issuer.get_initial_permit(route.topic, remaining_ms, now)
+        digest, sent_ms = None if permit is None else permit.digest, mesh_ms if call.accepts_stream else None
         request = self._build_request(
-            call, call_id, route, mesh_ms + remaining_ms, remaining_ms, permit=None if permit is None else permit.digest
+            call, call_id, route, mesh_ms + remaining_ms, remaining_ms, permit=digest, sent_ms=sent_ms
         )
+        if (
+            call.body
+            and call.accepts_stream
+            and properties is None
+            and not fits_broker_limit(len(call.body), self.sender.broker.max_message_bytes)
+        ):
+            call = call._replace(body=None, stream=BodyStream.from_bytes(call.body))
+        is_timeout_extensible = False
+        if (stream := call.stream) is not None:
+            # The default timeout suits a body that is already there. Nobody has chosen it for an upload of any size.
+            is_timeout_extensible = not (stream.is_tunnel or call.timeout_ms or route.timeout_ms or call.deadline_ms)
+            request = request._replace(
+                body=None,
+                streamed_body=StreamedBody(stream.length, stream.is_tunnel, stream.expects_continue),
+                deadline_ms=None if is_timeout_extensible else request.deadline_ms,
+            )
         message = encode_request(request) if properties is None else call.body or b""
         pending_call = PendingCall(
             call_id,
@@ -270,6 +293,7 @@ class Caller:
             now,
             properties,
             permit,
+            is_timeout_extensible,
         )
         problem = self.request_reply_client.send(pending_call, has_full_timeout=remaining_ms == timeout_ms)
         if problem is not None:
@@ -277,13 +301,16 @@ class Caller:
         if properties is None:
             self._record_route_use(route, now, should_activate=True)
         if route.mirror is not None and route.mirror.should_mirror(random_bytes):
-            asyncio.get_running_loop().call_soon(
-                self._traffic_mirror.mirror_request_reply,
-                route.mirror.topic,
-                call.address.service,
-                request._replace(permit=None),
-                call.priority,
-            )
+            if stream is None:
+                asyncio.get_running_loop().call_soon(
+                    self._traffic_mirror.mirror_request_reply,
+                    route.mirror.topic,
+                    call.address.service,
+                    request._replace(permit=None, sent_ms=None),
+                    call.priority,
+                )
+            else:
+                self.sender.metrics.count("mirror_dropped")
         return MethodType(self._abandon_call, call_id)  # like a partial, in a quarter of the memory
 
     def _build_worker_message(
@@ -496,6 +523,11 @@ class Caller:
         )
 
 
+STREAMED_BODY_UNSUPPORTED_PROBLEM = Problem(
+    Code.TOO_LARGE,
+    "a body above MESHQ_MAX_BODY or a WebSocket must be streamed, which an external AMQP client (MESHQ_CALL) and "
+    "an older SDK do not support",
+)
 WORKER_RESULT_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,
     "this service is an external AMQP client (MESHQ_CALL), so a durable call to it has no result: "

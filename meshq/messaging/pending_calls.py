@@ -42,6 +42,8 @@ class PendingCall(NamedTuple):
     """AMQP properties, if the target is an external AMQP client. `encoded_message` is then the raw body."""
     permit: InitialPermit | None = None
     """The start permit with which the call was first sent; None if it uses no permits."""
+    is_timeout_extensible: bool = False
+    """Whether the timeout restarts whenever the upload of the request body makes progress."""
 
     @property
     def request(self) -> Request:

@@ -10,6 +10,7 @@ broker drops expired calls without counting them.
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from meshq.core.diagnostics.journal import matches_id
@@ -18,17 +19,19 @@ from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Response
+from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Response, StreamFrame
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.core.traffic.routing import add_deprecation_headers, explain_unroutable
 from meshq.core.traffic.sinks import explain_unroutable_worker_call
 from meshq.interfaces import Delivery
 from meshq.messaging.call_batcher import CallBatcher
 from meshq.messaging.call_counts import CallCounts
+from meshq.messaging.outbound_streams import OutboundStreams
 from meshq.messaging.pending_calls import CallTableFullError, DeadlineTimer, PendingCall, PendingCalls
 from meshq.messaging.permit_issuer import PermitIssuer, unknown_outcome
 from meshq.messaging.sender import Sender
@@ -93,6 +96,9 @@ class RequestReplyClient:
         self.permit_issuer = PermitIssuer(sender, self._pending_calls, self._batcher, self._reject)
         self.on_caller_records: Callable[[list[PermitRecord], Delivery], None] = lambda records, delivery: None
         """Receives the permit records that callers of this instance send to its reply queue."""
+        self.streams = OutboundStreams(sender, self._pending_calls, self._batcher.forget, self._on_head, self._reject)
+        self.on_caller_frame: Callable[[StreamFrame, Delivery], None] = lambda frame, delivery: None
+        """Receives the stream frames that callers of this instance send to its reply queue."""
 
     def __len__(self) -> int:
         """Return the number of callers that are waiting for a reply."""
@@ -165,9 +171,11 @@ class RequestReplyClient:
         return problem
 
     def abandon(self, call_id: str) -> None:
-        """Stop tracking a call because its client disconnected."""
-        pending_call = self._pop_call(call_id)
+        """Cancel a call because its client disconnected before the response head."""
+        pending_call = self._pending_calls.pop(call_id)
         if pending_call is not None:
+            self.streams.cancel(pending_call)
+            self._untrack_call(pending_call)
             self._sender.record_call_finished(
                 pending_call.call, call_id, pending_call.route.topic, "client-closed", pending_call.started_at
             )
@@ -205,7 +213,14 @@ class RequestReplyClient:
             self.on_caller_records([message for message in messages if isinstance(message, PermitRecord)], delivery)
             return
         for message in messages:
-            self._on_message(message, delivery.user_id)
+            if not isinstance(message, StreamFrame):
+                self._on_message(message, delivery.user_id)
+            elif message.from_caller:
+                self.on_caller_frame(message, delivery)
+            elif self._verifies_sender and delivery.user_id != message.address.service:
+                self._metrics.count("forged_reply")
+            else:
+                self.streams.on_frame(message)
 
     def _on_native_reply(self, call_id: str, delivery: Delivery) -> None:
         """Handle a reply from an external AMQP client.
@@ -269,6 +284,8 @@ class RequestReplyClient:
 
     def _try_recover(self, pending_call: PendingCall) -> bool:
         """Start to recover a call whose request or reply may have been lost. Return False if that is not safe."""
+        if self.streams.get(pending_call.id) is not None:  # the stream retransmits what was lost
+            return True
         if pending_call.permit is not None:
             self.permit_issuer.recover(pending_call)
         elif pending_call.can_resend:
@@ -329,6 +346,14 @@ class RequestReplyClient:
             self._load_shedders[service].record_reply(pending_call.started_at, self._clock.monotonic())
         self._respond(pending_call, as_response(message, pending_call.call.method))
 
+    def _on_head(self, reply: Response | ErrorReply, body: BodyStream | None) -> None:
+        pending_call = self._pop_call(reply.id)
+        assert pending_call is not None  # otherwise its stream would have been reset
+        if self._load_shedders is not None and pending_call.call.stream is None:
+            service = pending_call.call.address.service
+            self._load_shedders[service].record_reply(pending_call.started_at, self._clock.monotonic())
+        self._respond(pending_call, as_response(reply, pending_call.call.method)._replace(stream=body))
+
     def _pop_call(self, call_id: str) -> PendingCall | None:
         """Remove and return a pending call, or return None if no call with this ID is pending."""
         pending_call = self._pending_calls.pop(call_id)
@@ -345,10 +370,13 @@ class RequestReplyClient:
             del self._pending_count_by_service[service]
         self._batcher.forget(pending_call.id)
         self.permit_issuer.forget(pending_call.id)
+        self.streams.forget(pending_call.id)
 
     def _reject(self, call_id: str, problem: Problem) -> None:
-        pending_call = self._pop_call(call_id)
+        pending_call = self._pending_calls.pop(call_id)
         if pending_call is not None:
+            self.streams.cancel(pending_call)
+            self._untrack_call(pending_call)
             self._record_failure(pending_call, problem.code)
             self._respond(pending_call, problem.as_response())
 
@@ -375,11 +403,19 @@ class RequestReplyClient:
         pending_call.on_response(response)
 
     def _on_call_timeout(self, pending_call: PendingCall) -> None:
+        stream = self.streams.get(pending_call.id)
+        if stream is not None and pending_call.is_timeout_extensible:
+            deadline = stream.last_progress_at + pending_call.timeout_ms / 1000
+            if deadline > self._clock.monotonic():
+                with suppress(CallTableFullError):
+                    self._pending_calls.add(pending_call.id, deadline, len(pending_call.encoded_message), pending_call)
+                    return
         if self.permit_issuer.is_unaccounted_for(pending_call.id):
             problem = unknown_outcome(pending_call)
         else:
             problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)
             self._call_counts.record_timeout(pending_call)
+        self.streams.cancel(pending_call)
         self._untrack_call(pending_call)
         self._record_failure(pending_call, problem.code)
         self._respond(pending_call, problem.as_response())

@@ -230,7 +230,13 @@ class Sidecar:
         )
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
         self._http_client = client
-        self._link_pool = LinkPool(client, settings.max_body, self._on_serving_over_link_changed, self._response_budget)
+        self._link_pool = LinkPool(
+            client,
+            settings.max_body,
+            self._on_serving_over_link_changed,
+            self._response_budget,
+            settings.max_stream_body,
+        )
         self._app_client = AppClient(
             self._link_pool,
             self._clock,
@@ -270,9 +276,14 @@ class Sidecar:
             self._membership.inbox,
         )
         self.request_reply_pipeline = RequestReplyPipeline(
-            context, self._served_topics, compute_prefetch(max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
+            context,
+            self._served_topics,
+            compute_prefetch(max_concurrency, 0.0, CALL_PREFETCH_FACTOR),
+            settings.max_stream_body,
         )
-        self.caller.request_reply_client.on_caller_records = self.request_reply_pipeline.on_caller_records
+        client, pipeline = self.caller.request_reply_client, self.request_reply_pipeline
+        client.on_caller_records, client.on_caller_frame = pipeline.on_caller_records, pipeline.caller_monitor.on_frame
+        client.streams.endpoint.idle_timeout = pipeline.stream_endpoint.idle_timeout = settings.stream_idle_timeout
         self._result_writer = ResultWriter(
             self._store, clock, metrics, settings.service, broker.secret, verifies_callers=self._verifies_callers
         )
@@ -375,6 +386,7 @@ class Sidecar:
         limits = HttpLimits(
             max_buffered_bytes=settings.max_memory // 4,
             max_body=settings.max_body,
+            max_stream_body=settings.max_stream_body,
             max_header_bytes=settings.max_header,
         )
         self._listeners = listeners or SidecarListeners(
@@ -576,11 +588,13 @@ class Sidecar:
         self._services_api.close()
         await self._membership.close()
         await self._passthrough_proxy.close()
+        self.request_reply_pipeline.stream_endpoint.reset_all("the instance stopped before the call had finished")
         await self._link_pool.close()
         await self.durable_pipeline.close()
         await self._idempotency_guard.close()
         await self._result_writer.close()
         await self.requests_api.close()
+        self.caller.request_reply_client.streams.endpoint.reset_all("the calling sidecar is stopping")
         await self._broker.close()
         if self.spool is not None:
             await self.spool.close()
@@ -682,7 +696,8 @@ class Sidecar:
 
     @property
     def _effective_capacity(self) -> int:
-        return self._capacity_throttle.current_capacity if self._serving_event.is_set() else 0
+        capacity = min(self._capacity_throttle.current_capacity, self.settings.app_max_open)
+        return capacity if self._serving_event.is_set() else 0
 
     def _get_load(self) -> InstanceLoad:
         return InstanceLoad(self._drain_controller.in_flight, self._effective_capacity)

@@ -172,22 +172,23 @@ def decide_before_call(
 
 
 def decide_after_call(
-    request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int
+    request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int, can_resend: bool = True
 ) -> HttpResponse | Problem | Republish:
     """Return the response to send to the caller after an attempt, or `Republish` to retry the call.
 
-    Retries of an idempotent call are limited by both `max_attempts` and `MAX_CRASHES_PER_CALL`.
+    Retries of an idempotent call are limited by both `max_attempts` and `MAX_CRASHES_PER_CALL`. `can_resend` is False
+    once a streamed body has been started, which rules them out.
     """
     if isinstance(outcome, HttpResponse):
         return outcome
     failure_kind, detail, _, possible_starts = outcome
-    if failure_kind is FailureKind.CONNECTION_REFUSED:
+    if failure_kind is FailureKind.CONNECTION_REFUSED and can_resend:
         return Republish(request, RepublishReason.NOT_READY)
     if failure_kind is FailureKind.TOO_LARGE:
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
     is_idempotent = is_safe_to_retry(request)
     crash_count = request.crash_count + possible_starts
-    if is_idempotent and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
+    if can_resend and is_idempotent and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
         return Republish(request._replace(attempt=request.attempt + 1, crash_count=crash_count), RepublishReason.RETRY)
     if failure_kind is FailureKind.TIMEOUT:
         return Problem(Code.DEADLINE, detail, retryable=is_idempotent)

@@ -131,8 +131,15 @@ class IdempotencyKey(NamedTuple):
 
 
 def should_deduplicate(request: Request) -> bool:
-    """Return whether the request has an Idempotency-Key and a method that is deduplicated."""
-    return request.method not in READ_ONLY_METHODS and get_header(request.headers, b"idempotency-key") is not None
+    """Return whether the request has an Idempotency-Key and a method that is deduplicated.
+
+    A forwarded key identifies a request only together with its body, which is unknown if it is streamed.
+    """
+    return (
+        request.method not in READ_ONLY_METHODS
+        and get_header(request.headers, b"idempotency-key") is not None
+        and not (request.key_forwarded and request.streamed_body is not None)
+    )
 
 
 def build_key(request: Request, caller: str, topic: str, subscription_id: str = "") -> IdempotencyKey:
@@ -158,7 +165,9 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
     path, _, query = request.target.partition(b"?")
     value = get_header(request.headers, b"idempotency-key") or b""
     scope = _digest(caller.encode(), get_principal(request.headers), operation.encode(), path, value)
-    return IdempotencyKey(service, scope, _digest(query, request.body or b"")[:16], request.key_forwarded)
+    # A streamed body is read only after the key is claimed, so its declared length has to represent it.
+    body = request.body or b"" if request.streamed_body is None else f"stream {request.streamed_body.length}".encode()
+    return IdempotencyKey(service, scope, _digest(query, body)[:16], request.key_forwarded)
 
 
 def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> IdempotencyKey:

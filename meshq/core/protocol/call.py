@@ -81,10 +81,10 @@ class Call(NamedTuple):
 
 
 def without_headers_and_body(call: Call) -> Call:
-    """Return a copy without headers and body, to free their memory once the message has been encoded."""
+    """Return a copy without headers and buffered body, to free their memory once the message has been encoded."""
     return Call(
         call.address, call.method, call.target, _NO_HEADERS, None, None, None, call.route, call.key, call.priority,
-        call.durable,
+        call.durable, b"", False, False, call.stream, call.accepts_stream,
     )  # fmt: skip
 
 

@@ -1,5 +1,6 @@
 """The `Job`: one inbound message and its processing state."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -8,7 +9,10 @@ from meshq.core.protocol.message import (
     Request,
 )
 from meshq.core.selectors import Selector
+from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
+from meshq.messaging.streams import Stream
+from meshq.tasks import noop
 from meshq_sidecar.inbound.idempotency import ClaimToken
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -40,6 +44,24 @@ class Job:
     idempotency_claim: ClaimToken | None = None
     on_settled: Callable[[], None] | None = None
     """Called when the job is settled, to unblock the next job with the same ordering key."""
+    cancel_request: Callable[[], None] = noop
+    """Cancels the request to the app, until its response has started."""
+    is_cancelled: bool = False
+    """Whether the caller of a request-reply call has stopped waiting."""
+    confirmed_until: float = math.inf
+    """The monotonic time from which the call must be checked with its caller before it starts (see `CallerMonitor`)."""
+    request_body: BodyStream | None = None
+    """The body of the current attempt, if it is not part of `request`."""
+    app_body: BodyStream | None = None
+    """The app's response body, while it is recorded for an idempotency key."""
+    stream_number: int = 0
+    """The `StreamAddress.number` of the call; 0 until it needs one."""
+    stream: Stream | None = None
+
+    @property
+    def accepts_stream(self) -> bool:
+        """Whether a caller that understands stream frames is waiting for the response."""
+        return self.confirmed_until < math.inf
 
     def __post_init__(self) -> None:
         self.attempt_key = self.request.attempt_key

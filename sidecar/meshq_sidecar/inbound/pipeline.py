@@ -22,6 +22,7 @@ from meshq.core.selectors import Selector
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq.messaging.sender import SnapshotSource
+from meshq.tasks import noop
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.idempotency import ClaimAcquired, ClaimResult, IdempotencyGuard, StoredResponse
@@ -202,9 +203,17 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         request = job.request
         if self._tracer is not None:
             request = self._tracer.start_attempt(job, request, job.source.topic, job.received_at)
-        self._app_client.send(request, job.source, job.sender, partial(self._on_outcome, job))
+        job.cancel_request = self._app_client.send(
+            request,
+            job.source,
+            job.sender,
+            partial(self._on_outcome, job),
+            stream=job.request_body,
+            accepts_stream=job.accepts_stream,
+        )
 
     def _on_outcome(self, job: JobT, outcome: HttpResponse | RequestFailure) -> None:
+        job.cancel_request = noop
         self._intake_budget.reserve_response(job.delivery, outcome)
         self._complete_attempt(job, outcome, self._decide_settlement(job, outcome))
 

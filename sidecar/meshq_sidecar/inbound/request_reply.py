@@ -8,6 +8,8 @@ be settled is therefore dropped, unless it is already in flight. A redelivery of
 completed here, is recognized by its id. Any other redelivery of a non-idempotent call needs a start permit from the
 caller (see `permit_holder`).
 
+A call that has a stream (see `streams`) is in flight until the stream has closed, and is never retried.
+
 No caller waits for the reply to a mirrored call. If it fails, it is counted and never retried.
 """
 
@@ -27,6 +29,7 @@ from meshq.core.delivery.decisions import (
     decide_after_call,
     decide_before_call,
 )
+from meshq.core.delivery.idempotency import is_success_status
 from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
@@ -34,8 +37,13 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
 from meshq.core.selectors import Selector
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import fits_broker_limit
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
+from meshq.messaging.streams import BODY_TOO_LARGE_ERROR, StreamEndpoint
 from meshq_sidecar.inbound.batch_delivery import share_delivery
+from meshq_sidecar.inbound.caller_monitor import CallerMonitor
 from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
@@ -45,7 +53,9 @@ from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
+from meshq_sidecar.inbound.response_recorder import ResponseRecorder
 from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
+from meshq_sidecar.inbound.streams import InboundStreams
 
 logger = logging.getLogger(__name__)
 
@@ -64,12 +74,13 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         context: Dependencies shared with the durable pipeline.
         topics: Topics whose call queues are consumed.
         prefetch: Initial prefetch of each queue.
+        max_stream_body: MESHQ_MAX_STREAM_BODY.
     """
 
-    def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int) -> None:
+    def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int, max_stream_body: int) -> None:
         super().__init__(context)
         self._queue_sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
-        self._prefetch = prefetch
+        self._prefetch = 0
         self._is_app_ready = False
         self._subscriptions: list[ConsumerHandle] = []
         self._waiting_jobs: deque[Job] = deque()
@@ -94,10 +105,26 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._on_permit_granted,
             self._on_claim_dropped,
         )
+        self.stream_endpoint = StreamEndpoint(
+            self._broker, self._clock, self._metrics, self._settler.find_denial, is_caller=False
+        )
+        self.caller_monitor = CallerMonitor(
+            context,
+            self.stream_endpoint,
+            self._running_jobs,
+            self._on_checked,
+            self._cancel,
+            self._on_caller_unreachable,
+        )
+        self._streams = InboundStreams(self.stream_endpoint, self.caller_monitor, max_stream_body, self._cancel)
+        self._recording_budget = MemoryBudget(self._intake_budget.max_bytes // 2)
+        self._has_reserved_slot = False
+        """Whether a slot is kept free for the call that is being checked, which durable messages would take."""
         self._disconnected_at = -math.inf
         """The latest monotonic time at which this instance's consumers were known to have no connection."""
         self._broker.on_state_change(self._on_broker_state)
         self._app_client.limiter.add_source(self._dispatch_next, self._waiting_jobs)
+        self.set_prefetch(prefetch)
 
     @property
     def consumer_count(self) -> int:
@@ -118,6 +145,11 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     def set_prefetch(self, prefetch: int) -> None:
         """Change the prefetch of each queue, and requeue fetched calls that exceed it. 0 stops consuming."""
+        max_open = self._app_client.limiter.max_open
+        prefetch = min(prefetch, max_open)
+        self._streams.set_max_acked(max_open - prefetch)
+        if prefetch == self._prefetch:
+            return
         self._prefetch = prefetch
         if not prefetch:
             self._stop_consuming()
@@ -171,7 +203,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
         Ordered calls (those with `on_settled`) are kept, because their durable queue has its own prefetch.
         """
-        free_slots = max_calls - len(self._running_jobs) - len(self._jobs_awaiting_idempotency_claim)
+        free_slots = max_calls - len(self._jobs_awaiting_idempotency_claim)
+        free_slots -= len(self._running_jobs) - self._app_client.limiter.open_streams
         waiting_jobs = list(self._waiting_jobs)
         self._waiting_jobs.clear()
         for job in waiting_jobs:
@@ -239,7 +272,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._metrics.count("redelivered")
             if self._merge_redelivery_into_original(job):
                 return
+        self.caller_monitor.on_received(job)
         rejection = self._check_admission(job)
+        if rejection is None and job.request.streamed_body is not None:
+            rejection = self._streams.check_request(job)
         if rejection is None:
             self._enqueue(job)
         else:  # if an earlier delivery may have started the call, report that to the caller instead of the rejection
@@ -304,7 +340,12 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     # --- waiting for capacity -----------------------------------------------------------------------------------------
 
     def _enqueue(self, job: Job) -> None:
-        if self._app_client.limiter.has_capacity and not self._waiting_jobs and not self._is_poison_suspect(job):
+        if (
+            self.caller_monitor.may_start(job)  # first, so that a check overlaps with the wait for capacity
+            and self._app_client.limiter.has_capacity
+            and not self._waiting_jobs
+            and not self._is_poison_suspect(job)
+        ):
             self._dispatch(job)
         else:
             self._waiting_jobs.append(job)
@@ -318,9 +359,24 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     def _pop_next_job(self) -> Job | None:
         job = self._select_next_job()
-        if job is not None:
+        if job is None:
+            return None
+        if self.caller_monitor.may_start(job, self._waiting_jobs):
             self._waiting_jobs.remove(job)
-        return job
+            return job
+        if not self._has_reserved_slot:  # later calls wait too, or they would overtake this one again and again
+            self._has_reserved_slot = True
+            self._app_client.limiter.acquire()
+        return None
+
+    def _on_checked(self) -> None:
+        limiter = self._app_client.limiter
+        if self._has_reserved_slot:
+            self._has_reserved_slot = False
+            limiter.release()
+            if self._waiting_jobs and limiter.has_capacity:
+                self._dispatch_next()
+        limiter.dispatch()
 
     def _select_next_job(self) -> Job | None:
         """Select the next queued call, isolating suspected poison requests.
@@ -361,10 +417,30 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def _decide_whether_to_start(
         self, job: Job, selector: Selector | None
     ) -> StartAttempt | DropRequest | Problem | Republish:
+        if job.is_cancelled:
+            return DropRequest()
         may_have_started = job.lost_delivery_count > 0 and job.request.permit is None
         return decide_before_call(
             job.request, may_have_started, selector, self._identity.version, self._get_remaining_ms(job)
         )
+
+    # --- cancelled ----------------------------------------------------------------------------------------------------
+
+    def _cancel(self, job: Job) -> None:
+        """Stop a call that nobody waits for. One with an idempotency key finishes, so that a retry gets its response."""
+        job.is_cancelled = True
+        if job in self._waiting_jobs:
+            self._waiting_jobs.remove(job)
+            self._dispatch(job)
+            self.notify_if_idle()
+        elif job.idempotency_claim is None:
+            job.cancel_request()
+
+    def _on_caller_unreachable(self, job: Job) -> None:
+        if job in self._waiting_jobs:
+            self._waiting_jobs.remove(job)
+            self._metrics.count("call_cancelled")
+            self._on_claim_dropped(job)
 
     # --- waiting for a start permit -----------------------------------------------------------------------------------
 
@@ -376,6 +452,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._permit_holder.on_records(records, sender, reply_to)
 
     def _on_permit_granted(self, job: Job) -> None:
+        self.caller_monitor.confirm(job)
         if self._subscriptions:
             self._enqueue(job)
         else:
@@ -398,6 +475,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             record_request(self._stats_recorder, self._clock, job, None, problem)
             self._reject(job, problem)
         elif job.request.permit is None or self._permit_holder.may_start(job):
+            if job.request.streamed_body is not None:
+                job.request_body = self._streams.create_request_body(job)
+            self.caller_monitor.on_started()
             super()._send_to_app(job)
         elif job.reply_to:
             self._permit_holder.claim(job)
@@ -406,11 +486,16 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 job, Problem(Code.BAD_GATEWAY, "the call needs a start permit, but has no valid reply address")
             )
 
-    def _decide_settlement(
-        self, job: Job, outcome: HttpResponse | RequestFailure
-    ) -> HttpResponse | Problem | Republish:
+    def _decide_settlement(self, job: Job, outcome: HttpResponse | RequestFailure) -> SettlementDecision:
+        if isinstance(outcome, RequestFailure):
+            if job.is_cancelled:
+                return DropRequest()
+            if job.request_body is not None and (error := job.request_body.error):  # the app is not to blame
+                is_too_large = error == BODY_TOO_LARGE_ERROR
+                return self._streams.body_too_large if is_too_large else Problem(Code.BAD_REQUEST, error)
         self._update_poison_detector(job.request, outcome)
-        decision = decide_after_call(job.request, outcome, self._policy.retry_policy.attempts)
+        # The body that the app has started to read cannot be sent again.
+        decision = decide_after_call(job.request, outcome, self._policy.retry_policy.attempts, job.stream is None)
         if isinstance(decision, Problem) or (
             isinstance(decision, Republish) and decision.reason is RepublishReason.RETRY
         ):
@@ -431,6 +516,56 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                     request.method, request.target.partition(b"?")[0].decode("latin-1"), block_seconds,
                 )  # fmt: skip
 
+    def _complete_attempt(self, job: Job, outcome: HttpResponse | RequestFailure, decision: SettlementDecision) -> None:
+        token = job.idempotency_claim
+        if (
+            token is not None
+            and isinstance(outcome, HttpResponse)
+            and outcome.stream
+            and is_success_status(outcome.status)
+        ):
+            job.idempotency_claim, job.app_body = None, outcome.stream
+            recorder = ResponseRecorder(
+                outcome,
+                self._intake_budget.max_body_bytes,
+                self._recording_budget,
+                self._app_client.timeout,
+                partial(self._idempotency_guard.complete, token),
+            )
+            decision = outcome._replace(stream=recorder.forwarded_body)
+        super()._complete_attempt(job, outcome, decision)
+
+    def _finish_running_job(self, job: Job, decision: SettlementDecision) -> None:
+        if job.stream is None and (not isinstance(decision, HttpResponse) or self._fits_one_message(job, decision)):
+            super()._finish_running_job(job, decision)
+        elif isinstance(decision, HttpResponse):
+            body = decision.stream or BodyStream.from_bytes(decision.body)
+            head = self._build_response(job, decision._replace(body=b""), self._served_by)
+            self._streams.respond(job, head, body, partial(self._on_stream_closed, job))
+        else:
+            assert not isinstance(decision, Republish)
+            if isinstance(decision, DropRequest):
+                self._metrics.count("call_cancelled")
+                decision = Problem(Code.UNAVAILABLE, "the call was cancelled")
+            reply = self._build_error_reply(job, decision)
+            self._streams.respond(job, reply, BodyStream.from_bytes(b""), partial(self._on_stream_closed, job))
+
+    def _fits_one_message(self, job: Job, response: HttpResponse) -> bool:
+        return response.stream is None and (
+            not job.accepts_stream or fits_broker_limit(len(response.body), self._broker.max_message_bytes)
+        )
+
+    def _on_stream_closed(self, job: Job) -> None:
+        if job.app_body is not None:  # a response that is being recorded outlasts its stream
+            app_body, job.app_body = job.app_body, None
+            app_body.add_done_callback(lambda _: self._on_stream_closed(job))
+            return
+        self._running_jobs.discard(job)
+        self._recently_replied_calls.put(job.attempt_key)
+        self._streams.finish(job)
+        self._on_job_done(job)
+        self.notify_if_idle()
+
     # --- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: Job, decision: SettlementDecision) -> None:
@@ -442,17 +577,21 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             case Republish():
                 self._republish(job, decision)
             case DropRequest():
-                self._metrics.count("expired")
+                self._metrics.count("call_cancelled" if job.is_cancelled else "expired")
                 self._ack_without_reply(job)
 
     def _respond(self, job: Job, response: HttpResponse, served_by: str = "") -> None:
+        self._reply(job, encode_response(self._build_response(job, response, served_by or self._served_by)))
+
+    def _build_response(self, job: Job, response: HttpResponse, served_by: str) -> Response:
         request = job.request
         keep_content_length = request.method == "HEAD" or response.status == 304
         headers = filter_response_headers(response.headers, keep_content_length)
-        message = Response(
-            request.id, response.status, headers, response.body, served_by or self._served_by, request.attempt
-        )
-        self._reply(job, encode_response(message))
+        return Response(request.id, response.status, headers, response.body, served_by, request.attempt)
+
+    def _build_error_reply(self, job: Job, problem: Problem) -> ErrorReply:
+        retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
+        return ErrorReply(job.request.id, problem.code, problem.detail, retryable, self._served_by)
 
     def _reject(self, job: Job, problem: Problem) -> None:
         """Reply with a mesh error, or dead-letter the call if it has no reply address."""
@@ -461,11 +600,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._metrics.count(f"mirror_failed:{problem.code.value}")
             self._ack_without_reply(job)
         elif job.reply_to:
-            retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
-            self._reply(
-                job,
-                encode_error_reply(ErrorReply(request.id, problem.code, problem.detail, retryable, self._served_by)),
-            )
+            self._reply(job, encode_error_reply(self._build_error_reply(job, problem)))
         else:  # the error cannot be reported to a caller, so keep the call as a dead letter
             if request.permit is not None:
                 self._recently_replied_calls.put(job.attempt_key)
@@ -525,6 +660,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def _on_job_done(self, job: Job) -> None:
         """Release a job's resources after its delivery was settled or replaced by a redelivery."""
         self._release_idempotency_claim(job)
+        if job.accepts_stream:
+            self.caller_monitor.forget(job)
+            if job.request_body is not None:
+                job.request_body.cancel()
         on_settled, job.on_settled = job.on_settled, None
         if on_settled is not None:
             on_settled()

@@ -244,7 +244,14 @@ class OutboundProxy:
             and parsed_headers.inspected_headers.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
         )
         call = parse_call(
-            exchange.request, address, target, prefix, parsed_headers, mode.metric_label, transparent=transparent
+            exchange.request,
+            address,
+            target,
+            prefix,
+            parsed_headers,
+            mode.metric_label,
+            transparent=transparent,
+            accepts_stream=exchange.accepts_stream,
         )
         if (
             idempotency_key := parsed_headers.inspected_headers.get(b"idempotency-key")

@@ -1,0 +1,527 @@
+"""Carries bodies between the two sidecars of a call, as frames through their reply queues.
+
+The broker may lose a frame whenever either sidecar reconnects. Frames are therefore numbered and acknowledged, and are
+retransmitted from the first unacknowledged one (go-back-N). Credits limit how far a writer can be ahead of its reader.
+docs/internals/streaming.md describes the protocol.
+"""
+
+import asyncio
+import logging
+from collections import Counter, deque
+from collections.abc import Callable
+from enum import Enum, auto
+
+from meshq.core.errors import Problem
+from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
+from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import split_into_batches
+from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
+from meshq.tasks import call_logging_errors, noop
+
+logger = logging.getLogger(__name__)
+
+MAX_FRAME_BYTES = 128 * 1024
+"""The maximum body data in one frame. It is half of the size that the broker is assumed to accept."""
+FRAME_OVERHEAD_BYTES = 1024
+MAX_BATCH_FRAMES = 200
+BULK_FRAME_BYTES = 16 * 1024
+"""A frame of this size or more is acknowledged immediately, and counts toward `MAX_BULK_IN_TRANSIT_BYTES`."""
+MAX_BULK_IN_TRANSIT_BYTES = 2**20
+"""The maximum unacknowledged bulk data for one peer, over all streams. A small message waits behind no more than this."""
+MIN_WINDOW_BYTES, MAX_WINDOW_BYTES = 64 * 1024, 2**20
+"""The bounds of a stream's window: how much may be sent beyond what the reader has read."""
+WINDOW_GROWTH_BUDGET_BYTES = 16 * 2**20
+"""How much the windows of all streams together may exceed their minimum."""
+FAST_READER_SECONDS = 0.25
+"""A window doubles if its reader consumes half of it within this time, and is halved otherwise."""
+
+TICK_SECONDS = 0.5
+"""The interval of the timer that sends delayed acknowledgements and enforces the timeouts.
+
+Timeouts are counted in ticks, so that they do not expire because this process was itself suspended.
+"""
+KEEPALIVE_TICKS = RETRANSMIT_TICKS = 4
+PEER_TIMEOUT_TICKS = 20
+"""10 s, like `RECOVERY_TIMEOUT_SECONDS`: longer than a peer needs to leave a failed broker node and reach another."""
+BROKER_TIMEOUT_TICKS = 40
+DEFAULT_IDLE_TIMEOUT_SECONDS = 300.0
+BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
+
+Peer = tuple[str, str]
+"""The exchange and routing key that lead to the other sidecar's reply queue."""
+
+
+class _NextFrame(Enum):
+    NONE = auto()
+    SMALL = auto()
+    BULK = auto()
+
+
+class Stream:
+    """One side of a call's stream, which carries a body in each direction. Create it with `StreamEndpoint.open`.
+
+    The call is over when the response's last frame is acknowledged, or when either side resets the stream.
+
+    Attributes:
+        on_head: On the caller's side, receives the `HEAD` or `UPGRADE` frame.
+        on_close: Called once with the reason for a reset, or with "" if the whole response has been transferred.
+        last_progress_at: The monotonic time at which data last moved in either direction.
+    """
+
+    def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: StreamAddress, peer: Peer) -> None:
+        self.id, self.address, self.peer = call_id, address, peer
+        self.on_head: Callable[[StreamFrame], None] = noop
+        self.on_close: Callable[[str], None] = noop
+        self.is_closed = self.has_head = False
+        self.last_progress_at = endpoint.clock.monotonic()
+        self._endpoint = endpoint
+        self._ticks_since_received = self._ticks_since_sent = self._ticks_since_acked = 0
+
+        self._outgoing_body: BodyStream | None = None
+        self._credit = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
+        self._next_sequence = self._acked_count = self._unacked_bytes = self._bulk_in_transit = 0
+        self._unacked_frames: deque[bytes] = deque()
+        self._unsent_frames: deque[bytes] = deque()
+        """The encoded frames that follow `_unacked_frames`."""
+        self._has_sent_end = False
+
+        self._incoming_body: BodyStream | None = None
+        self._max_incoming_bytes: int | None = None
+        self._received_count = 0
+        self._granted_bytes = MIN_WINDOW_BYTES if endpoint.is_caller else 0
+        self._granted_at = self.last_progress_at
+        self._window = MIN_WINDOW_BYTES
+        self._owes_ack = self._must_ack_now = False
+
+    # --- for the owner of the call ------------------------------------------------------------------------------------
+
+    def send_head(self, frame_type: FrameType, encoded_reply: bytes, body: BodyStream) -> None:
+        """Send the response."""
+        self.has_head, self.last_progress_at = True, self._endpoint.clock.monotonic()
+        self._add_frame(frame_type, size=body.length, payload=encoded_reply)
+        self.send_body(body)
+
+    def send_body(self, body: BodyStream) -> None:
+        """Send `body`. It is started once the peer has granted credit, and cancelled if the stream closes first."""
+        self._outgoing_body = body
+        if self.is_closed:
+            body.cancel()
+        else:
+            self._start_outgoing_body()
+
+    def receive_body(self, body: BodyStream, max_bytes: int | None = None) -> None:
+        """Write the peer's data to `body`. It is aborted if the stream closes first, or if it exceeds `max_bytes`."""
+        self._max_incoming_bytes = max_bytes
+        self._incoming_body, body.on_writable = body, self._grant_credit
+        if self.is_closed:
+            body.abort("the call has ended")
+        elif body.is_started:
+            self._grant_credit()
+
+    def set_peer(self, peer: Peer) -> None:
+        """Continue at the new address of a caller that has reconnected."""
+        if peer != self.peer:
+            self._retransmit()
+            self.peer = peer
+
+    def reset(self, reason: str) -> None:
+        """End the call on both sides."""
+        if not self.is_closed:
+            self._endpoint.send(self.peer, self._build_frame(FrameType.RESET, error=reason[:MAX_FRAME_ERROR_LENGTH]))
+            self._close(reason)
+
+    def on_frame(self, frame: StreamFrame) -> None:
+        """Handle a frame whose sender has been authenticated as the peer."""
+        self._ticks_since_received = 0
+        if frame.type is FrameType.ACK:
+            self._on_ack(frame.sequence, frame.size or 0)
+        elif frame.type is FrameType.RESET:
+            self._close(frame.error or "the other sidecar ended the call")
+        elif frame.type in (FrameType.DATA, FrameType.END, FrameType.HEAD, FrameType.UPGRADE):
+            self._owes_ack = True
+            if frame.type is FrameType.END or len(frame.payload) >= BULK_FRAME_BYTES - FRAME_OVERHEAD_BYTES:
+                self._ack_now()
+            if frame.sequence == self._received_count:  # otherwise it is a duplicate, or follows a lost frame
+                self._received_count += 1
+                self._on_next_frame(frame)
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def _on_next_frame(self, frame: StreamFrame) -> None:
+        self.last_progress_at, body = self._endpoint.clock.monotonic(), self._incoming_body
+        if self._endpoint.is_caller and not self.has_head and frame.type in (FrameType.HEAD, FrameType.UPGRADE):
+            self.has_head = True
+            self.on_head(frame)
+        elif body is None or frame.type not in (FrameType.DATA, FrameType.END):
+            self.reset(f"the other sidecar sent an unexpected {frame.type.value} frame")
+        elif frame.type is FrameType.END:
+            if frame.error:
+                body.abort(frame.error)
+            else:
+                body.end(frame.trailers)
+            if self._endpoint.is_caller and not self.is_closed:
+                self._send_ack()
+                self._close("")
+        elif body.written_bytes + len(frame.payload) > self._granted_bytes:
+            self.reset("the other sidecar sent more data than its credit allows")
+        elif (
+            self._max_incoming_bytes is not None and body.written_bytes + len(frame.payload) > self._max_incoming_bytes
+        ):
+            body.abort(BODY_TOO_LARGE_ERROR)
+        else:
+            body.write(frame.payload)
+            self._grant_credit()
+
+    def _grant_credit(self) -> None:
+        body, endpoint = self._incoming_body, self._endpoint
+        if body is None or body.is_closed or self._granted_bytes - body.read_bytes > self._window // 2:
+            return
+        now = endpoint.clock.monotonic()
+        if now - self._granted_at >= FAST_READER_SECONDS:
+            self._set_window(max(MIN_WINDOW_BYTES, self._window // 2))
+        elif body.read_bytes and endpoint.window_growth_bytes + self._window <= WINDOW_GROWTH_BUDGET_BYTES:
+            self._set_window(min(MAX_WINDOW_BYTES, 2 * self._window))
+        self._granted_bytes = max(self._granted_bytes, body.read_bytes + self._window)
+        self._granted_at = self.last_progress_at = now
+        self._ack_now()
+
+    def _set_window(self, window: int) -> None:
+        self._endpoint.window_growth_bytes += window - self._window
+        self._window = window
+
+    def _ack_now(self) -> None:
+        self._must_ack_now = True
+        self._wake()
+
+    def _send_ack(self) -> None:
+        self._owes_ack = self._must_ack_now = False
+        self._ticks_since_sent = 0
+        ack = self._build_frame(FrameType.ACK, self._received_count, self._granted_bytes)
+        self._endpoint.send(self.peer, ack)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        if not self.is_closed:
+            self._endpoint.wake(self)
+
+    def _start_outgoing_body(self) -> None:
+        if self._outgoing_body is not None and self._credit and not self._outgoing_body.is_started:
+            self._outgoing_body.start(self._wake)
+
+    def _on_ack(self, received_count: int, credit: int) -> None:
+        if received_count > self._next_sequence:
+            self.reset("the other sidecar acknowledged a frame that was never sent")
+            return
+        for _ in range(self._acked_count, received_count):
+            self._acked_count, self._ticks_since_acked = self._acked_count + 1, 0
+            if self._unacked_frames:
+                self._count_in_transit(self._unacked_frames.popleft(), -1)
+            else:  # it was about to be retransmitted
+                self._unsent_frames.popleft()
+        if self._has_sent_end and self._acked_count == self._next_sequence and not self._endpoint.is_caller:
+            self._close("")
+            return
+        if credit > self._credit:
+            self._credit, self.last_progress_at = credit, self._endpoint.clock.monotonic()
+            self._start_outgoing_body()
+        self._wake()
+
+    def _build_frame(
+        self, frame_type: FrameType, sequence: int = 0, size: int | None = None, payload: bytes = b"", error: str = ""
+    ) -> StreamFrame:
+        return StreamFrame(self.id, frame_type, self.address, self._endpoint.is_caller, sequence, size, payload, error)
+
+    def _add_frame(self, frame_type: FrameType, size: int | None = None, payload: bytes = b"", error: str = "") -> None:
+        frame = self._build_frame(frame_type, self._next_sequence, size, payload, error[:MAX_FRAME_ERROR_LENGTH])
+        if frame_type is FrameType.END and self._outgoing_body is not None:
+            frame = frame._replace(trailers=self._outgoing_body.trailers)
+        self._unsent_frames.append(encode_frame(frame))
+        self._next_sequence += 1
+        self._wake()
+
+    def send_small_frames(self) -> bool:
+        """Send frames until a bulk frame is next, and return whether that is the case."""
+        if self._must_ack_now and not self.is_closed:
+            self._send_ack()
+        while (next_frame := self._peek()) is _NextFrame.SMALL:
+            self.send_next_frame()
+        return next_frame is _NextFrame.BULK
+
+    def _peek(self) -> _NextFrame:
+        body = self._outgoing_body
+        if self._unsent_frames:
+            size = len(self._unsent_frames[0])
+        elif (
+            self.is_closed
+            or self._has_sent_end
+            or body is None
+            or not body.is_started
+            or (not (size := self._get_sendable_bytes(body)) and (body.buffered_bytes or not body.is_closed))
+        ):
+            return _NextFrame.NONE
+        return _NextFrame.BULK if size >= BULK_FRAME_BYTES else _NextFrame.SMALL
+
+    def _get_sendable_bytes(self, body: BodyStream) -> int:
+        # A peer cannot make this side keep an unlimited amount for retransmission by granting too much.
+        if self._unacked_bytes >= 2 * MAX_WINDOW_BYTES:
+            return 0
+        return min(body.buffered_bytes, self._credit - body.read_bytes, self._endpoint.max_frame_bytes)
+
+    def send_next_frame(self) -> None:
+        body = self._outgoing_body
+        if not self._unsent_frames and body is not None and self._peek() is not _NextFrame.NONE:
+            if data := body.read(self._get_sendable_bytes(body)):
+                self.last_progress_at = self._endpoint.clock.monotonic()
+                self._add_frame(FrameType.DATA, payload=data)
+            else:
+                self._has_sent_end = True
+                self._add_frame(FrameType.END, error=body.error)
+        if self.is_closed:
+            self._unsent_frames.clear()
+        elif self._unsent_frames:
+            encoded_frame = self._unsent_frames.popleft()
+            if len(encoded_frame) > (self._endpoint.broker.max_message_bytes or len(encoded_frame)):
+                self.reset("a frame exceeds the broker's max_message_size")
+                return
+            self._unacked_frames.append(encoded_frame)
+            self._count_in_transit(encoded_frame, 1)
+            self._endpoint.send_encoded(self.peer, encoded_frame)
+
+    def _count_in_transit(self, encoded_frame: bytes, sign: int) -> None:
+        self._unacked_bytes += sign * len(encoded_frame)
+        if len(encoded_frame) >= BULK_FRAME_BYTES:
+            self._bulk_in_transit += sign * len(encoded_frame)
+            self._endpoint.add_bulk_in_transit(self.peer, sign * len(encoded_frame))
+
+    def on_connection_changed(self) -> None:
+        self._ticks_since_received = 0
+        self._retransmit()
+
+    def _retransmit(self) -> None:
+        """Send again everything that the peer may have missed."""
+        self._unsent_frames.extendleft(reversed(self._unacked_frames))
+        self._release_unacked_frames()
+        self._ticks_since_acked = 0
+        self._ack_now()
+
+    def _release_unacked_frames(self) -> None:
+        self._unacked_frames.clear()
+        self._endpoint.add_bulk_in_transit(self.peer, -self._bulk_in_transit)
+        self._endpoint.remove_from_bulk_queue(self)
+        self._unacked_bytes = self._bulk_in_transit = 0
+
+    # --- timeouts and closing -----------------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Send what is due, and enforce the timeouts. Called every `TICK_SECONDS` while the broker is available."""
+        self._ticks_since_received += 1
+        self._ticks_since_sent += 1
+        self._ticks_since_acked = self._ticks_since_acked + 1 if self._unacked_frames else 0
+        idle_timeout = self._endpoint.idle_timeout
+        if self._ticks_since_received > PEER_TIMEOUT_TICKS:
+            self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
+        elif self.has_head and now - self.last_progress_at >= idle_timeout:
+            self.time_out(f"no data has moved for {idle_timeout:g} s (MESHQ_STREAM_IDLE_TIMEOUT)")
+        elif self._ticks_since_acked > RETRANSMIT_TICKS:
+            self._endpoint.metrics.count("stream_retransmitted")
+            self._retransmit()
+        elif self._owes_ack or self._ticks_since_sent >= KEEPALIVE_TICKS:
+            self._send_ack()
+
+    def time_out(self, reason: str) -> None:
+        logger.info("aborting the stream of call %s to %s: %s", self.id, self.address.service, reason)
+        self.reset(reason)
+
+    def _close(self, reason: str) -> None:
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self._unsent_frames.clear()
+        self._release_unacked_frames()
+        self._set_window(MIN_WINDOW_BYTES)
+        self._endpoint.remove(self)
+        on_close, self.on_head, self.on_close = self.on_close, noop, noop
+        incoming_body, outgoing_body = self._incoming_body, self._outgoing_body
+        self._incoming_body = self._outgoing_body = None
+        # Before the bodies, so that the owner knows the cause of whatever their ends trigger.
+        call_logging_errors(on_close, reason)
+        if incoming_body is not None:
+            call_logging_errors(incoming_body.abort, reason or "the response has ended")
+        if outgoing_body is not None:
+            call_logging_errors(outgoing_body.cancel)
+
+
+class StreamEndpoint:
+    """The open streams of one role in one instance. It batches their frames, and shares the bandwidth among them.
+
+    Args:
+        broker: The broker to publish to.
+        clock: The clock for the idle timeout.
+        metrics: Counts retransmissions.
+        find_denial: Returns the cached denial of an exchange and routing key. Publishing there would close the channel.
+        is_caller: Whether these are the streams of outbound calls.
+
+    Attributes:
+        idle_timeout: The time after which a response stream is aborted if no data has moved, in seconds.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        clock: Clock,
+        metrics: Metrics,
+        find_denial: Callable[[str, str], Problem | None],
+        *,
+        is_caller: bool,
+    ) -> None:
+        self.broker, self.clock, self.metrics, self.is_caller = broker, clock, metrics, is_caller
+        self.idle_timeout = DEFAULT_IDLE_TIMEOUT_SECONDS
+        self.window_growth_bytes = 0
+        self._find_denial = find_denial
+        self._streams: dict[Stream, None] = {}
+        self._woken_streams: dict[Stream, None] = {}
+        self._bulk_queues: dict[Peer, dict[Stream, None]] = {}
+        """The streams whose next frame is a bulk frame, in the order in which they may send it."""
+        self._bulk_in_transit: Counter[Peer] = Counter()
+        self._outbox: dict[Peer, list[bytes]] = {}
+        self._blocked_publications: deque[Publication] = deque()
+        """Messages that wait for room in the broker connection's write buffer."""
+        self._is_flush_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._own_address = self._get_own_address()
+        self._disconnected_ticks = 0
+        broker.on_state_change(self._on_broker_state)
+
+    def __len__(self) -> int:
+        return len(self._streams)
+
+    def open(self, call_id: str, address: StreamAddress, peer: Peer) -> Stream:
+        stream = Stream(self, call_id, address, peer)
+        self._streams[stream] = None
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+        return stream
+
+    def send(self, peer: Peer, frame: StreamFrame) -> None:
+        """Send a frame at the end of this event-loop iteration. It is lost if the broker is unavailable."""
+        self.send_encoded(peer, encode_frame(frame))
+
+    def reset_all(self, reason: str) -> None:
+        """Reset every stream, and hand the resets to the broker connection."""
+        for stream in list(self._streams):
+            stream.reset(reason)
+        self._flush()
+
+    # --- for the streams ----------------------------------------------------------------------------------------------
+
+    @property
+    def max_frame_bytes(self) -> int:
+        max_message_bytes = self.broker.max_message_bytes
+        if max_message_bytes is None:
+            return MAX_FRAME_BYTES
+        return max(1, min(MAX_FRAME_BYTES, max_message_bytes - FRAME_OVERHEAD_BYTES))
+
+    def send_encoded(self, peer: Peer, encoded_frame: bytes) -> None:
+        self._outbox.setdefault(peer, []).append(encoded_frame)
+        self._schedule_flush()
+
+    def wake(self, stream: Stream) -> None:
+        self._woken_streams[stream] = None
+        self._schedule_flush()
+
+    def add_bulk_in_transit(self, peer: Peer, size: int) -> None:
+        self._bulk_in_transit[peer] += size
+        if not self._bulk_in_transit[peer]:
+            del self._bulk_in_transit[peer]
+        if size < 0 and peer in self._bulk_queues:
+            self._schedule_flush()
+
+    def remove_from_bulk_queue(self, stream: Stream) -> None:
+        self._bulk_queues.get(stream.peer, {}).pop(stream, None)
+
+    def remove(self, stream: Stream) -> None:
+        del self._streams[stream]
+        self._woken_streams.pop(stream, None)
+
+    # --- publishing ---------------------------------------------------------------------------------------------------
+
+    def _schedule_flush(self) -> None:
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_scheduled = True
+        try:
+            if self._publish_blocked() and self._own_address:
+                self._collect_frames()
+        finally:
+            self._is_flush_scheduled = False
+        outbox, self._outbox = self._outbox, {}
+        for (exchange, key), frames in outbox.items():
+            if self._own_address and self._find_denial(exchange, key) is None:
+                reply_to = self._own_address if self.is_caller else ""
+                self._blocked_publications.extend(
+                    Publication(exchange, key, b"".join(batch), "", "reply", reply_to)
+                    for batch in split_into_batches(frames, len, MAX_BATCH_FRAMES)
+                )
+        self._publish_blocked()
+
+    def _collect_frames(self) -> None:
+        """Move frames to the outbox: all small ones, and bulk frames round-robin as far as each peer has room."""
+        while True:
+            while self._woken_streams:
+                woken_streams, self._woken_streams = self._woken_streams, {}
+                for stream in woken_streams:
+                    if stream.send_small_frames():
+                        self._bulk_queues.setdefault(stream.peer, {})[stream] = None
+            for peer, queue in list(self._bulk_queues.items()):
+                if not queue:
+                    del self._bulk_queues[peer]
+                elif self._bulk_in_transit[peer] < MAX_BULK_IN_TRANSIT_BYTES:
+                    del queue[stream := next(iter(queue))]
+                    stream.send_next_frame()
+                    self._woken_streams[stream] = None
+            if not self._woken_streams:
+                return
+
+    def _publish_blocked(self) -> bool:
+        """Publish the waiting messages, and return whether none is left."""
+        publications = self._blocked_publications
+        while publications:
+            size = len(publications[0].body)
+            if size <= (self.broker.max_message_bytes or size) and not self.broker.send(publications[0]):
+                return False
+            publications.popleft()
+        return True
+
+    def _get_own_address(self) -> str:
+        """Return the address of this instance's reply queue, or "" unless frames can be both sent and received."""
+        return self.broker.reply_to if self.broker.state.can_publish else ""
+
+    def _on_broker_state(self, _: BrokerState) -> None:
+        address = self._get_own_address()
+        if address != self._own_address:
+            self._own_address = address
+            self._blocked_publications.clear()
+            for stream in self._streams:
+                stream.on_connection_changed()
+        elif self._blocked_publications:
+            self._schedule_flush()
+
+    def _tick(self) -> None:
+        self._timer = None
+        self._on_broker_state(self.broker.state)
+        self._disconnected_ticks = 0 if self._own_address else self._disconnected_ticks + 1
+        now = self.clock.monotonic()
+        for stream in list(self._streams):
+            if self._disconnected_ticks > BROKER_TIMEOUT_TICKS:
+                stream.time_out(f"the broker has been unavailable for {BROKER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
+            elif self._own_address and not stream.is_closed:
+                stream.tick(now)
+        if not self._streams:
+            self._disconnected_ticks = 0
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)

@@ -1,0 +1,87 @@
+"""Records a streamed response for its idempotency key while it is forwarded."""
+
+import asyncio
+from collections.abc import Callable
+
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.core.traffic.memory_budget import MemoryBudget
+
+
+class ResponseRecorder:
+    """Forwards the app's response body to `forwarded_body`, and keeps reading it if the caller disconnects.
+
+    Args:
+        response: The app's response, which has a stream.
+        max_bytes: The size above which only the status is recorded.
+        budget: Limits the memory of all recordings. If it is exhausted, only the status is recorded too.
+        grace_seconds: How long the app may continue after the caller has disconnected.
+        on_done: Called once, with the outcome in the form that `IdempotencyGuard.complete` takes.
+    """
+
+    def __init__(
+        self,
+        response: HttpResponse,
+        max_bytes: int,
+        budget: MemoryBudget,
+        grace_seconds: float,
+        on_done: Callable[[HttpResponse | RequestFailure], None],
+    ) -> None:
+        assert response.stream is not None
+        self._response, self._source = response, response.stream
+        self._max_bytes, self._budget, self._grace_seconds, self._on_done = max_bytes, budget, grace_seconds, on_done
+        self._recording = bytearray() if (self._source.length or 0) <= max_bytes else None
+        self._grace_timer: asyncio.TimerHandle | None = None
+        self.forwarded_body = BodyStream(self._source.length)
+        self.forwarded_body.on_writable, self.forwarded_body.on_cancel = self._forward, self._on_caller_gone
+        self._source.start(self._forward)
+
+    def _forward(self) -> None:
+        source, forwarded_body = self._source, self.forwarded_body
+        while source.outcome is None and (forwarded_body.is_writable or forwarded_body.is_closed):
+            data = source.read()
+            is_last = source.outcome is not None
+            self._record(data)
+            forwarded_body.write(data)
+            if is_last:
+                self._finish()
+            elif not data:
+                return
+
+    def _record(self, data: bytes) -> None:
+        if self._recording is None or not data:
+            return
+        if len(self._recording) + len(data) > self._max_bytes or not self._budget.has_capacity(len(data)):
+            self._take_recording()
+        else:
+            self._budget.reserve(len(data), "")
+            self._recording += data
+
+    def _take_recording(self) -> bytearray | None:
+        recording, self._recording = self._recording, None
+        if recording:
+            self._budget.release(len(recording), "")
+        return recording
+
+    def _on_caller_gone(self) -> None:
+        self._grace_timer = asyncio.get_running_loop().call_later(self._grace_seconds, self._on_grace_expired)
+        self._forward()
+
+    def _on_grace_expired(self) -> None:
+        self._source.cancel()
+        self._finish()
+
+    def _finish(self) -> None:
+        if self._grace_timer is not None:
+            self._grace_timer.cancel()
+        recording, response = self._take_recording(), self._response
+        if self._source.outcome is not StreamOutcome.COMPLETED:
+            self._on_done(RequestFailure(FailureKind.CONNECTION_BROKEN, "the response is incomplete"))
+            self.forwarded_body.abort(self._source.error)
+            return
+        self._on_done(
+            RequestFailure(FailureKind.TOO_LARGE, "the response is too large to store", response.status)
+            if recording is None
+            else HttpResponse(response.status, response.headers, bytes(recording))
+        )
+        self.forwarded_body.end(self._source.trailers)
