@@ -23,10 +23,16 @@ DISABLED_SWEEP_INTERVAL_SECONDS = 10.0**9
 The timeouts guard against slow or dead clients, which cannot occur on in-memory connections.
 """
 PORT = 3600
+SOCKET_BUFFER_BYTES = 256 * 1024
+"""How much undelivered data a connection holds before its writer is paused, and the size of the largest delivery."""
 
 
 class InMemoryTransport(asyncio.Transport):
-    """One end of an in-memory connection. Written data reaches the peer in order, in the next loop iteration."""
+    """One end of an in-memory connection.
+
+    Written data reaches the peer in order, in the next loop iteration. As with a socket, the writer is paused while the
+    peer does not read.
+    """
 
     def __init__(self, protocol: asyncio.BaseProtocol) -> None:
         super().__init__({"sockname": ("127.0.0.1", PORT), "peername": ("127.0.0.1", PORT)})
@@ -35,6 +41,8 @@ class InMemoryTransport(asyncio.Transport):
         self._loop = asyncio.get_running_loop()
         self._inbox: deque[bytes | None] = deque()
         """Received data that has not been delivered yet. None marks the end of the stream."""
+        self._inbox_bytes = 0
+        self._is_write_paused = False
         self._reading = True
         self._delivery_scheduled = False
         self._closing = False
@@ -44,7 +52,19 @@ class InMemoryTransport(asyncio.Transport):
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         if data and not self._closing:  # like a socket, drop empty writes: some protocols treat them as EOF
-            self.peer.feed(bytes(data))
+            for start in range(0, len(data), SOCKET_BUFFER_BYTES):
+                self.peer.feed(bytes(data[start : start + SOCKET_BUFFER_BYTES]))
+            self.update_write_flow()
+
+    def update_write_flow(self) -> None:
+        """Pause or resume the protocol's writing, according to the amount of undelivered data."""
+        is_full = self.get_write_buffer_size() > 0
+        if is_full != self._is_write_paused and not self._closing:
+            self._is_write_paused = is_full
+            if is_full:
+                self._protocol.pause_writing()
+            else:
+                self._protocol.resume_writing()
 
     def write_eof(self) -> None:
         self.peer.feed(None)
@@ -53,7 +73,7 @@ class InMemoryTransport(asyncio.Transport):
         return True
 
     def get_write_buffer_size(self) -> int:
-        return 0
+        return max(0, self.peer._inbox_bytes - SOCKET_BUFFER_BYTES)
 
     def pause_reading(self) -> None:
         self._reading = False
@@ -78,6 +98,7 @@ class InMemoryTransport(asyncio.Transport):
     def feed(self, data: bytes | None) -> None:
         if not self._closing:
             self._inbox.append(data)
+            self._inbox_bytes += len(data or b"")
             self._schedule_delivery()
 
     def reset(self) -> None:
@@ -87,10 +108,13 @@ class InMemoryTransport(asyncio.Transport):
     def _close_with(self, error: Exception | None) -> None:
         self._closing = True
         self._inbox.clear()
+        self._inbox_bytes = 0
         self._loop.call_soon(self._notify_connection_lost, error)
 
     def _notify_connection_lost(self, error: Exception | None) -> None:
         self._protocol.connection_lost(error)
+        if self.peer._is_write_paused:
+            self.peer.reset()  # like a socket that is closed with unread data
 
     def _schedule_delivery(self) -> None:
         if not self._delivery_scheduled:
@@ -102,9 +126,11 @@ class InMemoryTransport(asyncio.Transport):
         while self._inbox and self._reading and not self._closing:
             data = self._inbox.popleft()
             if data is not None:
+                self._inbox_bytes -= len(data)
                 self._protocol.data_received(data)
             elif not self._protocol.eof_received():
                 self.close()
+        self.peer.update_write_flow()
 
 
 def connect_protocols(

@@ -387,6 +387,7 @@ class Sidecar:
             max_buffered_bytes=settings.max_memory // 4,
             max_body=settings.max_body,
             max_stream_body=settings.max_stream_body,
+            stream_write_timeout=settings.stream_idle_timeout,
             max_header_bytes=settings.max_header,
         )
         self._listeners = listeners or SidecarListeners(

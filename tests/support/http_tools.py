@@ -213,6 +213,9 @@ class FakeConnectionOwner:
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._callbacks.append(callback)
 
+    def call_later(self, delay: float, callback: Callable[[], None]) -> None:
+        self._callbacks.append(callback)
+
     def run_until_idle(self) -> None:
         """Run the scheduled callbacks, and those that they schedule."""
         while self._callbacks:

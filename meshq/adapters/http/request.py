@@ -77,6 +77,8 @@ class Limits:
     """The period over which the upload rate is averaged. No upload is rejected as slow during its first period."""
     idle_timeout: float = 60.0
     """Timeout for an idle keep-alive connection, and for a client that stops reading its response."""
+    stream_write_timeout: float | None = None
+    """Timeout for an HTTP/1 client that stops reading a streamed response. None selects `idle_timeout`."""
     max_connections: int = 10_000
     """Maximum number of open connections across all listeners, capped at half of the file descriptor limit.
 
@@ -92,6 +94,16 @@ class Limits:
     """Maximum number of requests in flight on one HTTP/1 connection. Further requests wait in the read buffer."""
     sweep_interval: float = 1.0
     """Interval between timeout checks."""
+
+    @property
+    def max_request_body(self) -> int:
+        """Maximum size of any request body, buffered or streamed."""
+        return max(self.max_body, self.max_stream_body)
+
+    @property
+    def max_body_setting(self) -> str:
+        """The setting that a 413 names, or "" for untrusted clients, which cannot change it."""
+        return "MESHQ_MAX_STREAM_BODY" if self.max_stream_body and self.max_slow_request_bytes is None else ""
 
 
 class MalformedRequestError(Exception):
@@ -115,6 +127,8 @@ class RequestHead(NamedTuple):
     """0 for HTTP/1.0, 1 for HTTP/1.1."""
     keep_alive: bool
     expects_continue: bool
+    is_websocket: bool = False
+    """Whether the request is a WebSocket handshake (RFC 6455 section 4.1)."""
 
 
 class HeaderCollector(list[tuple[bytes, bytes]]):
@@ -159,10 +173,12 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
     if authority is not None:
         headers = [(b"Host", authority), *(header for header in headers if header[0].lower() != b"host")]
-    keep_alive = minor_version == 1
+    keep_alive, is_websocket = minor_version == 1, False
     if b"\r\nconnection:" in lowercase_head:
         connection_options = _split_comma_list(_find_header_values(lowercase_head, b"\r\nconnection:"))
         keep_alive = b"close" not in connection_options and (minor_version == 1 or b"keep-alive" in connection_options)
+        if b"upgrade" in connection_options and method == b"GET" and minor_version == 1 and not length:
+            is_websocket = _find_header_values(lowercase_head, b"\r\nupgrade:") == [b"websocket"]
     return RequestHead(
         method,
         target,
@@ -171,6 +187,7 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
         minor_version,
         keep_alive and method != b"CONNECT",
         _expects_continue(lowercase_head, minor_version) and bool(length),
+        is_websocket,
     )
 
 
@@ -417,12 +434,13 @@ def _parse_content_length(length_values: list[bytes], limits: Limits) -> int | N
         raise MalformedRequestError(400, f"Content-Length {_format_value(length_values[0])} is not a number of bytes")
     length = int(length_values[0])
     if length > limits.max_body and length > limits.max_stream_body:
-        raise body_too_large_error(max(limits.max_body, limits.max_stream_body))
+        raise body_too_large_error(limits.max_request_body, limits.max_body_setting)
     return length
 
 
-def body_too_large_error(max_body: int) -> MalformedRequestError:
-    return MalformedRequestError(413, f"the request body is over the limit of {max_body} bytes")
+def body_too_large_error(max_body: int, setting: str = "") -> MalformedRequestError:
+    hint = f" ({setting})" if setting else ""
+    return MalformedRequestError(413, f"the request body is over the limit of {max_body} bytes{hint}")
 
 
 def _check_transfer_codings(transfer_codings: list[bytes], minor_version: int, has_length: bool) -> None:

@@ -17,11 +17,15 @@ from meshq.adapters.http.request import (
     parse_head,
 )
 from meshq.core.http import TOKEN_PATTERN
+from meshq.core.streams import BodyStream
 
 MAX_CHUNK_LINE_BYTES = 1024
 """Maximum length of a chunk-size line, including extensions. Extensions are rare, but some proxies add short ones."""
 MAX_EXTENSION_BYTES = 16 * 1024
-"""Maximum total size of the chunk extensions in one body. Without it, a small body could carry unlimited data."""
+"""Maximum total size of the chunk extensions in one body. Without it, a small body could carry unlimited data.
+
+A long stream may have an extension on every chunk, so the limit grows by one byte for every 16 bytes of the body.
+"""
 MAX_CHUNK_SIZE_DIGITS = 16
 """Maximum number of hex digits in a chunk size. Additional leading zeros count toward `MAX_EXTENSION_BYTES`."""
 
@@ -50,30 +54,36 @@ def check_trailers(lines: bytes) -> None:
 class ChunkedBodyDecoder:
     """Incrementally decodes the chunked body of a request or response.
 
-    Call `feed` until `done` is set. Trailers are validated and kept in `trailers`.
+    Call `feed` until `done` is set. Trailers are validated and kept in `trailers`. The caller may empty `body` between
+    calls, to decode a body of any size in bounded memory.
 
     Args:
         max_body: Maximum size of the decoded body, in bytes.
         max_trailer_bytes: Maximum total size of the trailers, in bytes.
+        setting: The setting that determines `max_body`, for the error message.
     """
 
     __slots__ = (
         "_checked_trailer_bytes",
+        "_declared_bytes",
         "_extension_bytes",
         "_in_trailers",
         "_max_body",
         "_max_trailer_bytes",
         "_remaining_chunk_bytes",
+        "_setting",
         "body",
         "done",
         "trailers",
     )
 
-    def __init__(self, max_body: int, max_trailer_bytes: int) -> None:
+    def __init__(self, max_body: int, max_trailer_bytes: int, setting: str = "") -> None:
         self.body = bytearray()
         self.done = False
         self.trailers: list[tuple[bytes, bytes]] = []
         self._max_body = max_body
+        self._setting = setting
+        self._declared_bytes = 0  # the sum of the chunk sizes so far
         self._max_trailer_bytes = max_trailer_bytes
         self._remaining_chunk_bytes: int | None = None  # unread bytes of the current chunk; None between chunks
         self._in_trailers = False
@@ -83,7 +93,7 @@ class ChunkedBodyDecoder:
     @property
     def has_started(self) -> bool:
         """Whether the first chunk-size line has been read."""
-        return self._remaining_chunk_bytes is not None or self._in_trailers or bool(self.body)
+        return self._declared_bytes > 0 or self._in_trailers
 
     def feed(self, data: bytes, position: int) -> int:
         """Decode as much of `data[position:]` as possible.
@@ -96,6 +106,7 @@ class ChunkedBodyDecoder:
             MalformedRequestError: The encoding is invalid, or a limit is exceeded.
         """
         size, self._remaining_chunk_bytes = self._remaining_chunk_bytes, None
+        view = memoryview(data)
         while not self._in_trailers:
             if size is None:
                 line = _SIZE_LINE_PATTERN.match(data, position, position + MAX_CHUNK_LINE_BYTES)
@@ -109,10 +120,11 @@ class ChunkedBodyDecoder:
                 if not size:
                     self._in_trailers = True
                     break
-                if len(self.body) + size > self._max_body:
-                    raise body_too_large_error(self._max_body)
+                self._declared_bytes += size
+                if self._declared_bytes > self._max_body:
+                    raise body_too_large_error(self._max_body, self._setting)
             end = position + size
-            self.body += data[position:end]
+            self.body += view[position:end]
             if (terminator := data[end : end + 2]) != b"\r\n":
                 if terminator not in (b"", b"\r"):
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
@@ -129,7 +141,7 @@ class ChunkedBodyDecoder:
         if leading_digits.strip(b"0"):
             raise MalformedRequestError(400, "a chunk size does not fit into 64 bits")
         self._extension_bytes += len(leading_digits) + len(extensions)
-        if self._extension_bytes > MAX_EXTENSION_BYTES:
+        if self._extension_bytes > MAX_EXTENSION_BYTES + self._declared_bytes // 16:
             raise MalformedRequestError(400, f"the chunk extensions exceed {MAX_EXTENSION_BYTES} bytes in total")
 
     def _feed_trailers(self, data: bytes, position: int) -> int:
@@ -161,7 +173,12 @@ def _check_partial_size_line(data: bytes, position: int) -> None:
 
 
 class RequestReader:
-    """Buffers the input of one HTTP/1 connection and parses it into requests."""
+    """Buffers the input of one HTTP/1 connection and parses it into requests.
+
+    Attributes:
+        stream: The streamed body or WebSocket tunnel that the input currently belongs to. While it is set, call
+            `fill_stream` instead of `next_request`.
+    """
 
     __slots__ = (
         "_body",
@@ -172,6 +189,7 @@ class RequestReader:
         "_head",
         "_limits",
         "_position",
+        "stream",
     )
 
     def __init__(self, limits: Limits) -> None:
@@ -183,6 +201,7 @@ class RequestReader:
         self._head: RequestHead | None = None
         self._body = bytearray()
         self._chunked_decoder: ChunkedBodyDecoder | None = None
+        self.stream: BodyStream | None = None
 
     def feed(self, data: bytes) -> None:
         if self._position < len(self._data):
@@ -223,7 +242,7 @@ class RequestReader:
             or (self._chunked_decoder is not None and self._chunked_decoder.has_started)
         )
 
-    def next_request(self) -> tuple[RequestHead, bytes | None] | None:
+    def next_request(self) -> tuple[RequestHead, bytes | BodyStream | None] | None:
         """Return the head and body of the next request, or None if more bytes are needed.
 
         Raises:
@@ -239,19 +258,66 @@ class RequestReader:
             head = self._read_head()
             if head is None:
                 return None
+            limits = self._limits
             if not head.body_length:
+                if head.is_websocket and limits.max_stream_body:
+                    return self._start_stream(head._replace(keep_alive=False), BodyStream(is_tunnel=True))
                 return self._finish_request(head, None if head.body_length is None else b"")
+            if head.body_length > limits.max_body:
+                return self._start_stream(head, BodyStream(head.body_length, expects_continue=head.expects_continue))
             self._head = head
             if head.body_length == CHUNKED:
-                self._chunked_decoder = ChunkedBodyDecoder(self._limits.max_body, self._limits.max_header_bytes)
+                self._chunked_decoder = ChunkedBodyDecoder(
+                    limits.max_request_body, limits.max_header_bytes, limits.max_body_setting
+                )
         if self._chunked_decoder is None:
             body = self._read_fixed_length_body(self._head)
         else:
             self._position = self._chunked_decoder.feed(self._data, self._position)
+            if len(self._chunked_decoder.body) > self._limits.max_body:
+                return self._start_stream(self._head, BodyStream())
             body = bytes(self._chunked_decoder.body) if self._chunked_decoder.done else None
         if body is None:
             return None
         return self._finish_request(self._head, body)
+
+    def fill_stream(self) -> None:
+        """Write the buffered part of the body to `stream`. At the end of the body, end it and set `stream` to None.
+
+        Raises:
+            MalformedRequestError: The chunked encoding is invalid, or the body is too large.
+        """
+        stream, start = self.stream, self._position
+        if stream is None:
+            return
+        if self._chunked_decoder is not None:
+            self._position = self._chunked_decoder.feed(self._data, start)
+            self._write_decoded_chunks(stream, self._chunked_decoder)
+            return
+        end = len(self._data) if stream.length is None else start + stream.length - stream.written_bytes
+        data = self._data[start:end]  # usually the whole buffer, which is not copied
+        self._position += len(data)
+        self._write_to_stream(stream, data, is_last=stream.written_bytes + len(data) == stream.length)
+
+    def _start_stream(self, head: RequestHead, stream: BodyStream) -> tuple[RequestHead, BodyStream]:
+        self.stream, self._head, self._has_skipped_blank_line = stream, None, False
+        if self._chunked_decoder is not None:
+            self._write_decoded_chunks(stream, self._chunked_decoder)
+        return head, stream
+
+    def _write_decoded_chunks(self, stream: BodyStream, decoder: ChunkedBodyDecoder) -> None:
+        data = bytes(decoder.body)
+        decoder.body.clear()
+        self._write_to_stream(stream, data, is_last=decoder.done)
+
+    def _write_to_stream(self, stream: BodyStream, data: bytes, *, is_last: bool) -> None:
+        if self._position == len(self._data):
+            self._data, self._position = b"", 0
+        if is_last:
+            self.stream = self._chunked_decoder = None
+        stream.write(data)
+        if is_last:
+            stream.end()  # without trailers, which would bypass the header filters; a buffered request has none either
 
     def starts_with(self, prefix: bytes) -> bool | None:
         """Return whether the unparsed bytes start with `prefix`, or None if more bytes are needed to decide."""
@@ -272,7 +338,7 @@ class RequestReader:
         self._data = b""
         self._position = 0
         self._body = bytearray()
-        self._head = self._chunked_decoder = None
+        self._head = self._chunked_decoder = self.stream = None
         return discarded_bytes
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:

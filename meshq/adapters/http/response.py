@@ -4,6 +4,7 @@ The framing headers are always generated here, ignoring those of the handler. To
 with an invalid header is replaced by a 502.
 """
 
+from collections.abc import Sequence
 from functools import lru_cache
 from http import HTTPStatus
 
@@ -20,6 +21,8 @@ FRAMING_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding",
 
 
 CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
+CHUNKED_FRAMING = b"Transfer-Encoding: chunked"
+WEBSOCKET_FRAMING = b"Upgrade: websocket"
 
 _STATUS_LINES = {s.value: b"HTTP/1.1 %d %b" % (s.value, s.phrase.encode()) for s in HTTPStatus}
 
@@ -36,7 +39,7 @@ def encode_response(response: HttpResponse, method: bytes, minor_version: int, c
     Returns:
         The head and the body. The body is empty for HEAD, 204 and 304.
     """
-    head = _encode_head(response, method, minor_version, close)
+    head = encode_head(response, method, minor_version, close)
     if head is None:
         return encode_response(bad_gateway_response(), method, minor_version, close)
     return head, b"" if method == b"HEAD" or response.status in (204, 304) else response.body
@@ -47,10 +50,15 @@ def bad_gateway_response() -> HttpResponse:
     return Problem(Code.BAD_GATEWAY, "the response has a status or a header that HTTP does not allow").as_response()
 
 
-def _encode_head(response: HttpResponse, method: bytes, minor_version: int, close: bool) -> bytes | None:
-    """Serialise the status line and headers. Return None if a header is invalid or the status is not final."""
+def encode_head(
+    response: HttpResponse, method: bytes, minor_version: int, close: bool, framing: bytes = b""
+) -> bytes | None:
+    """Serialise the status line and headers, or return None if one of them is invalid.
+
+    The arguments are those of `encode_response`. `framing` is `CHUNKED_FRAMING`, `WEBSOCKET_FRAMING` or empty.
+    """
     status, headers, _, _ = response
-    if not 200 <= status <= 999:
+    if not 200 <= status <= 999 and framing is not WEBSOCKET_FRAMING:
         return None
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]
     for name, value in headers:
@@ -62,11 +70,27 @@ def _encode_head(response: HttpResponse, method: bytes, minor_version: int, clos
     length = get_content_length(response, method)
     if length is not None:
         lines.append(b"Content-Length: " + length)
-    if close:
+    elif framing:
+        lines.append(framing)
+    if framing is WEBSOCKET_FRAMING:
+        lines.append(b"Connection: Upgrade")
+    elif close:
         lines.append(b"Connection: close")
     elif minor_version == 0:
         lines.append(b"Connection: keep-alive")
     return None if has_control_chars(b"".join(lines)) else b"\r\n".join(lines) + b"\r\n\r\n"
+
+
+def encode_last_chunk(trailers: Sequence[tuple[bytes, bytes]]) -> bytes | None:
+    """Serialise the end of a chunked body, or return None if a trailer is invalid."""
+    lines = [b"0"]
+    for name, value in trailers:
+        prefix = _get_header_prefix(name)
+        if prefix is None or has_control_chars(value):
+            return None
+        if prefix:
+            lines.append(prefix + value)
+    return b"\r\n".join(lines) + b"\r\n\r\n"
 
 
 @lru_cache(maxsize=4096)
@@ -83,17 +107,17 @@ def _get_header_prefix(name: bytes) -> bytes | None:
 
 def get_content_length(response: HttpResponse, method: bytes) -> bytes | None:
     """Return the Content-Length value to send, or None if the header must be omitted."""
-    if response.status == 204:
+    if response.status in (101, 204):
         return None
-    if response.stream is not None:
-        return None if response.stream.length is None else b"%d" % response.stream.length
     if method == b"HEAD" or response.status == 304:
         # No body is sent, so only the handler can supply the length that a GET would return.
         declared_length = get_header(response.headers, b"content-length")
         if declared_length is not None and declared_length.isdigit():
             return declared_length
-        if not response.body:
+        if not response.body and response.stream is None:
             return None
+    if response.stream is not None:
+        return None if response.stream.length is None else b"%d" % response.stream.length
     return b"%d" % len(response.body)
 
 

@@ -1,6 +1,6 @@
 """The HTTP server of the sidecar and the gateway.
 
-The server is callback-based: requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
+The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
 once a second.
 
 Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections; only the gateway
@@ -175,6 +175,9 @@ class Server:
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(callback)
+
+    def call_later(self, delay: float, callback: Callable[[], None]) -> None:
+        self._loop.call_later(delay, callback)
 
     def on_connection_made(self, connection: ManagedConnection, client: str) -> None:
         is_full = len(self._shared_connections) >= self._max_connections and not self._evict_connections(client)

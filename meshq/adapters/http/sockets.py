@@ -1,4 +1,4 @@
-"""Socket helpers for querying a local peer's state, sending immediate TCP ACKs, and half-closing.
+"""Socket helpers for querying a peer's state, sending immediate TCP ACKs, and closing connections.
 
 A sidecar runs on the same host as its app and its clients, so the kernel has both ends of their connections. On Linux,
 sock_diag(7) reports the peer socket's inode, which is nonzero from `accept` until `close`. For a remote peer, on
@@ -7,12 +7,18 @@ another operating system or in a sandbox, the peer's state is unknown.
 
 import asyncio
 import errno
+import fcntl
 import os
+import select
 import socket
 import struct
+import termios
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
+
+MAX_UNSENT_BYTES = 256 * 1024
+"""TCP_NOTSENT_LOWAT for streams. It does not limit the data in flight, so it does not reduce throughput."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -24,25 +30,56 @@ _DIAG_REQUEST_STRUCT = struct.Struct("=BBBBI")  # family, protocol, extensions, 
 _PORT_PAIR_STRUCT = struct.Struct("!HH")  # source, destination; their addresses follow, then interface and cookie
 _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
 _INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
+_RECEIVE_QUEUE_OFFSET = _INODE_OFFSET - 12
 
 _TCP_QUICKACK = getattr(socket, "TCP_QUICKACK", None)
 """The TCP_QUICKACK socket option, or None outside Linux. Other systems delay ACKs for less time."""
 
 
-def is_peer_closed(sock: Any) -> bool:
-    """Return True only if the peer process has definitely closed its socket.
+def is_peer_closed(sock: Any, has_received_eof: bool) -> bool:
+    """Return whether the peer has disconnected. This also works while reading is paused.
 
-    A FIN alone is ambiguous: the client may have disconnected, or it may have half-closed and still expect a response.
+    A FIN alone is ambiguous: the peer may have closed its socket, or it may have half-closed and still expect a
+    response. If the kernel cannot distinguish the two, a FIN counts as a disconnect, as in nginx and Envoy.
     """
     try:
-        local_address, peer_address = sock.getsockname()[0], sock.getpeername()[0]
-        if local_address != peer_address and peer_address != "::1" and not peer_address.startswith("127."):
-            return False  # the kernel cannot report on another host's socket
-        return _get_peer_inode(sock) == 0
+        if _is_peer_local(sock):
+            return _get_peer_inode(sock) == 0
     except FileNotFoundError:
         return True
     except (OSError, AttributeError, struct.error):
-        return False
+        pass
+    if has_received_eof or sock is None or sock.fileno() < 0:
+        return has_received_eof
+    poller = select.poll()
+    poller.register(sock.fileno(), getattr(select, "POLLRDHUP", 0))  # a reset is reported in any case
+    return bool(poller.poll(0))
+
+
+def count_unacknowledged_bytes(sock: Any) -> int:
+    """Return the number of bytes in the kernel's send buffer, or 0 if it is unknown."""
+    try:
+        return int(struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))[0])
+    except (OSError, AttributeError, ValueError):
+        return 0
+
+
+def count_unread_bytes(sock: Any) -> int:
+    """Return the number of bytes in the kernel's send buffer and, for a local peer, in its receive buffer.
+
+    These buffers hold megabytes. A socket becomes writable only when a large part of them is free, so this number
+    shows the progress of a slow reader much earlier.
+    """
+    unread_bytes = count_unacknowledged_bytes(sock)
+    with suppress(OSError, AttributeError, struct.error):
+        if unread_bytes and _is_peer_local(sock):
+            unread_bytes += struct.unpack_from("=I", _query_peer(sock), _RECEIVE_QUEUE_OFFSET)[0]
+    return unread_bytes
+
+
+def _is_peer_local(sock: Any) -> bool:
+    local_address, peer_address = sock.getsockname()[0], sock.getpeername()[0]
+    return bool(peer_address in (local_address, "::1") or peer_address.startswith("127."))
 
 
 def is_accepted(client_socket: socket.socket) -> bool | None:
@@ -57,7 +94,12 @@ def is_accepted(client_socket: socket.socket) -> bool | None:
 
 
 def _get_peer_inode(sock: Any) -> int:
-    """Return the inode of the peer's socket, or 0 if no process has it open.
+    """Return the inode of the peer's socket, or 0 if no process has it open. Raises like `_query_peer`."""
+    return int(struct.unpack_from("=I", _query_peer(sock), _INODE_OFFSET)[0])
+
+
+def _query_peer(sock: Any) -> bytes:
+    """Return the kernel's sock_diag message about the peer's socket.
 
     Raises:
         FileNotFoundError: The peer's socket does not exist.
@@ -83,7 +125,7 @@ def _get_peer_inode(sock: Any) -> int:
     if _NETLINK_HEADER_STRUCT.unpack_from(response)[1] == _NLMSG_ERROR:
         code = -struct.unpack_from("=i", response, _NETLINK_HEADER_STRUCT.size)[0]
         raise OSError(code, os.strerror(code))
-    return int(struct.unpack_from("=I", response, _INODE_OFFSET)[0])
+    return response
 
 
 def is_reset(transport: asyncio.Transport) -> bool:
@@ -109,6 +151,23 @@ def half_close(transport: asyncio.Transport) -> None:
     if transport.can_write_eof() and not transport.is_closing():
         with suppress(OSError):  # the client has reset the connection, and the event loop has not seen it yet
             transport.write_eof()
+
+
+def set_reset_on_close(transport: asyncio.Transport, is_enabled: bool) -> None:
+    """Choose whether closing the socket sends a reset instead of a FIN. It also applies if the process is killed."""
+    _set_option(transport, socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
+
+
+def limit_unsent_bytes(transport: asyncio.Transport) -> None:
+    """Keep the kernel from buffering megabytes for a slow reader, during which a stream would appear to be idle."""
+    _set_option(transport, socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+
+
+def _set_option(transport: asyncio.Transport, level: int, option: int, value: int | bytes) -> None:
+    sock = None if transport.is_closing() else transport.get_extra_info("socket")
+    if sock is not None:
+        with suppress(OSError):  # the connection is already broken, or a sandbox does not support the option
+            sock.setsockopt(level, option, value)
 
 
 def send_quick_ack(transport: asyncio.Transport) -> None:

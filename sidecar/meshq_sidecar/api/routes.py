@@ -42,7 +42,7 @@ class ApiRouter:
     """Dispatches requests under `/v1/` to their handlers.
 
     It applies CSRF protection to state-changing requests, and checks the method for `/v1/self`, `/v1/services` and
-    `/v1/link`.
+    `/v1/link`. It also rejects streamed request bodies, and turns a WebSocket handshake into an ordinary GET.
     """
 
     has_api_token: bool
@@ -73,11 +73,17 @@ class ApiRouter:
         """Dispatch a request to its handler.
 
         Raises:
-            ProblemError: The CSRF check or the handler rejected the request.
+            ProblemError: The body is too large, or the CSRF check or the handler rejected the request.
         """
         path = target.partition(b"?")[0]
         if exchange.request.method not in READ_METHODS and path.startswith(_CSRF_PROTECTED_PATHS):
             check_csrf_header(parsed_headers, self.has_api_token)
+        if (stream := exchange.request.stream) is not None:
+            stream.cancel()
+            if not stream.is_tunnel:
+                raise problem_error(
+                    Code.TOO_LARGE, "the request body is over the limit of MESHQ_MAX_BODY, which applies to this path"
+                )
         if path.startswith(PUBLISH_PREFIX):
             self.publish_handler(exchange, parsed_headers, target)
         elif path.startswith(REQUESTS_PATH):
