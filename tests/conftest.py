@@ -27,7 +27,7 @@ from xdist.scheduler import LoadFileScheduling
 from tests.compat import programs
 from tests.support import EXTENDED_MARKS, ROOT
 from tests.support.harness import Harness
-from tests.support.servers import find, kubernetes, redis_sets, requirements
+from tests.support.servers import find, kubernetes, redis_sets, requirements, seaweedfs
 from tests.support.servers.docker import (
     RABBITMQ_IMAGE,
     SMALL_PLAN_CONFIG,
@@ -378,4 +378,11 @@ def rabbitmq3() -> Iterator[Cluster]:
 def redis8() -> Iterator[RedisDatabases]:
     """Redis 8 in a container; for tests marked `docker`."""
     with redis_container() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[seaweedfs.S3Server]:
+    """An S3 server, for tests marked `long`."""
+    with seaweedfs.running_server(tmp_path_factory.mktemp("seaweedfs")) as server:
         yield server

@@ -211,7 +211,7 @@ class _Directory:
         except StreamAbortedError:
             raise
         except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 fix = "free up space, or enlarge the volume"
             else:
                 fix = f"set MESHQ_BLOB_URL to a directory that user {os.getuid()} can read and write"

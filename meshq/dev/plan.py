@@ -23,6 +23,7 @@ from meshq.dev import sidecars
 from meshq.dev.meshfile import App, MeshFile, format_location
 from meshq.dev.process import RestartPolicy
 from meshq.dev.service_urls import FreePortFinder, assign_service_urls
+from meshq.dev.state import STATE_DIR_NAME
 from meshq.formats.model import did_you_mean
 from meshq.gateway import DEFAULT_SERVICE_NAME as GATEWAY_SERVICE
 from meshq.settings import InvalidSettingsError, SettingError, Settings
@@ -134,6 +135,7 @@ class Plan:
     max_drain_seconds: float
     """The longest sidecar drain timeout that the user configured, in seconds; 0 if none is configured."""
     gateway: PlannedGateway | None = None
+    blob_url: str = ""
 
     def find_app_indexes(self, name: str) -> set[int]:
         """Return the positions in mesh.yaml of the apps that match `orders`, `orders@2`, `orders.v2` or `orders@2.1.0`.
@@ -205,6 +207,7 @@ def make_plan(
     port_claims = _collect_port_claims(mesh_file.apps, sidecar_ports, control_port)
     errors: list[SettingError] = []
     inherited_settings = sidecars.read_inherited_settings(environment, errors)
+    blob_url = inherited_settings.setdefault("blob_url", (config_dir.absolute() / STATE_DIR_NAME / "blobs").as_uri())
     gateway = None
     if gateway_config is not None:
         admin_port = max(map(max, sidecar_ports)) + REPLICA_PORT_STEP + 1  # as if it were the next sidecar
@@ -276,6 +279,7 @@ def make_plan(
         tuple(dict.fromkeys(warnings)),
         max_drain_seconds,
         gateway,
+        blob_url,
     )
 
 

@@ -5,9 +5,10 @@ from difflib import get_close_matches
 from typing import Annotated, Any
 from urllib.parse import unquote, urlsplit
 
-from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, ValidationInfo, WithJsonSchema
+from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, ValidationInfo, WithJsonSchema, field_validator
 
 from meshq.core.acl.permissions import UserPermissions, build_permissions, check_event_pattern
+from meshq.core.blobs import parse_blob_url
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.subscriptions.parser import parse_external_source
@@ -83,6 +84,12 @@ def _server_url_validator(scheme: str) -> BeforeValidator:
     return BeforeValidator(check, json_schema_input_type=Annotated[str, Field(pattern=f"^({scheme}[^@]*)?$")] | None)
 
 
+def _check_bucket_url(url: str) -> str:
+    if url and not parse_blob_url(url).bucket:
+        raise ValueError("must be a URL that begins with s3://, because pods share no directory")
+    return url
+
+
 _Wildcard = Annotated[str, WithJsonSchema({"const": WILDCARD})]
 _EmptyMap = Annotated[dict[str, Any], Field(max_length=0)]
 NAMES_OR_WILDCARD = BeforeValidator(_parse_names_or_wildcard, json_schema_input_type=list[str] | _Wildcard | None)
@@ -151,6 +158,8 @@ class Network(StrictModel):
     """The RabbitMQ nodes: `[{podSelector: {matchLabels: {app: rabbitmq}}}]`."""
     registry: NetworkPolicyPeers
     """The Redis servers."""
+    blobs: NetworkPolicyPeers | None = None
+    """The object store, and any server that issues its credentials. Required if the policy has `blobs`."""
     dns: NetworkPolicyPeers | None = None
     """The DNS servers. Default: the `kube-system` namespace."""
 
@@ -166,6 +175,8 @@ class AccessPolicy(StrictModel):
     """The URL at which pods reach RabbitMQ, without credentials: `amqp://rabbitmq.infra`."""
     registry: Annotated[str, _server_url_validator("redis")] = ""
     """The URL at which pods reach Redis, without credentials: `redis://redis.infra`."""
+    blobs: Annotated[str, AfterValidator(_check_bucket_url)] = ""
+    """The object store for large durable messages, which becomes `MESHQ_BLOB_URL`: `s3://bucket/prefix`."""
     services: dict[
         Annotated[ServiceName, AfterValidator(_check_not_operator)],
         Annotated[ServiceAccess, BeforeValidator(lambda entry: {} if entry is None else entry, ServiceAccess | None)],
@@ -176,6 +187,13 @@ class AccessPolicy(StrictModel):
         BeforeValidator(lambda value: None if value == {} else value, Network | _EmptyMap | None),
     ] = None
     """The servers that the generated NetworkPolicy allows pods to reach. Without this key, none is generated."""
+
+    @field_validator("network")
+    @classmethod
+    def _check_store_is_reachable(cls, network: Network | None, info: ValidationInfo) -> Network | None:
+        if network is not None and network.blobs is None and info.data.get("blobs"):
+            raise ValueError("would block the object store: list its servers in network.blobs")
+        return network
 
     @property
     def vhost(self) -> str:

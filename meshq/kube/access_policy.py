@@ -1,6 +1,7 @@
 """Renders an access policy as RabbitMQ and Redis users, and as Kubernetes Secrets and NetworkPolicies."""
 
 import hmac
+import json
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
@@ -98,7 +99,8 @@ def build_redis_user_rules(user: str, password_deriver: PasswordDeriver, rules: 
 def build_sidecar_settings(access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver) -> str:
     """Return the settings file in a service's Secret."""
     broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver)
-    return f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
+    settings = f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
+    return settings + (f"blobUrl: {json.dumps(access_policy.blobs)}\n" if access_policy.blobs else "")
 
 
 def build_cluster_resources(
@@ -119,6 +121,7 @@ def build_cluster_resources(
         "MESHQ_MESH": access_policy.mesh,
         "MESHQ_BROKER_URL": broker_url,
         "MESHQ_REGISTRY_URL": registry_url,
+        **({"MESHQ_BLOB_URL": access_policy.blobs} if access_policy.blobs else {}),
     }
     resources.append(
         build_secret(OPERATOR_NAME, control_namespace, control_settings | password_deriver.derive_control_settings())
@@ -163,6 +166,7 @@ def _build_network_policy(access_policy: AccessPolicy, network: Network, namespa
             "egress": [
                 {"to": network.broker, "ports": _build_egress_ports(access_policy.broker)},
                 {"to": network.registry, "ports": _build_egress_ports(access_policy.registry)},
+                *([{"to": network.blobs}] if network.blobs else []),  # any port: the URL need not name the endpoint
                 {"to": DEFAULT_DNS_PEERS if network.dns is None else network.dns, "ports": dns_ports},
             ],
         },

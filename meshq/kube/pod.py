@@ -9,6 +9,7 @@ from copy import deepcopy
 from typing import Any, NamedTuple
 
 from meshq import __version__
+from meshq.core.blobs import parse_blob_url
 from meshq.kube.detect import JOB_KINDS, NO_CONTEXT, DetectionContext, PreviousInjection, Workload
 from meshq.kube.sidecar_config import (
     EXIT_MARGIN_SECONDS,
@@ -29,6 +30,7 @@ from meshq.settings import Settings
 DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
 SIDECAR_CONTAINER = "meshq"
 SETTINGS_VOLUME, SPOOL_VOLUME, EPHEMERAL_SPOOL_VOLUME = "meshq-settings", "meshq-spool", "meshq-spool-of-pod"
+BLOB_VOLUME = "meshq-blobs"
 CACHE_VOLUME, CACHE_DIR = "meshq-cache", "/var/cache/meshq"
 CACHE_EMPTY_DIR = {"medium": "Memory", "sizeLimit": "64Mi"}
 """The volume for the snapshot cache. It holds the largest snapshot twice, because the file is replaced atomically.
@@ -183,9 +185,19 @@ def _with_sidecar(
     # Otherwise the sidecar runs as the pod's user, the user that OpenShift assigns, or the image's user.
     if get_mapping(spec, "securityContext").get("runAsUser") == 0:
         container["securityContext"] |= {"runAsUser": SIDECAR_UID, "runAsGroup": SIDECAR_UID}
+    if blob_secret := sidecar_config.injection_options.get("blob-secret"):
+        container["envFrom"] = [{"secretRef": {"name": blob_secret}}]
+    own_volumes = {volume.get("name") for volume in spec.get("volumes") or ()}
+    if settings.blob_url and not (location := parse_blob_url(settings.blob_url)).bucket:
+        if BLOB_VOLUME not in own_volumes:
+            raise InjectionError(
+                f"the object store is the directory {location.path}, but the pod has no volume for it: "
+                f"add a ReadWriteMany volume named {BLOB_VOLUME}, or use an s3:// URL"
+            )
+        container["volumeMounts"].append({"name": BLOB_VOLUME, "mountPath": location.path})
     if settings.spool_dir is not None:
         spool_volume_name = SPOOL_VOLUME
-        if SPOOL_VOLUME not in {volume.get("name") for volume in spec.get("volumes") or ()}:
+        if SPOOL_VOLUME not in own_volumes:
             spool_volume_name = EPHEMERAL_SPOOL_VOLUME
             volumes.append({"name": spool_volume_name, "emptyDir": {}})
         container["volumeMounts"].append({"name": spool_volume_name, "mountPath": str(settings.spool_dir)})

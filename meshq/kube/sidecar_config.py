@@ -28,6 +28,7 @@ EXIT_MARGIN_SECONDS = 5
 OPTION_ANNOTATIONS = {
     "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a gRPC server.",
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
+    "blob-secret": "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`.",
     "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
     "sidecar-cpu-request": "The sidecar's CPU request. Default: `50m`.",
     "sidecar-cpu-limit": "The sidecar's CPU limit. Default: none, because throttling delays calls.",

@@ -17,6 +17,7 @@ class ServerSettings:
     registry_url: str
     mesh: str = "default"
     domain: str = "mesh"
+    blob_url: str = ""
     api_token: str = ""
     """The token that operators must send."""
     log_level: str = "info"
@@ -39,7 +40,8 @@ def load_server_settings(environment: Mapping[str, str], extra_errors: list[Sett
             message = "embedded: exists only inside one process; `meshq dev` has its own control API"
             errors.append(SettingError(f"MESHQ_{name.upper()}", message))
     errors += find_unreadable_files(tls_files(environment))
-    values |= parse_values(get_variables(environment, "mesh", "domain", "api_token", "log_level", "log_format"), errors)
+    optional_names = ("mesh", "domain", "blob_url", "api_token", "log_level", "log_format")
+    values |= parse_values(get_variables(environment, *optional_names), errors)
     errors += extra_errors
     if errors:
         raise InvalidSettingsError(errors)

@@ -38,8 +38,9 @@ def check(
     Prints the result of each check, with a suggested fix for each problem.
 
     Kubernetes is checked if kubectl has a current context, unless `meshq dev` is running this directory's mesh.
-    RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL are set. Each operation that meshq needs
-    is tested on temporary queues and keys, which is safe on a running mesh.
+    RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL are set, and the object store if
+    MESHQ_BLOB_URL is. Each operation that meshq needs is tested on temporary queues, keys and objects, which is safe on
+    a running mesh.
 
     Exits with 1 if a check fails (×). Warnings (‼) do not affect the exit code.
     """
@@ -75,6 +76,8 @@ def check(
     elif pre:
         hint = f"the bundled servers need none; to check your own, set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
+    if blob_url := os.environ.get("MESHQ_BLOB_URL"):
+        findings_by_group["Object store"] = [_check_blob_store(blob_url, os.environ.get("MESHQ_MESH") or "default")]
     has_errors = any(
         finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
     )
@@ -113,6 +116,33 @@ def _check_mesh(control: str | None) -> "tuple[list[Finding], MeshSize]":
         overview = request_json(mesh_client, build_request("GET", "/v1/overview"))["overview"]
     services, instances = get_mesh_size(overview)
     return list(check_mesh(overview)), MeshSize(max(1, services), max(1, instances))
+
+
+def _check_blob_store(url: str, mesh: str) -> Finding:
+    import asyncio
+
+    from meshq.adapters.factory import create_blob_store
+    from meshq.core.names import OPERATOR_NAME
+    from meshq.core.streams import BodyStream
+    from meshq.interfaces import BlobError
+
+    async def probe() -> bool:
+        store = create_blob_store(url, mesh)
+        assert store is not None
+        prefix = f"{OPERATOR_NAME}/check"
+        ref = await store.put(f"{prefix}/{os.urandom(8).hex()}", BodyStream.from_bytes(b"meshq check"))
+        try:
+            await store.verify(ref)
+            return ref.key in [info.key async for info in store.list(prefix)]
+        finally:
+            await store.delete(ref.key)
+
+    try:
+        if asyncio.run(probe()):
+            return Finding(CheckStatus.OK, "objects can be written, read, listed and deleted")
+    except (BlobError, ValueError) as error:
+        return Finding(CheckStatus.FAILED, "MESHQ_BLOB_URL cannot be used", str(error))
+    return Finding(CheckStatus.WARNING, "a new object is not listed", "unused objects are deleted only once listed")
 
 
 def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Finding]:

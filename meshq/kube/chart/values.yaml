@@ -26,6 +26,9 @@ secret: ""
 # The name of a Secret whose ca.crt is the private CA of the RabbitMQ and Redis certificates. Not needed with a public
 # CA. The controller copies it to the services' Secrets. With `meshq policy`, set MESHQ_TLS_CA for the sidecars.
 caSecret: ""
+# The object store for large durable messages: `s3://bucket/prefix`. The controller copies it to the services' Secrets.
+# If empty, MESHQ_BLOB_URL in `secret` is used. For credentials, see docs/how-to/send-large-messages.md.
+blobUrl: ""
 
 # --- Components -------------------------------------------------------------------------------------------------------
 

@@ -54,6 +54,7 @@ class ServerUsers:
             mesh=settings.mesh,
             broker=f"{_strip_credentials(settings.broker_url, keep_path=False)}/{quote(self._vhost, safe='')}",
             registry=_strip_credentials(settings.registry_url, keep_path=True),
+            blobs=settings.blob_url,
             services={},
         )
         self._marker_prefix = ""

@@ -1,0 +1,163 @@
+"""The contract of `BlobStore`, in a directory and on an S3 server."""
+
+import asyncio
+import hashlib
+import os
+import random
+import resource
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from meshq.adapters.blobs import PART_BYTES, READ_BYTES
+from meshq.adapters.factory import create_blob_store
+from meshq.core.blobs import BlobRef
+from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.interfaces import BlobCorruptError, BlobMissingError, BlobStore, BlobUnavailableError
+from meshq.stream_io import StreamAbortedError, iterate_stream, wait_writable
+from tests.support.servers.processes import free_port
+from tests.support.servers.seaweedfs import BUCKET, S3Server
+
+BODY = random.Random(0).randbytes(PART_BYTES + 1)
+KEY = "orders/calls/billing/1"
+
+
+@pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.long)])
+def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    if request.param == "file":
+        return (tmp_path / "new directory").as_uri()
+    for name, value in request.getfixturevalue("s3").environment.items():
+        monkeypatch.setenv(name, value)
+    return f"s3://{BUCKET}/{tmp_path.name}"
+
+
+@pytest.fixture
+def blobs(url: str) -> BlobStore:
+    return create_blob_store(url, "default")
+
+
+async def read(stream: BodyStream) -> bytes:
+    return b"".join([chunk async for chunk in iterate_stream(stream)])
+
+
+async def list_keys(blobs: BlobStore, prefix: str = "") -> list[str]:
+    return sorted([info.key async for info in blobs.list(prefix)])
+
+
+@pytest.mark.parametrize("size", [0, READ_BYTES, len(BODY)])
+async def test_object_is_returned_until_it_is_deleted(blobs: BlobStore, size: int) -> None:
+    ref = await blobs.put(KEY, BodyStream.from_bytes(BODY[:size]))
+    assert ref == (KEY, size, hashlib.sha256(BODY[:size]).digest())
+    await blobs.verify(ref)
+    stream = await blobs.open(ref)
+    assert (stream.length, await read(stream)) == (size, BODY[:size])
+    await blobs.delete(KEY)
+    await blobs.delete(KEY)
+    with pytest.raises(BlobMissingError, match=KEY):
+        await blobs.open(ref)
+
+
+async def test_listing_matches_whole_segments_within_one_mesh(blobs: BlobStore, url: str) -> None:
+    for key in (KEY, "orders-eu/1"):
+        await blobs.put(key, BodyStream.from_bytes(b"x"))
+    assert await list_keys(blobs, "orders") == await list_keys(blobs, "orders/") == [KEY]
+    assert await list_keys(blobs) == ["orders-eu/1", KEY]
+    assert await list_keys(create_blob_store(url, "other")) == []
+
+
+@pytest.mark.parametrize("stored", [BODY[:-1] + b"!", BODY[:-1], BODY + b"!", b""], ids=len)
+async def test_changed_object_never_arrives_in_full(blobs: BlobStore, stored: bytes) -> None:
+    ref = BlobRef(KEY, len(BODY), hashlib.sha256(BODY).digest())
+    await blobs.put(KEY, BodyStream.from_bytes(stored))
+    stream = await blobs.open(ref)
+    with pytest.raises(StreamAbortedError, match="changed after it was stored"):
+        await read(stream)
+    assert stream.read_bytes < ref.size
+    with pytest.raises(BlobCorruptError):
+        await blobs.verify(ref)
+
+
+@pytest.mark.parametrize("error", [StreamAbortedError, asyncio.CancelledError])
+async def test_interrupted_upload_leaves_nothing(
+    blobs: BlobStore, url: str, error: type[BaseException], tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    stream = BodyStream()
+    upload = asyncio.create_task(blobs.put(KEY, stream))
+    for _ in range(3):
+        stream.write(BODY)
+        await wait_writable(stream)
+    if error is StreamAbortedError:
+        stream.abort("the client disconnected")
+    else:
+        upload.cancel()
+    with pytest.raises(error):
+        await upload
+    assert stream.is_closed
+    assert await list_keys(blobs) == []
+    if url.startswith("s3"):
+        assert request.getfixturevalue("s3").list_incomplete_uploads() == []
+    else:
+        assert not any(files for _, _, files in os.walk(tmp_path))
+
+
+async def test_download_waits_for_its_reader_and_is_aborted_by_close(blobs: BlobStore) -> None:
+    ref = await blobs.put(KEY, BodyStream.from_bytes(BODY))
+    stream = await blobs.open(ref)
+    async with aclosing(iterate_stream(stream)) as chunks:
+        await anext(chunks)
+        await blobs.verify(ref)  # enough time to read everything
+        assert stream.buffered_bytes <= READ_BYTES
+        await blobs.close()
+        assert stream.error
+
+
+@pytest.mark.parametrize("key", ["", "/etc/passwd", "../other/1", "a/../../b", "a//b", "a/.b", "a%2fb", "a\n"])
+async def test_key_cannot_leave_the_store(key: str, tmp_path: Path) -> None:
+    blobs, stream = create_blob_store(tmp_path.as_uri(), "default"), BodyStream()
+    for operation in (blobs.put(key, stream), blobs.open(BlobRef(key, 0, b"")), blobs.delete(key)):
+        with pytest.raises(ValueError, match="not a valid object key"):
+            await operation
+    assert stream.outcome is StreamOutcome.CANCELLED
+
+
+async def test_listing_deletes_only_abandoned_temporary_files(tmp_path: Path) -> None:
+    (tmp_path / "default").mkdir()
+    abandoned, active, foreign = (tmp_path / "default" / name for name in (".a.0123abcd", ".b.0123abcd", ".profile"))
+    for file in (abandoned, active, foreign):
+        file.touch()
+    for file in (abandoned, foreign):
+        os.utime(file, (0, 0))
+    assert await list_keys(create_blob_store(tmp_path.as_uri(), "default")) == []
+    assert (abandoned.exists(), active.exists(), foreign.exists()) == (False, True, True)
+
+
+async def test_failed_write_names_the_directory_and_leaves_no_file(tmp_path: Path) -> None:
+    blobs, limits = create_blob_store(tmp_path.as_uri(), "default"), resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (PART_BYTES, limits[1]))
+    try:
+        with pytest.raises(BlobUnavailableError, match=f"{tmp_path}.*enlarge the volume"):
+            await blobs.put(KEY, BodyStream.from_bytes(BODY))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert not any(files for _, _, files in os.walk(tmp_path))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("location", "variables", "cause"),
+    [
+        ("absent", {}, "bucket does not exist"),
+        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong-secret"}, "credentials were rejected"),
+        (BUCKET + "?endpoint=http://127.0.0.1:{port}", {}, "unreachable"),
+    ],
+)
+async def test_s3_error_states_its_cause(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch, location: str, variables: dict[str, str], cause: str
+) -> None:
+    for name, value in (s3.environment | variables).items():
+        monkeypatch.setenv(name, value)
+    blobs = create_blob_store(f"s3://{location.format(port=free_port())}", "default")
+    with pytest.raises(BlobUnavailableError, match=cause) as error:
+        await blobs.open(BlobRef(KEY, 1, b""))
+    assert "-secret" not in str(error.value)
