@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 READ_BYTES = 2**20
 """Objects are read in ranges of this size, so a slow reader holds neither a connection nor more memory."""
+WRITE_BYTES = 256 * 2**10
+"""Smaller chunks are joined, because each one costs a thread switch, and obstore keeps each one as an object."""
 PART_BYTES = 5 * 2**20
 """The smallest part of a multipart upload that S3 accepts."""
 MAX_PARTS = 10_000
@@ -52,9 +54,14 @@ class ObjectStore:
         digest = hashlib.sha256()
 
         async def read_chunks() -> AsyncGenerator[bytes, None]:
+            buffer = bytearray()
             async for chunk in iterate_stream(stream):
                 digest.update(chunk)
-                yield chunk
+                buffer += chunk
+                if len(buffer) >= WRITE_BYTES:
+                    yield bytes(buffer)
+                    buffer.clear()
+            yield bytes(buffer)
 
         async def write() -> Exception | None:
             try:
