@@ -260,6 +260,9 @@ class Broker(Protocol):
     def max_message_bytes(self) -> int | None:
         """The broker's maximum message size; None until the broker has rejected a message as too large."""
 
+    def accepts_size(self, size: int) -> bool:
+        """Return whether the broker is known to accept a message of `size` bytes. If that is unknown, find it out."""
+
     def send(self, publication: Publication) -> bool:
         """Publish a request-reply call, or a message to a reply queue, whose `kind` is `reply`.
 

@@ -9,8 +9,10 @@ import asyncio
 from collections.abc import Callable
 
 from meshq.core.errors import Code, Problem
+from meshq.core.protocol.message import StreamedBody
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import reply_queue_from_key
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, get_call_batch_size, request_too_large, split_into_batches
 from meshq.interfaces import Publication
 from meshq.messaging.pending_calls import PendingCall, PendingCalls
@@ -126,7 +128,10 @@ class CallBatcher:
             return None
         max_message_bytes = self._broker.max_message_bytes
         if max_message_bytes is not None and len(pending_call.encoded_message) > max_message_bytes:
-            return request_too_large(len(pending_call.encoded_message), max_message_bytes)
+            if (streamed_call := _with_streamed_body(pending_call)) is None:
+                return request_too_large(len(pending_call.encoded_message), max_message_bytes)
+            self._pending_calls.replace(pending_call.id, streamed_call)
+            return self._send(streamed_call, remaining_ms)
         return None if self._buffer_call(pending_call.id) else self._build_send_problem()
 
     def _build_send_problem(self) -> Problem:
@@ -270,3 +275,16 @@ class CallBatcher:
             if any(map(self._pending_calls.get, call_ids))
         }
         self._sent_batches_prune_threshold = 2 * len(self._sent_batches) + MAX_BATCH_CALLS
+
+
+def _with_streamed_body(pending_call: PendingCall) -> PendingCall | None:
+    """Return the call with its buffered body turned into a stream, or None if it has none or cannot be streamed."""
+    if pending_call.native_properties is not None or not pending_call.call.accepts_stream:
+        return None
+    request = pending_call.request
+    if not request.body:
+        return None
+    return pending_call._replace(
+        call=pending_call.call._replace(stream=BodyStream.from_bytes(request.body)),
+        encoded_message=encode_request(request._replace(body=None, streamed_body=StreamedBody(len(request.body)))),
+    )

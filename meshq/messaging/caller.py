@@ -26,8 +26,6 @@ from meshq.core.protocol.message import ErrorReply, Request, Response, StreamedB
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
-from meshq.core.streams import BodyStream
-from meshq.core.traffic.limits import fits_broker_limit
 from meshq.core.traffic.routing import (
     NoInstanceProblem,
     Route,
@@ -264,13 +262,6 @@ class Caller:
         request = self._build_request(
             call, call_id, route, mesh_ms + remaining_ms, remaining_ms, permit=digest, sent_ms=sent_ms
         )
-        if (
-            call.body
-            and call.accepts_stream
-            and properties is None
-            and not fits_broker_limit(len(call.body), self.sender.broker.max_message_bytes)
-        ):
-            call = call._replace(body=None, stream=BodyStream.from_bytes(call.body))
         is_timeout_extensible = False
         if (stream := call.stream) is not None:
             # The default timeout suits a body that is already there. Nobody has chosen it for an upload of any size.

@@ -270,6 +270,9 @@ class AmqpBroker:
     def max_message_bytes(self) -> int | None:
         return self._size_probe.max_message_bytes
 
+    def accepts_size(self, size: int) -> bool:
+        return self._size_probe.accepts_size(size)
+
     def _on_unroutable(self, message_id: str) -> None:
         if self._reply_queue is not None:
             self._reply_queue.handler.on_unroutable(message_id)

@@ -68,12 +68,13 @@ class MessageSizeProbe:
             None,
         )
 
-    def send(self, publication: Publication) -> bool:
-        size = len(publication.body)
+    def accepts_size(self, size: int) -> bool:
         if size > self._max_accepted_bytes and self._publisher.can_publish:
             self._start_probe(size)
-            return False
-        return self._publisher.send(publication)
+        return size <= self._max_accepted_bytes
+
+    def send(self, publication: Publication) -> bool:
+        return self.accepts_size(len(publication.body)) and self._publisher.send(publication)
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         size = len(publication.body)

@@ -165,6 +165,9 @@ class EmbeddedBroker:
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         return self._hub.stats(queues) if self._connected else []
 
+    def accepts_size(self, size: int) -> bool:
+        return self.max_message_bytes is None or size <= self.max_message_bytes
+
     def send(self, publication: Publication) -> bool:
         if not self._connected:
             return False

@@ -38,7 +38,7 @@ from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Respo
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
 from meshq.core.selectors import Selector
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.limits import fits_broker_limit
+from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.streams import BODY_TOO_LARGE_ERROR, StreamEndpoint
@@ -358,16 +358,15 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         )
 
     def _pop_next_job(self) -> Job | None:
-        job = self._select_next_job()
-        if job is None:
+        if not self.caller_monitor.may_start(self._waiting_jobs[0], self._waiting_jobs):
+            if not self._has_reserved_slot:  # later calls wait too, or they would overtake this one again and again
+                self._has_reserved_slot = True
+                self._app_client.limiter.acquire()
             return None
-        if self.caller_monitor.may_start(job, self._waiting_jobs):
+        job = self._select_next_job()
+        if job is not None:
             self._waiting_jobs.remove(job)
-            return job
-        if not self._has_reserved_slot:  # later calls wait too, or they would overtake this one again and again
-            self._has_reserved_slot = True
-            self._app_client.limiter.acquire()
-        return None
+        return job
 
     def _on_checked(self) -> None:
         limiter = self._app_client.limiter
@@ -551,9 +550,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._streams.respond(job, reply, BodyStream.from_bytes(b""), partial(self._on_stream_closed, job))
 
     def _fits_one_message(self, job: Job, response: HttpResponse) -> bool:
-        return response.stream is None and (
-            not job.accepts_stream or fits_broker_limit(len(response.body), self._broker.max_message_bytes)
-        )
+        size = len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
+        return response.stream is None and (not job.accepts_stream or self._broker.accepts_size(size))
 
     def _on_stream_closed(self, job: Job) -> None:
         if job.app_body is not None:  # a response that is being recorded outlasts its stream

@@ -5,7 +5,7 @@ import json as jsonlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import h11
 from httpx import Headers
@@ -120,6 +120,11 @@ class AppRequest:
     def disconnected(self) -> bool:
         """Whether the connection closed before the response, for example because the sidecar timed out."""
         return not self.responded and self._connection.transport.is_closing()
+
+    @property
+    def transport(self) -> asyncio.Transport:
+        """The connection, for writing a response piece by piece."""
+        return cast(asyncio.Transport, self._connection.transport)
 
     def json(self) -> Any:
         return jsonlib.loads(self.body)

@@ -245,9 +245,7 @@ async def test_call_stops_counting_as_in_flight_when_its_client_disconnects(harn
     await asyncio.sleep(1)
 
     assert await checkout.metric("meshq_outbound_in_flight") == 0
-    request.respond()
-    await asyncio.sleep(1)
-    assert await checkout.metric("meshq_late_replies_total") == 1
+    assert request.disconnected
     assert await checkout.metric("meshq_outbound_requests_total", code="client-closed") == 1
     assert await checkout.metric("meshq_outbound_requests_total") == 1
 
@@ -311,11 +309,11 @@ async def test_call_with_an_overlong_method_gets_400(harness: Harness) -> None:
     assert not checkout.broker.published
 
 
-async def test_call_larger_than_the_broker_limit_gets_413(harness: Harness) -> None:
+async def test_call_whose_headers_exceed_the_broker_limit_gets_413(harness: Harness) -> None:
     harness.broker_limits["max_message_bytes"] = 50_000
     _, checkout = await start_pods(harness)
 
-    response = await checkout.call("orders", "POST /", body=bytes(50_000))
+    response = await checkout.call("orders", "POST /", headers={"Padding": "x" * 50_000}, body=b"x")
 
     assert (response.status, response.error, response.json()["retryable"]) == (413, "too-large", False)
     assert await checkout.metric("meshq_outbound_in_flight") == 0

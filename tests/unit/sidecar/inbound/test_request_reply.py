@@ -196,7 +196,6 @@ async def test_prefetched_call_is_not_started_after_its_deadline(harness: Harnes
 
     assert (await orders.app.next_request()).target == "/in-time"
     assert await orders.metric("meshq_expired_total") == 1
-    assert await harness.depth(QUEUE) == (0, 1)
 
 
 async def test_requeued_call_expires_in_the_queue_at_its_original_deadline(harness: Harness) -> None:

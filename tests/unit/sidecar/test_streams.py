@@ -1,0 +1,415 @@
+"""Streams and cancellation between two sidecars. The HTTP details are tested with the server and the client."""
+
+import asyncio
+import random
+from collections.abc import Mapping
+
+import pytest
+
+from meshq.core.protocol.message import FrameType, StreamFrame
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.interfaces import Publication
+from meshq.messaging.streams import MAX_BULK_IN_TRANSIT_BYTES, MAX_FRAME_BYTES, MAX_WINDOW_BYTES
+from tests.support.harness import AppRequest, Harness, Pod
+
+QUEUE = "meshq.llm.v1.call"
+SSE_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+LAST_CHUNK = b"0\r\n\r\n"
+KEY = {"Idempotency-Key": "k1"}
+MIB = 2**20
+
+
+def chunk(data: bytes) -> bytes:
+    return b"%x\r\n%b\r\n" % (len(data), data)
+
+
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    return await harness.start("llm", **settings), await harness.start_client("web", **settings)
+
+
+class Client:
+    """A connection to a sidecar that has sent the head of one call."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+
+    @classmethod
+    async def call(cls, pod: Pod, method: str = "GET", headers: Mapping[str, str] = {}) -> "Client":
+        client = cls(*await asyncio.open_connection("127.0.0.1", pod.port))
+        lines = [f"{method} /v1/call/llm/ HTTP/1.1", "Host: localhost", *map(": ".join, headers.items()), "", ""]
+        client.writer.write("\r\n".join(lines).encode())
+        return client
+
+    async def expect(self, data: bytes) -> None:
+        await self.reader.readuntil(data)
+
+    async def expect_abort(self) -> None:
+        with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+            await self.expect(LAST_CHUNK)
+
+    def disconnect(self) -> None:
+        self.writer.transport.abort()
+
+
+async def open_stream(
+    llm: Pod, web: Pod, method: str = "GET", headers: Mapping[str, str] = {}
+) -> tuple[Client, AppRequest]:
+    client = await Client.call(web, method, headers)
+    request = await llm.app.next_request()
+    request.transport.write(SSE_HEAD + chunk(b"first"))
+    await client.expect(b"first")
+    return client, request
+
+
+def sent_frames(pod: Pod) -> list[tuple[Publication, StreamFrame]]:
+    records = ((publication, record) for publication in pod.broker.published for record in decode(publication.body))
+    return [(publication, record) for publication, record in records if isinstance(record, StreamFrame)]
+
+
+def sent_data_bytes(pod: Pod) -> int:
+    return sum(len(frame.payload) for _, frame in sent_frames(pod) if frame.type is FrameType.DATA)
+
+
+async def assert_nothing_is_open(harness: Harness, llm: Pod) -> None:
+    await harness.until(lambda: not llm.app.in_flight)
+    await harness.settle()
+    assert await llm.metric("meshq_inbound_in_flight") == 0
+    assert await harness.depth(QUEUE) == (0, 0)
+
+
+# --- cancellation -----------------------------------------------------------------------------------------------------
+
+
+async def test_fast_call_needs_no_frames(harness: Harness) -> None:
+    llm, web = await start(harness)
+    llm.app.respond_with(200, b"small", after=0.1)
+
+    assert (await web.call("llm")).body == b"small"
+
+    await asyncio.sleep(5)
+    assert not sent_frames(llm) + sent_frames(web)
+
+
+@pytest.mark.parametrize("seconds", [0.0, 3.0])
+async def test_running_call_is_cancelled_when_its_caller_disconnects(harness: Harness, seconds: float) -> None:
+    llm, web = await start(harness)
+    call = web.call("llm")
+    request = await llm.app.next_request()
+    await asyncio.sleep(seconds)
+
+    call.cancel()
+    await asyncio.sleep(1)
+
+    assert request.disconnected
+    assert len(llm.app.requests) == await llm.metric("meshq_cancelled_calls_total") == 1
+    await assert_nothing_is_open(harness, llm)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("sidecar_stops", [False, True])
+async def test_queued_call_is_not_started_after_its_caller_has_left(
+    harness: Harness, method: str, sidecar_stops: bool
+) -> None:
+    llm, web = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    other = await harness.start_client("other")
+    other.call("llm", "GET /running")
+    running = await llm.app.next_request()
+    abandoned_calls = [web.call("llm", f"{method} /abandoned") for _ in range(10)]  # more than the prefetch
+    await asyncio.sleep(1)
+    waiting_call = other.call("llm", f"{method} /waiting")
+    await asyncio.sleep(1)
+
+    for call in abandoned_calls:
+        call.cancel()
+    await (web.kill() if sidecar_stops else harness.settle())
+    llm.app.respond_with(200)
+    running.respond()
+
+    assert (await waiting_call).status == 200
+    assert [request.target for request in llm.app.requests] == ["/running", "/waiting"]
+
+
+async def test_queued_calls_start_in_order_although_their_caller_misses_the_check(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    calls = [web.call("llm", f"GET /{number}") for number in range(4)]
+    running = await llm.app.next_request()
+    await asyncio.sleep(1)
+    llm.app.respond_with(200)
+
+    with harness.faults.block_sends(web):
+        started_at = harness.now
+        running.respond()
+        await asyncio.gather(*calls)
+
+    assert harness.now - started_at < 1
+    assert [request.target for request in llm.app.requests] == ["/0", "/1", "/2", "/3"]
+
+
+async def test_durable_backlog_does_not_take_the_slot_of_a_call_that_is_being_checked(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    llm.app.respond_with(200, after=1)
+    for _ in range(10):
+        await web.send("llm")
+    await asyncio.sleep(3.5)
+
+    assert (await web.call("llm", headers={"Meshq-Timeout": "3s"})).status == 200
+
+
+@pytest.mark.parametrize("is_streaming", [False, True])
+async def test_call_with_an_idempotency_key_finishes_and_is_stored_after_a_disconnect(
+    harness: Harness, is_streaming: bool
+) -> None:
+    llm, web = await start(harness)
+    client = await Client.call(web, "POST", KEY)
+    request = await llm.app.next_request()
+    response = SSE_HEAD + chunk(b"first,"), chunk(b"second") + LAST_CHUNK
+    request.transport.write(response[0] if is_streaming else b"")
+    await asyncio.sleep(1)
+
+    client.disconnect()
+    await asyncio.sleep(20)
+    request.respond_raw(response[1] if is_streaming else b"".join(response))
+
+    assert (await web.call("llm", "POST /", headers=KEY)).body == b"first,second"
+    assert len(llm.app.requests) == 1
+    await assert_nothing_is_open(harness, llm)
+
+
+async def test_streamed_response_above_max_body_is_not_stored(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    llm.app.respond_with(200, bytes(2000))
+
+    assert (await web.call("llm", "POST /", headers=KEY)).body == bytes(2000)
+    assert (await web.call("llm", "POST /", headers=KEY)).error == "answer-not-kept"
+
+
+async def test_endless_stream_with_an_idempotency_key_ends_one_app_timeout_after_its_caller(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_APP_TIMEOUT="7s")
+    client, request = await open_stream(llm, web, "POST", KEY)
+
+    client.disconnect()
+    await asyncio.sleep(8)
+
+    assert request.disconnected
+    await assert_nothing_is_open(harness, llm)
+
+
+# --- responses --------------------------------------------------------------------------------------------------------
+
+
+async def test_events_arrive_without_delay_and_outlast_the_timeouts(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_APP_TIMEOUT="2s")
+    client, request = await open_stream(llm, web, headers={"Meshq-Timeout": "1s"})
+    await asyncio.sleep(60)
+
+    sent_at = harness.now
+    request.transport.write(chunk(b"second"))
+    await client.expect(b"second")
+
+    assert harness.now == sent_at
+    request.respond_raw(LAST_CHUNK)
+    await client.expect(LAST_CHUNK)
+    await assert_nothing_is_open(harness, llm)
+
+
+@pytest.mark.parametrize("victim", ["app", "receiver", "broker"])
+async def test_broken_stream_aborts_the_callers_connection_and_is_not_retried(harness: Harness, victim: str) -> None:
+    llm, web = await start(harness)
+    client, request = await open_stream(llm, web)
+    other_instance = await harness.start("llm")
+    broken_at = harness.now
+
+    if victim == "app":
+        request.reset()
+    elif victim == "receiver":
+        await llm.kill()
+    else:
+        harness.faults.outage("broker")
+
+    await client.expect_abort()
+    assert harness.now - broken_at < 25
+    await asyncio.sleep(1)
+    assert request.disconnected
+    assert len(llm.app.requests + other_instance.app.requests) == 1
+
+
+@pytest.mark.parametrize(("victim", "seconds"), [("client", 0.1), ("sidecar", 12)])
+async def test_stream_is_cancelled_when_its_caller_is_gone(harness: Harness, victim: str, seconds: float) -> None:
+    llm, web = await start(harness)
+    client, request = await open_stream(llm, web)
+
+    if victim == "client":
+        client.disconnect()
+    else:
+        await web.kill()
+    await asyncio.sleep(seconds)
+
+    assert request.disconnected
+    await assert_nothing_is_open(harness, llm)
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_bodies_survive_reconnections_of_both_sidecars(harness: Harness, seed: int) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    rng = random.Random(seed)
+    body = rng.randbytes(3 * MIB)
+    llm.app.handler = lambda request: request.respond(200, request.body)
+    call = web.call("llm", "POST /", body=body)
+    outage_count = 0
+
+    while not call.done():
+        frame_count = len(llm.broker.published) + rng.randint(3, 12)
+        for _ in range(500):  # iterations of the event loop, in which no time passes
+            if len(llm.broker.published) < frame_count:
+                await asyncio.sleep(0)
+        with harness.faults.outage("broker", rng.choice([llm, web])):
+            outage_count += 1
+            await asyncio.sleep(rng.choice([0.1, 1]))
+        if len(llm.broker.published) < frame_count:
+            await asyncio.sleep(3)
+
+    assert (await call).body == body
+    assert outage_count > 3
+    assert len(llm.app.requests) == 1
+    await asyncio.sleep(11)
+    await assert_nothing_is_open(harness, llm)
+
+
+async def test_reader_that_stops_limits_what_is_sent(harness: Harness) -> None:
+    llm, web = await start(harness)
+    body = random.Random(0).randbytes(16 * MIB)
+    llm.app.respond_with(200, body)
+    client = await Client.call(web)
+    await client.expect(b"\r\n\r\n")
+    received = await client.reader.readexactly(2 * MIB)
+
+    await asyncio.sleep(30)
+
+    assert sent_data_bytes(llm) - len(received) < 4 * MAX_WINDOW_BYTES
+    assert received + await client.reader.readexactly(14 * MIB) == body
+
+
+async def test_bulk_transfers_to_one_peer_share_a_limit_that_small_frames_pass(harness: Harness) -> None:
+    llm, web = await start(harness)
+    streams = [await open_stream(llm, web) for _ in range(40)]
+    events_client, events_request = await open_stream(llm, web)
+
+    with harness.faults.block_sends(web):  # no acknowledgements
+        for _, request in streams:
+            request.transport.write(chunk(bytes(60_000)))
+        await harness.settle()
+        events_request.transport.write(chunk(b"second"))
+        await events_client.expect(b"second")
+        assert sent_data_bytes(llm) < MAX_BULK_IN_TRANSIT_BYTES + MAX_FRAME_BYTES
+
+    for client, _ in streams:
+        await client.reader.readexactly(60_000)
+
+
+async def test_bodies_above_the_brokers_message_limit_are_streamed(harness: Harness) -> None:
+    harness.broker_limits["max_message_bytes"] = 50_000
+    llm, web = await start(harness)
+    llm.app.handler = lambda request: request.respond(200, request.body)
+    body = random.Random(0).randbytes(200_000)
+
+    assert (await web.call("llm", "POST /", body=body)).body == body
+
+
+async def test_drain_lets_a_stream_continue_until_its_timeout(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_DRAIN_TIMEOUT="5s")
+    (finishing_client, finishing), (endless_client, _) = await open_stream(llm, web), await open_stream(llm, web)
+    started_at = harness.now
+
+    llm.terminate()
+    await asyncio.sleep(4)
+    finishing.respond_raw(LAST_CHUNK)
+
+    await finishing_client.expect(LAST_CHUNK)
+    await endless_client.expect_abort()
+    assert 5 <= harness.now - started_at < 8
+
+
+# --- concurrency ------------------------------------------------------------------------------------------------------
+
+
+async def test_streams_do_not_count_toward_the_concurrency_limit(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    streams = [await open_stream(llm, web) for _ in range(10)]
+    llm.app.respond_with(200)
+
+    assert (await web.call("llm")).status == 200
+    assert not any(request.disconnected for _, request in streams)
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+UPLOAD = {"Content-Length": "100000", "Expect": "100-continue"}
+
+
+async def test_upload_waits_in_the_queue_and_is_not_retried_once_it_has_begun(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    llm.app.stop()
+    client = await Client.call(web, "PUT", UPLOAD)
+    interim_response = harness.spawn(client.expect(b"100 Continue\r\n\r\n"))
+    await asyncio.sleep(5)
+    assert not interim_response.done()
+
+    await llm.app.start()
+    await interim_response
+    client.writer.write(bytes(100_000))
+    (await llm.app.next_request()).reset()
+
+    await client.expect(b"502 Bad Gateway")
+    assert len(llm.app.requests) == 1
+
+
+@pytest.mark.parametrize(("headers", "status"), [({}, b"200 OK"), ({"Meshq-Timeout": "30s"}, b"504 Gateway")])
+async def test_only_an_explicit_timeout_limits_an_upload_that_makes_progress(
+    harness: Harness, headers: dict[str, str], status: bytes
+) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    llm.app.respond_with(200)
+    client = await Client.call(web, "PUT", {"Content-Length": "1000000", **headers})
+    response = harness.spawn(client.expect(status))
+
+    for _ in range(100):
+        if not response.done():
+            client.writer.write(bytes(10_000))
+            await asyncio.sleep(1)
+
+    await response
+    await assert_nothing_is_open(harness, llm)
+
+
+async def test_upload_to_an_instance_that_is_lost_gets_502(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    client = await Client.call(web, "PUT", UPLOAD)
+    await client.expect(b"100 Continue\r\n\r\n")
+    other_instance = await harness.start("llm")
+
+    await llm.kill()
+
+    await client.expect(b"502 Bad Gateway")
+    assert not other_instance.app.requests
+    assert await harness.depth(QUEUE) == (0, 0)
+
+
+# --- security ---------------------------------------------------------------------------------------------------------
+
+
+async def test_third_service_cannot_inject_into_redirect_or_cancel_a_stream(harness: Harness) -> None:
+    llm, web = await start(harness)
+    client, request = await open_stream(llm, web)
+    await asyncio.sleep(1)
+    attacker = await harness.broker_client("intruder")
+
+    for pod in (llm, web):
+        publication, frame = sent_frames(pod)[-1]
+        for frame_type in (FrameType.DATA, FrameType.END, FrameType.ACK, FrameType.RESET):
+            forged = b"".join(encode(frame._replace(type=frame_type, sequence=n, payload=b"forged")) for n in range(4))
+            assert attacker.send(publication._replace(body=forged, reply_to="web.intruder.1"))
+    await harness.settle()
+
+    request.respond_raw(chunk(b"second") + LAST_CHUNK)
+    assert await client.reader.readuntil(LAST_CHUNK) == b"\r\n" + chunk(b"second") + LAST_CHUNK
+    assert await llm.metric("meshq_forged_replies_total") == await web.metric("meshq_forged_replies_total") == 16
