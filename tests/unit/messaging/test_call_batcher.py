@@ -23,7 +23,7 @@ async def start_pods(harness: Harness, concurrency: int = 16, **settings: str) -
 
 def batches(pod: Pod) -> list[list[str]]:
     """The request targets in each message that the pod has sent."""
-    messages = [decode(publication.body) for publication in pod.broker.published]
+    messages = [decode(publication.body) for publication in pod.broker.published if publication.kind == "call"]
     return [[each.target.decode() for each in message if isinstance(each, Request)] for message in messages]
 
 

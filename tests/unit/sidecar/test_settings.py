@@ -384,20 +384,60 @@ async def test_spool_limit_rejects_calls_that_do_not_fit(harness: Harness, tmp_p
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-async def test_max_body_limits_the_callers_requests(harness: Harness) -> None:
-    _, checkout = await start_pair(harness, MESHQ_MAX_BODY="1KiB")
-    assert (await checkout.call("orders", "POST /", body=bytes(KIB))).status == 200
-    assert (await checkout.call("orders", "POST /", body=bytes(KIB + 1))).error == "too-large"
-
-
-async def test_max_body_limits_the_receivers_requests_and_responses(harness: Harness) -> None:
+async def test_max_body_limits_the_size_of_one_message(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_MAX_BODY="1KiB")
-    checkout = await harness.start_client("checkout")
-    orders.app.respond_with(200, bytes(KIB))
+    checkout = await harness.start_client("checkout", MESHQ_MAX_BODY="2KiB")
+    orders.app.handler = lambda request: request.respond(200, request.body)
     assert (await checkout.call("orders", "POST /", body=bytes(KIB))).status == 200
     assert (await checkout.call("orders", "POST /", body=bytes(KIB + 1))).error == "too-large"
-    orders.app.respond_with(200, bytes(KIB + 1))
-    assert (await checkout.call("orders")).error == "bad-gateway"
+    assert (await checkout.call("orders", "POST /", body=bytes(2 * KIB + 1))).body == bytes(2 * KIB + 1)
+
+
+@pytest.mark.parametrize("limited_service", ["orders", "checkout"])
+@pytest.mark.parametrize("headers", [{}, {"Transfer-Encoding": "chunked"}])
+async def test_max_stream_body_limits_a_streamed_request(
+    harness: Harness, limited_service: str, headers: dict[str, str]
+) -> None:
+    limits = {"orders": "1GiB", "checkout": "1GiB", limited_service: "1MiB"}
+    orders = await harness.start("orders", MESHQ_MAX_BODY="1KiB", MESHQ_MAX_STREAM_BODY=limits["orders"])
+    checkout = await harness.start_client("checkout", MESHQ_MAX_BODY="1KiB", MESHQ_MAX_STREAM_BODY=limits["checkout"])
+    orders.app.respond_with(200)
+    assert (await checkout.call("orders", "POST /", headers=headers, body=bytes(MIB))).status == 200
+    response = await checkout.call("orders", "POST /", headers=headers, body=bytes(MIB + 1))
+    assert (response.error, len(orders.app.requests)) == ("too-large", 1)
+    assert "MESHQ_MAX_STREAM_BODY" in response.json()["detail"]
+
+
+EVENT_STREAM_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n"
+
+
+async def test_stream_idle_timeout_aborts_a_stream_in_which_no_data_moves(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_STREAM_IDLE_TIMEOUT="7s")
+    call = (await harness.start_client("checkout")).call("orders")
+    request = await orders.app.next_request()
+    request.transport.write(EVENT_STREAM_HEAD)
+    await asyncio.sleep(6)
+    request.transport.write(b": ping\n\n")
+    await asyncio.sleep(6)
+    assert not call.done()
+    await asyncio.sleep(2)
+    assert request.disconnected
+    assert isinstance(call.exception(), ConnectionError)
+
+
+async def test_app_max_open_keeps_further_calls_in_the_queue_for_other_instances(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_MAX_OPEN="4")
+    checkout = await harness.start_client("checkout")
+    orders.app.handler = lambda request: request.transport.write(EVENT_STREAM_HEAD)
+    for number in range(10):
+        checkout.call("orders", f"GET /{number}")
+    await asyncio.sleep(1)
+    assert (len(orders.app.requests), (await harness.depth("meshq.orders.v1.call")).ready) == (4, 6)
+
+    orders.app.requests[0].respond_raw(b"")
+    await asyncio.sleep(1)
+    assert [request.target for request in orders.app.in_flight] == ["/1", "/2", "/3", "/4"]
+    assert len(await (await harness.start("orders")).app.next_requests(5)) == 5
 
 
 async def test_max_header_limits_request_and_response_headers(harness: Harness) -> None:
