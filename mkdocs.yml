@@ -144,6 +144,7 @@ nav:
       - Code tour: internals/code-tour.md
       - Broker topology: internals/broker-topology.md
       - Call recovery: internals/call-recovery.md
+      - Streaming: internals/streaming.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md
       - Registry schema: internals/registry-schema.md
