@@ -27,7 +27,7 @@ class Pod:
     """Absent if the pod only calls out or serves with the SDK."""
 
     def __init__(self, harness: "Harness", environment: Mapping[str, str], user: str, app: App | None) -> None:
-        self._harness = harness
+        self.harness = harness
         self._settings = settings = with_instance_defaults(load_settings(environment))
         self.service, self.instance = settings.service, settings.instance
         self.port, self.admin_port, self.dns_port = settings.port, settings.admin_port, settings.dns_port
@@ -51,7 +51,7 @@ class Pod:
 
     def request(self, operation: str, *, port: int | None = None, **options: Any) -> "asyncio.Task[Response]":
         """Send any request to the sidecar's application port, or to another `port`."""
-        return self._harness.spawn(fetch(port or self.port, operation, **options))
+        return self.harness.spawn(fetch(port or self.port, operation, **options))
 
     def api(self, operation: str, *, headers: Mapping[str, str] = {}, **options: Any) -> "asyncio.Task[Response]":
         """Send a request that may change the sidecar's state: it has the CSRF protection header."""
@@ -78,7 +78,7 @@ class Pod:
 
     async def result(self, call_id: str) -> Response:
         """Return the status of a durable call, after everything that is due now has happened."""
-        await self._harness.settle()
+        await self.harness.settle()
         return await self.request(f"GET /v1/requests/{call_id}")
 
     async def status(self) -> dict[str, Any]:
@@ -116,14 +116,14 @@ class Pod:
     def sdk(self, **options: Any) -> Mesh:
         """Return an SDK client of this sidecar. The harness closes it."""
         mesh = Mesh(f"http://127.0.0.1:{self.port}", **{"token": self._settings.api_token, **options})
-        self._harness.sdk_cleanup.push_async_callback(mesh.close)
+        self.harness.sdk_cleanup.push_async_callback(mesh.close)
         return mesh
 
     async def serve(self, service: Service) -> None:
         """Serve an SDK service over the link until the test ends. Create it with `mesh=pod.sdk()`."""
-        await self._harness.sdk_cleanup.enter_async_context(service.serving())
-        await self._harness.until(self.is_ready)
-        await self._harness.sync()
+        await self.harness.sdk_cleanup.enter_async_context(service.serving())
+        await self.harness.until(self.is_ready)
+        await self.harness.sync()
 
     @property
     def revision(self) -> int:
@@ -141,12 +141,12 @@ class Pod:
             await self._sidecar.drain()
             await self.stop()
 
-        return self._harness.spawn(drain_and_stop())
+        return self.harness.spawn(drain_and_stop())
 
     async def kill(self) -> None:
         """Lose the pod, as with SIGKILL: the sidecar neither settles its messages nor deregisters."""
         for dependency in ("broker", "registry", "store"):
-            self._harness.faults.outage(dependency, self)
+            self.harness.faults.outage(dependency, self)
         if hasattr(self, "app"):
             self.app.stop()
         await self.stop()
@@ -156,5 +156,5 @@ class Pod:
         if self.running:
             self.running = False
             for port in (self.port, self.admin_port):
-                self._harness.network.reset(port)
+                self.harness.network.reset(port)
             await self._sidecar.stop()

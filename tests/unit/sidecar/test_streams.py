@@ -36,12 +36,16 @@ class Client:
     @classmethod
     async def call(cls, pod: Pod, method: str = "GET", headers: Mapping[str, str] = {}) -> "Client":
         client = cls(*await asyncio.open_connection("127.0.0.1", pod.port))
+        pod.harness.sdk_cleanup.callback(client.disconnect)
         lines = [f"{method} /v1/call/llm/ HTTP/1.1", "Host: localhost", *map(": ".join, headers.items()), "", ""]
         client.writer.write("\r\n".join(lines).encode())
         return client
 
     async def expect(self, data: bytes) -> None:
         await self.reader.readuntil(data)
+
+    async def read_status(self) -> int:
+        return int((await self.reader.readuntil(b"\r\n\r\n")).split()[1])
 
     async def expect_abort(self) -> None:
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
@@ -258,7 +262,7 @@ async def test_bodies_survive_reconnections_of_both_sidecars(harness: Harness, s
     outage_count = 0
 
     while not call.done():
-        frame_count = len(llm.broker.published) + rng.randint(3, 12)
+        frame_count = len(llm.broker.published) + rng.randint(2, 5)
         for _ in range(500):  # iterations of the event loop, in which no time passes
             if len(llm.broker.published) < frame_count:
                 await asyncio.sleep(0)
@@ -350,46 +354,46 @@ async def test_upload_waits_in_the_queue_and_is_not_retried_once_it_has_begun(ha
     llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
     llm.app.stop()
     client = await Client.call(web, "PUT", UPLOAD)
-    interim_response = harness.spawn(client.expect(b"100 Continue\r\n\r\n"))
+    interim_response = harness.spawn(client.read_status())
     await asyncio.sleep(5)
     assert not interim_response.done()
 
     await llm.app.start()
-    await interim_response
+    assert await interim_response == 100
     client.writer.write(bytes(100_000))
     (await llm.app.next_request()).reset()
 
-    await client.expect(b"502 Bad Gateway")
+    assert await client.read_status() == 502
     assert len(llm.app.requests) == 1
 
 
-@pytest.mark.parametrize(("headers", "status"), [({}, b"200 OK"), ({"Meshq-Timeout": "30s"}, b"504 Gateway")])
+@pytest.mark.parametrize(("headers", "status"), [({}, 200), ({"Meshq-Timeout": "30s"}, 504)])
 async def test_only_an_explicit_timeout_limits_an_upload_that_makes_progress(
-    harness: Harness, headers: dict[str, str], status: bytes
+    harness: Harness, headers: dict[str, str], status: int
 ) -> None:
     llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
     llm.app.respond_with(200)
     client = await Client.call(web, "PUT", {"Content-Length": "1000000", **headers})
-    response = harness.spawn(client.expect(status))
+    response = harness.spawn(client.read_status())
 
     for _ in range(100):
         if not response.done():
             client.writer.write(bytes(10_000))
             await asyncio.sleep(1)
 
-    await response
+    assert await response == status
     await assert_nothing_is_open(harness, llm)
 
 
 async def test_upload_to_an_instance_that_is_lost_gets_502(harness: Harness) -> None:
     llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
     client = await Client.call(web, "PUT", UPLOAD)
-    await client.expect(b"100 Continue\r\n\r\n")
+    assert await client.read_status() == 100
     other_instance = await harness.start("llm")
 
     await llm.kill()
 
-    await client.expect(b"502 Bad Gateway")
+    assert await client.read_status() == 502
     assert not other_instance.app.requests
     assert await harness.depth(QUEUE) == (0, 0)
 
