@@ -491,10 +491,11 @@ class StreamEndpoint:
         """Publish the waiting messages, and return whether none is left."""
         publications = self._blocked_publications
         while publications:
-            size = len(publications[0].body)
-            if size <= (self.broker.max_message_bytes or size) and not self.broker.send(publications[0]):
+            publication = publications.popleft()
+            size = len(publication.body)
+            if size <= (self.broker.max_message_bytes or size) and not self.broker.send(publication):
+                publications.appendleft(publication)
                 return False
-            publications.popleft()
         return True
 
     def _get_own_address(self) -> str:

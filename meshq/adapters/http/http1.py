@@ -819,7 +819,9 @@ class Http1Connection(HttpConnection):
         if self._exchanges:
             # The minimum upload rate does not apply in full duplex, where the client may be waiting for the response.
             is_uploading = self._reader.stream is not None and self._response_stream is None
-            phase = _BODY if is_uploading and self._wants_request_body else _RESPONSE
+            # A trusted client may pause, for example to produce the next part. The call's timeouts limit that.
+            is_untrusted = self._limits.max_slow_request_bytes is not None
+            phase = _BODY if is_uploading and is_untrusted and self._wants_request_body else _RESPONSE
         elif self._reader.is_reading_body:
             phase = _BODY
         elif self._reader.buffered_bytes:

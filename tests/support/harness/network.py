@@ -40,7 +40,7 @@ class MemorySocket:
 
     def _ignore(self, *_: object) -> None: ...
 
-    setsockopt = setblocking = bind = close = _ignore
+    getsockopt = setsockopt = setblocking = bind = close = _ignore
 
 
 class MemoryTransport(InMemoryTransport):

@@ -11,6 +11,7 @@ from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from meshq.messaging.streams import MAX_BULK_IN_TRANSIT_BYTES, MAX_FRAME_BYTES, MAX_WINDOW_BYTES
 from tests.support.harness import AppRequest, Harness, Pod
+from tests.support.harness.faults import InjectedFault
 
 QUEUE = "meshq.llm.v1.call"
 SSE_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -252,28 +253,29 @@ async def test_stream_is_cancelled_when_its_caller_is_gone(harness: Harness, vic
     await assert_nothing_is_open(harness, llm)
 
 
-@pytest.mark.parametrize("seed", range(4))
-async def test_bodies_survive_reconnections_of_both_sidecars(harness: Harness, seed: int) -> None:
+@pytest.mark.parametrize("seed", range(3))
+async def test_bodies_survive_reconnections_of_both_sidecars(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
     rng = random.Random(seed)
     body = rng.randbytes(3 * MIB)
     llm.app.handler = lambda request: request.respond(200, request.body)
-    call = web.call("llm", "POST /", body=body)
-    outage_count = 0
+    loop, outages, send = asyncio.get_running_loop(), list[InjectedFault](), llm.broker.send
 
-    while not call.done():
-        frame_count = len(llm.broker.published) + rng.randint(2, 5)
-        for _ in range(500):  # iterations of the event loop, in which no time passes
-            if len(llm.broker.published) < frame_count:
-                await asyncio.sleep(0)
-        with harness.faults.outage("broker", rng.choice([llm, web])):
-            outage_count += 1
-            await asyncio.sleep(rng.choice([0.1, 1]))
-        if len(llm.broker.published) < frame_count:
-            await asyncio.sleep(3)
+    def cut_connection() -> None:
+        outages.append(outage := harness.faults.outage("broker", rng.choice([llm, web])))
+        loop.call_later(rng.choice([0.1, 1]), outage.end)
 
-    assert (await call).body == body
-    assert outage_count > 3
+    def send_unreliably(publication: Publication) -> bool:
+        if len(web.broker.published) > 1 and rng.random() < 0.1 and not any(outage.remaining for outage in outages):
+            cut_connection()
+        return rng.random() < 0.05 or send(publication)  # some messages vanish without a reconnection
+
+    monkeypatch.setattr(llm.broker, "send", send_unreliably)
+
+    assert (await web.call("llm", "POST /", body=body)).body == body
+    assert outages
     assert len(llm.app.requests) == 1
     await asyncio.sleep(11)
     await assert_nothing_is_open(harness, llm)

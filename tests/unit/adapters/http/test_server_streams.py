@@ -366,8 +366,8 @@ def test_invalid_chunk_aborts_the_call(rest: bytes, status: int, error: str, is_
         assert connection.take_output().startswith(b"HTTP/1.1 %d " % status)
 
 
-def test_minimum_upload_rate_applies_once_the_stream_is_read() -> None:
-    connection = Connection(post(100))
+def test_minimum_upload_rate_applies_to_an_untrusted_client_once_the_stream_is_read() -> None:
+    connection = Connection(post(100), replace(LIMITS, max_slow_request_bytes=2**20))
     connection.advance_time(3600)
     stream = connection.start_upload()
     connection.advance_time(1)
