@@ -128,6 +128,8 @@ class Gateway:
             max_header_bytes=settings.max_header,
             max_connections=2 * loaded_config.config.limits.waiting,
             max_slow_request_bytes=settings.max_memory // 4,
+            max_unread_stream_bytes=settings.max_memory // 2,
+            stream_write_timeout=settings.stream_idle_timeout,
         )
         self._listeners = GatewayListeners(
             addresses,

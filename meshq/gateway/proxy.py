@@ -221,12 +221,8 @@ class GatewayProxy:
         elif timeout_ms is not None:
             call = call._replace(timeout_ms=timeout_ms)
         for mirror in rule.mirrors:
-            if random.random() >= mirror.ratio:
-                continue
-            if upload is None:
-                self._caller.mirror(call._replace(address=mirror.backend_ref.name, accepts_stream=False))
-            else:  # a stream has only one reader
-                self._caller.sender.metrics.count("mirror_dropped")
+            if random.random() < mirror.ratio:
+                self._caller.mirror(call._replace(address=mirror.backend_ref.name))
         retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
         pending_request = _PendingRequest(
             self, exchange, rule, backend, reservation, principal, retained_headers, upload

@@ -38,6 +38,9 @@ class HttpConnection(asyncio.Protocol, ABC):
 
     __slots__ = ()
 
+    client: str
+    """The `ClientContext.client_id` of the connection."""
+
     @property
     @abstractmethod
     def is_evictable(self) -> bool:
@@ -50,6 +53,13 @@ class HttpConnection(asyncio.Protocol, ABC):
     @abstractmethod
     def reject_slow_requests(self) -> None:
         """Reject this connection's slowly arriving requests. Requests already at the handler still get responses."""
+
+    @abstractmethod
+    def count_unread_stream_bytes(self) -> int:
+        """Return the bytes buffered for streamed responses (see `Limits.max_unread_stream_bytes`)."""
+
+    @abstractmethod
+    def abort(self) -> None: ...
 
 
 class ManagedConnection(Protocol):

@@ -901,6 +901,14 @@ class Http1Connection(HttpConnection):
             return self._timeout_phase in (_IDLE, _HEAD)
         return self._state is not _LAST_REQUEST
 
+    def count_unread_stream_bytes(self) -> int:
+        # The write buffer may also hold the end of a stream that has finished.
+        size = 0 if self._response_reservations else self._transport.get_write_buffer_size()
+        for exchange in self._exchanges:
+            if exchange.response is not None and exchange.response.stream is not None:
+                size += exchange.response.stream.buffered_bytes
+        return size
+
     def count_slow_request_bytes(self, now: float) -> int:
         is_recent = now - self._phase_started_at < 2 * self._limits.sweep_interval
         if is_recent or self._body_reservation is not None or self._state is not _OPEN:

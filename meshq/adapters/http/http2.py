@@ -446,7 +446,7 @@ class Http2Connection(HttpConnection):
             stream = next(iter(self._sending_streams))
             self._sending_streams[stream] = self._sending_streams.pop(stream)
             size = self._get_max_frame_payload(stream)
-            if stream.download is not None and (size or not stream.download.buffered_bytes):
+            if stream.download is not None and (size or not _count_sendable_bytes(stream.download)):
                 self._send_download_frame(stream, stream.download, size)
             elif size:
                 self._send_frame(stream, size)
@@ -471,7 +471,7 @@ class Http2Connection(HttpConnection):
 
     def _send_download_frame(self, stream: _Stream, download: BodyStream, max_size: int) -> None:
         """Send up to `max_size` bytes of a download, and end or reset the stream after its last byte."""
-        data = download.read(max_size)
+        data = download.read(min(max_size, _count_sendable_bytes(download)))
         if stream.download is None:  # removed by a callback of the download
             return
         is_complete = download.outcome is StreamOutcome.COMPLETED and _are_valid_headers(download.trailers)
@@ -483,10 +483,10 @@ class Http2Connection(HttpConnection):
             if not end_stream:
                 self._session.send_headers(stream.id, download.trailers, end_stream=True)
             self._finish_stream(stream)
-        elif download.outcome is not None:
-            self._cancel_response(stream, ErrorCodes.INTERNAL_ERROR)
-        elif not download.buffered_bytes:
+        elif not _count_sendable_bytes(download):
             del self._sending_streams[stream]
+            if download.is_closed:
+                self._cancel_response(stream, ErrorCodes.INTERNAL_ERROR)
 
     def _flush(self) -> None:
         output = self._session.take_output()
@@ -644,11 +644,10 @@ class Http2Connection(HttpConnection):
         return stream.is_receiving and stream.upload.is_writable and self._session.get_receive_window(stream.id) > 0
 
     def _check_response_progress(self, stream: _Stream, now: float) -> None:
-        if stream.download is not None and not stream.download.is_closed:
-            return  # its writer applies MESHQ_STREAM_IDLE_TIMEOUT
+        stream_timeout = None if stream.download is None else self._limits.stream_write_timeout
         if stream.stalled_since is None:
             stream.stalled_since = now
-        elif now - stream.stalled_since >= self._limits.idle_timeout:
+        elif now - stream.stalled_since >= (stream_timeout or self._limits.idle_timeout):
             if self._get_max_frame_payload(stream):  # the client does not read the socket at all
                 self._transport.abort()
             else:
@@ -657,6 +656,10 @@ class Http2Connection(HttpConnection):
     @property
     def is_evictable(self) -> bool:
         return not self._streams
+
+    def count_unread_stream_bytes(self) -> int:
+        size = sum(stream.download.buffered_bytes for stream in self._sending_streams if stream.download is not None)
+        return size and size + self._transport.get_write_buffer_size()
 
     def count_slow_request_bytes(self, now: float) -> int:
         slow_if_started_before = now - 2 * self._limits.sweep_interval
@@ -679,6 +682,15 @@ class Http2Connection(HttpConnection):
 def _is_unreserved_body(stream: _Stream) -> bool:
     """Return whether a body is arriving that no budget covers. The handler accounts for an upload's initial window."""
     return stream.is_receiving and stream.body_reservation is None and stream.upload is None
+
+
+def _count_sendable_bytes(download: BodyStream) -> int:
+    """Return the buffered bytes, except the last of a Content-Length while the download may still prove truncated.
+
+    A proxy that converts the response to HTTP/1.1 would present it as complete once it has that byte.
+    """
+    must_withhold = download.written_bytes == download.length and (bool(download.error) or not download.is_closed)
+    return max(0, download.buffered_bytes - must_withhold)
 
 
 def _is_malformed(stream: _Stream) -> bool:

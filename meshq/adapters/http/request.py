@@ -78,7 +78,7 @@ class Limits:
     idle_timeout: float = 60.0
     """Timeout for an idle keep-alive connection, and for a client that stops reading its response."""
     stream_write_timeout: float | None = None
-    """Timeout for an HTTP/1 client that stops reading a streamed response. None selects `idle_timeout`."""
+    """Timeout for a client that stops reading a streamed response. None selects `idle_timeout`."""
     max_connections: int = 10_000
     """Maximum number of open connections across all listeners, capped at half of the file descriptor limit.
 
@@ -89,6 +89,11 @@ class Limits:
     """Memory limit for slowly arriving requests, or None if clients are trusted. Above it, the largest get a 503.
 
     A request is slow if it has been incomplete for two sweep intervals and has no reservation in `max_buffered_bytes`.
+    """
+    max_unread_stream_bytes: int | None = None
+    """Memory limit for the unread parts of streamed responses, or None if clients are trusted.
+
+    Above it, connections of the client with the most unread bytes are aborted.
     """
     max_pipelined_requests: int = 32
     """Maximum number of requests in flight on one HTTP/1 connection. Further requests wait in the read buffer."""

@@ -8,9 +8,11 @@ enables HTTP/2), request_reader.py (incremental parsing), request.py (the strict
 """
 
 import asyncio
+import logging
 import resource
 import ssl
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from itertools import islice
@@ -25,6 +27,8 @@ from meshq.interfaces import HttpHandler, UpgradedConnection
 from meshq.tasks import noop, wait_for_event
 
 __all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
+
+log = logging.getLogger(__name__)
 
 MAX_OVERFLOW_CONNECTIONS = 256
 """How many connections over the limit are accepted in order to send a 503. Further ones are closed immediately."""
@@ -240,6 +244,8 @@ class Server:
             connection.check_timeouts(now)
         if self.limits.max_slow_request_bytes is not None:
             self._reject_slow_requests(now, self.limits.max_slow_request_bytes)
+        if self.limits.max_unread_stream_bytes is not None:
+            self._abort_slow_stream_readers(self.limits.max_unread_stream_bytes)
         # Without connections there is nothing to check.
         loop = asyncio.get_running_loop()
         self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
@@ -256,6 +262,23 @@ class Server:
                 return
             excess_bytes -= slow_bytes_by_connection[connection]
             connection.reject_slow_requests()
+
+    def _abort_slow_stream_readers(self, max_bytes: int) -> None:
+        """Abort connections until streamed responses buffer at most `max_bytes`, the largest client's first."""
+        sizes: dict[HttpConnection, int] = {}
+        bytes_by_client = Counter[str]()
+        for candidate in self._shared_connections:
+            if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
+                sizes[candidate] = size
+                bytes_by_client[candidate.client] += size
+        excess_bytes = bytes_by_client.total() - max_bytes
+        if excess_bytes <= 0:
+            return
+        log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); disconnecting slow clients", max_bytes)
+        for connection in sorted(sizes, key=lambda each: (bytes_by_client[each.client], sizes[each]), reverse=True):
+            if excess_bytes > 0:
+                excess_bytes -= sizes[connection]
+                connection.abort()
 
 
 def _filter_evictable(

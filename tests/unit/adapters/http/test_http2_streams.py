@@ -56,19 +56,19 @@ def test_response_is_sent_as_it_is_written_and_ends_with_its_trailers() -> None:
     assert streams.events(TrailersReceived, stream)[0].headers == [(b"grpc-status", b"0")]
 
 
-@pytest.mark.parametrize("ending", ["abort", "short", "invalid trailers", "cancel"])
+@pytest.mark.parametrize("ending", ["abort", "abort at full length", "short", "invalid trailers", "cancel"])
 def test_broken_response_is_reset_and_never_ended(ending: str) -> None:
     streams = Streams()
-    stream, body = streams.download(5 if ending == "short" else None)
-    body.write(b"part")
+    stream, body = streams.download(5 if ending in ("short", "abort at full length") else None)
+    body.write(b"part!" if ending == "abort at full length" else b"part")
     assert streams.data(stream) == b"part"
-    if ending == "abort":
+    if ending.startswith("abort"):
         body.abort("the app crashed")
     elif ending == "cancel":
         body.cancel()
     else:
         body.end([(b"x", b"\r\n")] if ending == "invalid trailers" else [])
-    assert streams.client.response(stream) is None
+    assert (streams.client.response(stream), streams.data(stream)) == (None, b"part")
     assert streams.client.resets(stream) == [ErrorCodes.INTERNAL_ERROR]
     assert streams.client.connection.is_evictable
 
@@ -81,7 +81,7 @@ def test_unread_response_pauses_its_writer_but_not_other_streams() -> None:
     other_body.write(b"event")
     assert (len(streams.data(slow)), streams.data(other)) == (STREAM_WINDOW_BYTES, b"event")
     assert not slow_body.is_writable
-    slow_body.on_writable = slow_body.end
+    slow_body.end()
     streams.client.h2.increment_flow_control_window(2**18, slow)
     assert streams.client.response(slow) == (200, [(b"content-length", b"%d" % 2**18)], bytes(2**18))
 
