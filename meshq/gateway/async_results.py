@@ -181,6 +181,8 @@ class AsyncResults:
             error_code = ""
         else:
             error_code = get_error_code(response)
+        if response.stream is not None:
+            response.stream.add_done_callback(lambda _: reservation)  # keeps it alive
         response.headers.append((b"Meshq-Message-Id", message_id.encode()))
         if error_code:
             response = redact_error(response, Code(error_code), is_final=True)

@@ -83,6 +83,8 @@ RAPID_RESET_WINDOW_SECONDS = 1.0
 
 Later resets can be genuine timeouts.
 """
+EARLY_RESPONSE_RESET_SECONDS = 0.25
+"""The delay between an early response and its RST_STREAM. curl 7.88 discards the response if both arrive together."""
 FLOOD_CREDIT_PER_SWEEP, FLOOD_CREDIT_PER_RESPONSE = 33, 2
 """Credit added to the allowance for useless frames (`FLOOD_BUDGET`), per timeout check and per response."""
 
@@ -498,11 +500,17 @@ class Http2Connection(HttpConnection):
         if _is_malformed(stream):  # RFC 9113 section 8.1.1
             self._session.send_stream_error(stream.id)
             self._session.charge_flood_budget()
-        elif not stream.has_end_stream:  # the rest of the request is not needed
-            self._session.reset_stream(stream.id, ErrorCodes.NO_ERROR)
+        elif not stream.has_end_stream:
+            self._server.call_later(EARLY_RESPONSE_RESET_SECONDS, partial(self._stop_request, stream.id))
         self._remove_stream(stream)
         if stream.upload is not None:
             self._disconnect_handler(stream, "the response ended before the request")
+
+    def _stop_request(self, stream_id: int) -> None:
+        """Tell a client that is still sending that the rest of its request is not needed (RFC 9113 section 8.1)."""
+        if not self.is_closed and stream_id in self._session.streams and self._session.streams[stream_id].open:
+            self._session.reset_stream(stream_id, ErrorCodes.NO_ERROR)
+            self._flush()
 
     def _abandon_stream(self, stream: _Stream) -> None:
         """Remove a stream that was reset, and notify its handler."""
