@@ -38,9 +38,6 @@ class HttpConnection(asyncio.Protocol, ABC):
 
     __slots__ = ()
 
-    client: str
-    """The `ClientContext.client_id` of the connection."""
-
     @property
     @abstractmethod
     def is_evictable(self) -> bool:
@@ -54,9 +51,9 @@ class HttpConnection(asyncio.Protocol, ABC):
     def reject_slow_requests(self) -> None:
         """Reject this connection's slowly arriving requests. Requests already at the handler still get responses."""
 
-    @abstractmethod
     def count_unread_stream_bytes(self) -> int:
         """Return the bytes buffered for streamed responses (see `Limits.max_unread_stream_bytes`)."""
+        return 0
 
     @abstractmethod
     def abort(self) -> None: ...

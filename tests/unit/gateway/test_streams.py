@@ -63,7 +63,7 @@ async def serving(folder: Path, **settings: str) -> AsyncIterator[tuple[RunningG
     app, settings = App(), {"max_body": "4KiB", **settings}
     async with (
         running_server(app, Limits(max_body=4096, max_stream_body=2**20)) as (_, port),
-        RunningGateway(folder, ROUTES, **settings) as gateway,
+        RunningGateway(folder, ROUTES, None, **settings) as gateway,
     ):
         await gateway.start_sidecar("app", port, **settings)
         yield gateway, app

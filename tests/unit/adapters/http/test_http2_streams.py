@@ -1,5 +1,7 @@
 """Streamed requests and responses over HTTP/2."""
 
+from typing import Any
+
 import pytest
 from h2.errors import ErrorCodes
 from h2.events import DataReceived, InformationalResponseReceived, ResponseReceived, TrailersReceived
@@ -37,7 +39,7 @@ class Streams:
         assert body is not None
         return stream, body
 
-    def events(self, kind: type, stream: int) -> list:
+    def events(self, kind: type[Any], stream: int) -> list[Any]:
         self.client.pump()
         return [event for event in self.client.events if isinstance(event, kind) and event.stream_id == stream]
 
