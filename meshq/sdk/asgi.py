@@ -1,6 +1,7 @@
 """The server side of ASGI 3 (https://asgi.readthedocs.io/en/latest/specs/) for requests that arrive over the link."""
 
 import asyncio
+import gc
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable
@@ -8,10 +9,16 @@ from contextlib import asynccontextmanager
 from typing import Any
 from urllib.parse import unquote
 
+from anyio import BrokenResourceError
+from anyio.to_thread import current_default_thread_limiter
+from starlette.requests import ClientDisconnect
 from starlette.types import ASGIApp, Message, Scope
+from starlette.websockets import WebSocketDisconnect
 
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header
+from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.link.connection import LinkExchange
+from meshq.link.frames import UNHANDLED_HEADER
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.errors import build_handler_failure
 
@@ -19,6 +26,11 @@ logger = logging.getLogger(__name__)
 
 LINK_SCOPE_KEY = "meshq.link"
 """The ASGI scope key that marks a request as having arrived over the link, and therefore from the sidecar."""
+THREAD_POLL_SECONDS = 0.1
+"""How often to check whether a streaming handler whose caller has disconnected has left its thread."""
+MAX_COLLECTION_SHARE = 0.01
+"""The share of its time that the event loop may spend in `GeneratorCollector`."""
+_STATUSES_WITHOUT_BODY = (204, 304)
 _FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
 
 
@@ -74,8 +86,8 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
         await asyncio.wait((task,))
 
 
-def build_http_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
-    """Return the ASGI scope of a request.
+def build_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
+    """Return the ASGI scope of an HTTP or WebSocket request.
 
     Adds `Host` and `Content-Length`, which frameworks need and the link may omit.
     """
@@ -89,7 +101,7 @@ def build_http_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Sc
     if request.body is not None:
         headers.append((b"content-length", b"%d" % len(request.body)))
     path, _, query = request.target.partition(b"?")
-    return {
+    scope: Scope = {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.3"},
         "http_version": "1.1",
@@ -105,72 +117,287 @@ def build_http_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Sc
         "state": lifespan_state.copy(),
         LINK_SCOPE_KEY: True,
     }
+    if (stream := request.stream) is None:
+        return scope
+    if stream.is_tunnel:
+        offers = b",".join(value for name, value in headers if name == b"sec-websocket-protocol").decode("latin-1")
+        subprotocols = [offer.strip() for offer in offers.split(",") if offer.strip()]
+        headers += [(b"connection", b"upgrade"), (b"upgrade", b"websocket")]
+        scope.update(
+            type="websocket", scheme="ws", subprotocols=subprotocols, extensions={"websocket.http.response": {}}
+        )
+    elif stream.length is None:
+        headers.append((b"transfer-encoding", b"chunked"))
+    else:
+        headers.append((b"content-length", b"%d" % stream.length))
+    return scope
+
+
+class CallerDisconnectedError(ConnectionError):
+    """Raised by an ASGI `send` function when nobody reads the response any more (ASGI HTTP specification 2.4)."""
+
+
+def is_caused_by_disconnect(error: BaseException) -> bool:
+    """Return whether `error` only reports that the caller has disconnected."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_caused_by_disconnect, error.exceptions))
+    if type(error) is RuntimeError and error.__cause__ is not None:  # Starlette's "response already started"
+        return is_caused_by_disconnect(error.__cause__)
+    # FastAPI raises BrokenResourceError when an event stream is cancelled while an event is waiting to be sent.
+    return isinstance(error, CallerDisconnectedError | ClientDisconnect | WebSocketDisconnect | BrokenResourceError)
+
+
+class GeneratorCollector:
+    """Runs the garbage collector after streamed responses were interrupted, so that their generators are closed.
+
+    Starlette and FastAPI do not close a generator that is paused at `yield`. Its `finally` block runs when its last
+    reference is dropped, but their task groups leave it in a reference cycle, which an idle process would never collect.
+    """
+
+    def __init__(self) -> None:
+        self._is_scheduled = False
+        self._next_collection_at = 0.0
+
+    def schedule(self) -> None:
+        """Collect soon, unless that would use more than `MAX_COLLECTION_SHARE` of the time."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            loop = asyncio.get_running_loop()
+            loop.call_later(max(0.0, self._next_collection_at - loop.time()), self._collect, loop)
+
+    def _collect(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._is_scheduled, started_at = False, loop.time()
+        gc.collect()
+        self._next_collection_at = started_at + (loop.time() - started_at) / MAX_COLLECTION_SHARE
+
+
+def must_propagate(error: BaseException) -> bool:
+    """Return whether `error` ends the current task, instead of being a failure of the handler.
+
+    If the task is not being cancelled, a CancelledError came from a task that the handler awaited, and is a failure.
+    """
+    task = asyncio.current_task()
+    return (task is not None and task.cancelling() > 0) or isinstance(error, KeyboardInterrupt | GeneratorExit)
 
 
 class AsgiRequestCycle:
     """Runs one request from the link as an ASGI call.
 
-    The response is buffered, because the link carries it in one frame.
+    The response is sent in one frame. If the request accepts a stream, a response is streamed instead once it is too
+    large for the sidecar to buffer, is an unfinished event stream, or is incomplete after `STREAM_DELAY_SECONDS`.
 
     Args:
         exchange: The request, with the methods to respond to it.
-        extra_headers: Headers to add to the application's response.
+        scope: The request's ASGI scope.
+        cancels_handler: Whether to cancel the handler if the caller disconnects. Otherwise the application only
+            receives `http.disconnect`, as under uvicorn.
+        is_unhandled: Whether the sidecar should pass the request on to the app port. The request's stream is then left
+            unread, and the response is not streamed.
     """
 
-    def __init__(self, exchange: LinkExchange, extra_headers: Headers) -> None:
-        self.finished = asyncio.Event()
-        """Set when the response has been sent, or the caller has disconnected."""
+    def __init__(self, exchange: LinkExchange, scope: Scope, *, cancels_handler: bool, is_unhandled: bool) -> None:
         self._exchange = exchange
+        self._scope = scope
+        self._cancels_handler = cancels_handler
+        self._task: asyncio.Task[Any] | None = None
+        self._changed = asyncio.Event()
+        """Wakes a waiting `receive`, `send` or `run`."""
+        self._is_disconnected = False
         self._unread_body: bytes | None = exchange.request.body or b""
+        self._request_stream = None if is_unhandled else exchange.request.stream
+        self._may_stream = exchange.accepts_stream and not is_unhandled
         self._status = 0
-        self._headers = extra_headers
+        self._headers: Headers = [UNHANDLED_HEADER] if is_unhandled else []
+        self._has_body = True
+        self._length: int | None = None
         self._body = bytearray()
+        self._is_complete = False
+        """Whether the application has sent the last part of its response."""
+        self._stream_timer: asyncio.TimerHandle | None = None
+        self._response_stream: BodyStream | None = None
+        if cancels_handler:
+            # Under 2.3, Starlette watches for a disconnect by reading, and so discarding, the request's body.
+            scope["asgi"]["spec_version"] = "2.4"
+        exchange.on_disconnect(self._on_disconnect)
 
-    async def run(self, app: ASGIApp, scope: Scope) -> None:
-        """Call the application. If it fails, log the exception and respond with 500.
+    async def run(self, app: ASGIApp, collector: GeneratorCollector) -> None:
+        """Call the application. If it fails, log the exception, and respond with 500 or abort the response's stream.
 
-        Only cancellation, KeyboardInterrupt and GeneratorExit propagate.
+        Only cancellation by the server, KeyboardInterrupt and GeneratorExit propagate.
         """
+        if self._is_disconnected and self._cancels_handler:
+            return
+        self._task = asyncio.current_task()
         try:
-            await app(scope, self._receive, self._send)
-            if not self.finished.is_set():
+            await app(self._scope, self._receive, self._send)
+            if not (self._is_complete or self._is_disconnected):
                 raise RuntimeError("the application returned without completing its response")
+            while self._response_stream is not None and self._response_stream.outcome is None:
+                await self._wait_for_change()  # so that a graceful stop waits for the end of the stream
         except BaseException as error:
-            task = asyncio.current_task()
-            # If this task is not being cancelled, a CancelledError came from a task that the handler awaited, and is
-            # treated as an ordinary handler failure.
-            if (task is not None and task.cancelling()) or isinstance(error, KeyboardInterrupt | GeneratorExit):
-                self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler was cancelled"))
+            if self._is_disconnected and (isinstance(error, asyncio.CancelledError) or is_caused_by_disconnect(error)):
+                return
+            if must_propagate(error):
+                self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler was cancelled"))
                 raise
             request = self._exchange.request
             logger.exception("the handler of %s failed", (request.method + b" " + request.target).decode("latin-1"))
             self._exchange.respond(build_handler_failure(error).as_response())
+            self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler failed after its response had begun"))
+        finally:
+            self._task = None
+            if self._is_disconnected and self._status and not self._is_complete:
+                collector.schedule()
+            if self._stream_timer is not None:
+                self._stream_timer.cancel()
+
+    def _fail(self, failure: RequestFailure) -> None:
+        self._exchange.fail(failure)
+        if self._response_stream is not None:
+            self._response_stream.abort(failure.detail)
+
+    def _on_disconnect(self) -> None:
+        if not self._is_disconnected:
+            self._is_disconnected = True
+            self._changed.set()
+            self._cancel_handler()
+
+    def _cancel_handler(self) -> None:
+        """Cancel the handler, unless synchronous code of the handler is running in a thread.
+
+        That code would continue while the cancellation closed its dependencies, such as a database session. So a
+        synchronous handler runs until it returns, and a synchronous generator until it yields.
+        """
+        task = self._task
+        if task is None or task.cancelling() or self._is_complete or not self._cancels_handler:
+            return
+        if not self._status:
+            endpoint = self._scope.get("endpoint")
+            if endpoint is None or inspect.iscoroutinefunction(inspect.unwrap(endpoint)):
+                task.cancel()
+        elif task in current_default_thread_limiter().statistics().borrowers:
+            task.get_loop().call_later(THREAD_POLL_SECONDS, self._cancel_handler)
+        else:
+            task.cancel()
+
+    async def _wait_for_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
 
     async def _receive(self) -> Message:
-        body, self._unread_body = self._unread_body, None
-        if body is not None and not self.finished.is_set():
-            return {"type": "http.request", "body": body, "more_body": False}
-        await self.finished.wait()
+        while not (self._is_complete or self._is_disconnected):
+            if self._request_stream is not None:
+                if (message := self._read_request_stream(self._request_stream)) is not None:
+                    return message
+            elif self._unread_body is not None:
+                body, self._unread_body = self._unread_body, None
+                return {"type": "http.request", "body": body, "more_body": False}
+            await self._wait_for_change()
+        return {"type": "http.disconnect"}
+
+    def _read_request_stream(self, stream: BodyStream) -> Message | None:
+        if not stream.is_started:
+            stream.start(self._changed.set)
+        data = stream.read()
+        if stream.outcome is None:
+            return {"type": "http.request", "body": data, "more_body": True} if data else None
+        self._request_stream = self._unread_body = None
+        if stream.outcome is StreamOutcome.COMPLETED:
+            return {"type": "http.request", "body": data, "more_body": False}
+        self._fail(RequestFailure(FailureKind.CANCELLED, f"the request's body is incomplete: {stream.error}"))
+        self._on_disconnect()
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
-        if self.finished.is_set():
+        if self._is_complete:
             return
-        is_head = self._exchange.request.method == b"HEAD"
         if message["type"] == "http.response.start" and not self._status:
-            self._status = message["status"]
-            headers = message.get("headers", ())
-            self._headers += [
-                (name, value) for name, value in headers if is_head or name.lower() not in _FRAMING_HEADERS
-            ]
+            self._start_response(message)
             return
         if message["type"] != "http.response.body" or not self._status:
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
-        self._body += b"" if is_head else message.get("body", b"")
-        if len(self._body) > MAX_BODY_BYTES:
-            detail = f"the response body exceeds the limit of {MAX_BODY_BYTES} bytes"
-            self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail, self._status))
-            raise OSError(detail)  # stops the application from streaming an endless response
-        if not message.get("more_body"):
-            self._exchange.respond(HttpResponse(self._status, self._headers, bytes(self._body)))
-            self.finished.set()
+        data = message.get("body", b"") if self._has_body else b""
+        if message.get("more_body"):
+            await self._send_part(data)
+        elif self._response_stream is None:
+            self._is_complete = True
+            if self._stream_timer is not None:
+                self._stream_timer.cancel()
+            body = bytes(self._body + data if self._body else data)
+            if self._may_stream and len(body) > self._exchange.max_buffered_body:
+                self._respond_with_stream(BodyStream.from_bytes(body))
+            else:
+                self._exchange.respond(HttpResponse(self._status, self._headers, body))
+            self._changed.set()
+        else:
+            self._response_stream.write(bytes(data))
+            self._response_stream.end()
+            self._check_length(self._response_stream)
+            self._is_complete = True
+            self._changed.set()
+
+    def _start_response(self, message: Message) -> None:
+        self._status = message["status"]
+        is_head = self._exchange.request.method == b"HEAD"
+        self._has_body = not is_head and self._status not in _STATUSES_WITHOUT_BODY
+        for name, value in message.get("headers", ()):
+            lowercase_name = name.lower()
+            if lowercase_name == b"content-length" and value.isdigit():
+                self._length = int(value)
+            if is_head or lowercase_name not in _FRAMING_HEADERS:
+                self._headers.append((name, value))
+        if self._is_disconnected:  # a synchronous handler has returned; it is cancelled if it now waits for its body
+            asyncio.get_running_loop().call_soon(self._cancel_handler)
+        elif self._length is None and self._has_body:  # otherwise the whole body usually follows at once
+            self._schedule_stream()
+
+    async def _send_part(self, data: bytes) -> None:
+        """Send or buffer a part of the body that is not the last, and wait until the caller wants more."""
+        if (stream := self._response_stream) is not None:
+            stream.write(bytes(data))
+        elif not self._is_disconnected:
+            self._body += data
+            size = max(len(self._body), self._length or 0) if self._has_body else 0
+            if self._may_stream and size > self._exchange.max_buffered_body:
+                self._start_stream()
+            elif len(self._body) > MAX_BODY_BYTES:
+                detail = f"the response body exceeds the limit of {MAX_BODY_BYTES} bytes"
+                self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail, self._status))
+                raise OSError(detail)  # stops the application from streaming an endless response
+            else:
+                self._schedule_stream()
+        await asyncio.sleep(0)  # a generator that never waits must not block the event loop
+        if (stream := self._response_stream) is not None:
+            while not (stream.is_writable or stream.is_closed):
+                await self._wait_for_change()
+            self._check_length(stream)
+        if self._is_disconnected and self._cancels_handler:
+            raise CallerDisconnectedError("the caller has disconnected")
+
+    def _check_length(self, stream: BodyStream) -> None:
+        if stream.error and not self._is_disconnected:
+            raise RuntimeError(f"the response does not match its Content-Length: {stream.error}")
+
+    def _schedule_stream(self) -> None:
+        if self._may_stream and self._stream_timer is None:
+            content_type = get_header(self._headers, b"content-type") or b""
+            delay = 0 if content_type.lower().startswith(b"text/event-stream") else STREAM_DELAY_SECONDS
+            self._stream_timer = asyncio.get_running_loop().call_later(delay, self._start_stream)
+
+    def _start_stream(self) -> None:
+        if self._response_stream is not None or self._is_disconnected:
+            return
+        if not self._has_body:  # the application is producing a body that nobody will read
+            self._exchange.respond(HttpResponse(self._status, self._headers))
+            self._on_disconnect()
+            return
+        stream = BodyStream(self._length)
+        stream.write(bytes(self._body))
+        self._body.clear()
+        stream.on_writable, stream.on_cancel = self._changed.set, self._on_disconnect
+        self._respond_with_stream(stream)
+
+    def _respond_with_stream(self, stream: BodyStream) -> None:
+        self._response_stream = stream
+        stream.add_done_callback(lambda _: self._changed.set())
+        self._exchange.respond(HttpResponse(self._status, self._headers, b"", stream))

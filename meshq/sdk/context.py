@@ -52,6 +52,8 @@ class Context:
         self.request = request
         self.finished = False
         """Whether the handler has finished."""
+        self.has_responded = False
+        """Whether the response's headers have been sent. The deadline does not apply to the body."""
         self.broadcast_instance_id = ""
         """A random ID of this service instance if the message is a broadcast event, otherwise empty.
 
@@ -128,13 +130,16 @@ class Context:
 
     @property
     def deadline(self) -> float | None:
-        """The time at which the caller stops waiting, in Unix seconds. None if the message has no deadline."""
+        """The time at which the caller stops waiting, in Unix seconds.
+
+        None if the message has no deadline, or if the response has started, as in the generator of a streamed response.
+        """
         raw_value = self.headers.get("meshq-deadline", "")
-        return int(raw_value) / 1000 if raw_value.isdigit() else None
+        return int(raw_value) / 1000 if raw_value.isdigit() and not self.has_responded else None
 
     @property
     def time_left(self) -> float | None:
-        """The seconds remaining until the deadline, at least 0. None if the message has no deadline."""
+        """The seconds remaining until the deadline, at least 0. None if `deadline` is None."""
         deadline = self.deadline
         return None if deadline is None else max(0.0, deadline - time.time())  # noqa: TID251 - the app's wall clock
 

@@ -24,7 +24,7 @@ A hung handler cannot be cancelled, so without a limit the pool could grow indef
 
 
 async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Receive, send: Send) -> None:
-    """Call `app` with an HTTP request, so that the calls it makes inherit the trace, deadline and idempotency key.
+    """Call `app` with a request, so that the calls it makes inherit the trace, deadline and idempotency key.
 
     Two checks prevent the application from reporting success for work that it did not do:
 
@@ -59,6 +59,7 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
             await check_handler_outcome(message["status"])
             status, body_size = message["status"], 0
             buffered_messages.clear()  # middleware may respond to an exception that was raised after the first response
+        context.has_responded = not is_durable
         buffered_messages.append(message)
         body_size += len(message.get("body", b""))
         # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
@@ -82,8 +83,9 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
 
 def request_from_scope(scope: Scope) -> HttpRequest:
     """Return the request of an ASGI scope, without its body."""
+    method = scope.get("method", "GET").encode()  # a WebSocket scope has none
     path, query = scope.get("raw_path") or scope["path"].encode(), scope["query_string"]
-    return HttpRequest(scope["method"].encode(), path + b"?" + query if query else path, scope["headers"], None)
+    return HttpRequest(method, path + b"?" + query if query else path, scope["headers"], None)
 
 
 def problem_response(problem: Problem) -> Response:

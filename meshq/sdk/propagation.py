@@ -51,10 +51,10 @@ class NestedCalls:
         self._last_call_key = ""
         """The idempotency key of the handler's latest call. Empty if that call had none, or overlapped other calls."""
 
-    def get_inherited_headers(self, *, request_reply: bool) -> Headers:
-        """Return the headers that a call inherits: the trace context and, for a request-reply call, the deadline."""
+    def get_inherited_headers(self, *, with_deadline: bool) -> Headers:
+        """Return the headers that a call inherits: the trace context, and optionally the deadline."""
         headers = [(name.encode(), self._headers[name].encode()) for name in _TRACE_HEADERS if name in self._headers]
-        if request_reply and "meshq-deadline" in self._headers:
+        if with_deadline and "meshq-deadline" in self._headers:
             headers.append((b"Meshq-Deadline", self._headers["meshq-deadline"].encode()))
         return headers
 
@@ -155,6 +155,7 @@ class HandlerContext(Protocol):
     """The attributes of `Context` that `Mesh` reads when a handler makes a call."""
 
     finished: bool
+    has_responded: bool
 
     @property
     def time_left(self) -> float | None:

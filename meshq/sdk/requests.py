@@ -243,7 +243,11 @@ class SidecarRequestBuilder:
             ValueError: The headers are too many or too large.
         """
         context = get_current_context()
-        inherited_headers = [] if context is None else context.nested.get_inherited_headers(request_reply=request_reply)
+        inherited_headers = (
+            []
+            if context is None
+            else context.nested.get_inherited_headers(with_deadline=request_reply and not context.has_responded)
+        )
         default_headers = merge_headers(inherited_headers, tracing.get_trace_headers())
         if (
             default_headers and get_header(headers, b"traceparent") is not None

@@ -4,17 +4,17 @@ The server has its own link. Handlers make their calls over the separate connect
 delivered on those connections, so the application may use, fork and close them freely.
 
 At shutdown the server sends a GOODBYE frame, so that the sidecar stops delivering. Messages in transit are requeued and
-do not count against the retry limit. Running handlers finish, and may still make calls. Then the link closes.
+do not count against the retry limit. Running handlers and their streams finish, and may still make calls. Then the
+link closes.
 """
 
 import asyncio
-import inspect
 import logging
 import os
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
@@ -23,9 +23,11 @@ from weakref import WeakSet
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from meshq.core.http import HttpResponse, not_found_response, problem_response
+from meshq.extras import describe_missing_package
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED_HEADER
-from meshq.sdk.asgi import AsgiRequestCycle, build_http_scope, is_wsgi, lifespan
+from meshq.sdk.asgi import AsgiRequestCycle, GeneratorCollector, build_scope, is_wsgi, lifespan
 from meshq.sdk.errors import CallError
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import call_in_context
@@ -104,6 +106,7 @@ class LinkServer:
         self._lifespan_state: dict[str, Any] = {}
         self._handler_tasks: set[asyncio.Task[None]] = set()
         self._link_lost = asyncio.Event()
+        self._generator_collector = GeneratorCollector()
         self._base_contextvars = copy_context()
         link_factory = partial(
             LinkConnection, handle=self._accept_request, on_close=self._link_lost.set, has_port=has_port
@@ -188,24 +191,36 @@ class LinkServer:
                 )
 
     def _accept_request(self, exchange: LinkExchange) -> None:
-        scope = build_http_scope(exchange.request, self._lifespan_state)
-        should_forward_to_app_port = (
-            self._has_app_port and self._service is not None and not self._service.has_route(scope)
-        )
-        request_cycle = AsgiRequestCycle(exchange, [UNHANDLED_HEADER] if should_forward_to_app_port else [])
+        scope = build_scope(exchange.request, self._lifespan_state)
+        is_unhandled = self._has_app_port and self._service is not None and not self._service.has_route(scope)
+        if (stream := exchange.request.stream) is None or not stream.is_tunnel:
+            cycle = AsgiRequestCycle(exchange, scope, cancels_handler=bool(self._service), is_unhandled=is_unhandled)
+            self._start_handler(cycle.run(self.handle, self._generator_collector))
+        elif is_unhandled:
+            self._refuse_websocket(exchange, not_found_response("no WebSocket route matches"))
+        else:
+            try:
+                from meshq.sdk.websocket import WebSocketCycle
+            except ModuleNotFoundError as error:
+                hint = describe_missing_package(error, "websockets")
+                detail = (
+                    f"the app cannot serve WebSockets over its link. {hint}, or set MESHQ_APP_PORT and run a server"
+                )
+                self._refuse_websocket(exchange, problem_response(501, "Not implemented", detail))
+            else:
+                self._start_handler(WebSocketCycle(exchange, scope, stream).run(self.handle))
+
+    def _refuse_websocket(self, exchange: LinkExchange, response: HttpResponse) -> None:
+        """Send `response`, which the sidecar uses unless the app has a port to pass the request on to."""
+        if self._has_app_port:
+            response.headers.append(UNHANDLED_HEADER)
+        exchange.respond(response)
+
+    def _start_handler(self, handler: Coroutine[Any, Any, None]) -> None:
         # Do not inherit the context variables of the task that opened the link, which may have been a handler.
-        task = asyncio.get_running_loop().create_task(
-            request_cycle.run(self.handle, scope), context=self._base_contextvars.copy()
-        )
+        task = asyncio.get_running_loop().create_task(handler, context=self._base_contextvars.copy())
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)
-
-        def on_disconnect() -> None:
-            request_cycle.finished.set()
-            if self.is_cancellable(scope):
-                task.cancel()
-
-        exchange.on_disconnect(on_disconnect)
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass one request to the application."""
@@ -213,16 +228,6 @@ class LinkServer:
             await self._service(scope, receive, send)
         else:
             await call_in_context(self._app, self._mesh, scope, receive, send)
-
-    def is_cancellable(self, scope: Scope) -> bool:
-        """Return whether to cancel the handler when its caller disconnects or the link breaks.
-
-        Only the async handlers of a `Service` are cancelled. Other ASGI applications expect just an `http.disconnect`
-        message, as under uvicorn. A synchronous handler would continue in its thread while the cancellation closed its
-        dependencies, such as a database session.
-        """
-        endpoint = scope.get("endpoint")
-        return self._service is not None and (endpoint is None or inspect.iscoroutinefunction(inspect.unwrap(endpoint)))
 
     async def _drain(self) -> None:
         if isinstance(link := self._serving_mesh.transport.connection, LinkConnection):

@@ -10,6 +10,7 @@ from hmac import compare_digest
 from typing import Annotated, Any, Literal, Self, TypeVar
 
 from fastapi import Depends, FastAPI, Request, Response
+from starlette.requests import HTTPConnection
 from starlette.routing import Match, Mount
 from starlette.types import Message, Receive, Scope, Send
 
@@ -31,7 +32,7 @@ F = TypeVar("F", bound=Function)
 ModeName = Literal["shared", "broadcast", "ordered", "exclusive", "replay"]
 
 
-async def _get_context(request: Request) -> Any:
+async def _get_context(request: HTTPConnection) -> Any:
     if CONTEXT_SCOPE_KEY not in request.scope:
         raise RuntimeError("Context is available only in a meshq.Service, or in an application served by meshq.run")
     return request.scope[CONTEXT_SCOPE_KEY]
@@ -229,10 +230,10 @@ class Service(FastAPI):
         return scope["path"].startswith(EVENTS_PATH) or any(r.matches(dict(scope))[0] is Match.FULL for r in routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle an ASGI connection. HTTP requests that do not come over the link are authenticated first."""
+        """Handle an ASGI connection. Requests that do not come over the link are authenticated first."""
         if scope["type"] == "lifespan" and LINK_SCOPE_KEY not in scope:
             await super().__call__(scope, receive, partial(self._subscribe_at_startup, send))
-        elif scope["type"] != "http":
+        elif scope["type"] == "lifespan":
             await super().__call__(scope, receive, send)
         elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
             await call_in_context(self._dispatch, self.mesh, scope, receive, send)

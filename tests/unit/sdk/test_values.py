@@ -145,10 +145,10 @@ def test_context_exposes_message_headers_as_attributes() -> None:
 
 def test_nested_calls_inherit_the_trace_but_only_request_reply_calls_inherit_the_deadline() -> None:
     trace = [(b"traceparent", b"00-1-2-01"), (b"tracestate", b"a=1"), (b"baggage", b"b=2")]
-    assert context(DEADLINE).nested.get_inherited_headers(request_reply=True) == [*trace, DEADLINE]
-    assert context(DEADLINE).nested.get_inherited_headers(request_reply=False) == trace
+    assert context(DEADLINE).nested.get_inherited_headers(with_deadline=True) == [*trace, DEADLINE]
+    assert context(DEADLINE).nested.get_inherited_headers(with_deadline=False) == trace
     untraced = Context(HttpRequest(b"GET", b"/", [(b"baggage", b"b=2")], None), None)
-    assert untraced.nested.get_inherited_headers(request_reply=False) == [(b"baggage", b"b=2")]
+    assert untraced.nested.get_inherited_headers(with_deadline=False) == [(b"baggage", b"b=2")]
 
 
 def test_derived_idempotency_keys_are_stable_across_attempts_and_otherwise_unique() -> None:
