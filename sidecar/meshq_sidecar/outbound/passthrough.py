@@ -9,6 +9,7 @@ sidecar never connects to this machine or to a cloud metadata service.
 
 import asyncio
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable
 
 from meshq.core.errors import Code, Problem
@@ -26,6 +27,7 @@ from meshq.tasks import BackgroundTasks
 
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64
+"""Above this number of HTTP clients, the oldest unused one is closed."""
 REACHABILITY_CHECK_TIMEOUT_SECONDS = 0.5
 """Time allowed for the TCP connection that tests whether a host in the Kubernetes cluster is reachable."""
 REACHABILITY_CACHE_TTL_SECONDS = 5.0
@@ -48,6 +50,8 @@ class PassthroughProxy:
         self._create_client = create_client
         self._resolve_cluster_host = resolve_cluster_host
         self._clients: dict[tuple[str, int], HttpClient] = {}
+        self._open_counts: Counter[tuple[str, int]] = Counter()
+        """The number of unfinished requests and streams of each client that has any."""
         self._reachability_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
         """Maps (host, port) to the host's IP address (None if it is unreachable) and the entry's expiry time."""
         self._tasks = BackgroundTasks()
@@ -71,7 +75,7 @@ class PassthroughProxy:
     async def _forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
         ip = await _resolve(host, port)
         if isinstance(ip, Problem):
-            exchange.respond(ip.as_response())
+            _respond(exchange, ip.as_response())
         else:
             await self._send(exchange, host, (ip, port), target)
 
@@ -118,30 +122,42 @@ class PassthroughProxy:
         on_connection_refused: Callable[[], None] | None = None,
     ) -> None:
         request = exchange.request
-        upstream_request = HttpRequest(request.method, target, split_headers(request.headers).headers, request.body)
+        headers = split_headers(request.headers).headers
+        upstream_request = HttpRequest(request.method, target, headers, request.body, request.stream, True)
+
+        def release(_: object = None) -> None:
+            self._open_counts -= Counter([address])
 
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
+            if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+                outcome.stream.add_done_callback(release)
+            else:
+                release()
             if (
                 on_connection_refused is not None
                 and isinstance(outcome, RequestFailure)
-                and outcome.kind is FailureKind.CONNECTION_REFUSED
+                and outcome.kind is FailureKind.CONNECTION_REFUSED  # so the request's stream has not been started
             ):
                 on_connection_refused()
             else:
-                exchange.respond(_to_response(outcome, host, keep_content_length=request.method == b"HEAD"))
+                _respond(exchange, _to_response(outcome, host, keep_content_length=request.method == b"HEAD"))
 
-        exchange.on_disconnect(
-            (await self._get_client(*address)).request(upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome)
-        )
+        if address not in self._clients:
+            self._clients[address] = self._create_client(*address)
+        self._open_counts[address] += 1
+        exchange.on_disconnect(self._clients[address].request(upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome))
+        while len(self._clients) > MAX_CLIENTS and (
+            unused_address := next((key for key in self._clients if key not in self._open_counts), None)
+        ):
+            await self._clients.pop(unused_address).close()
 
-    async def _get_client(self, ip: str, port: int) -> HttpClient:
-        client = self._clients.get((ip, port))
-        if client is None:
-            if len(self._clients) >= MAX_CLIENTS:
-                oldest_address = next(iter(self._clients))
-                await self._clients.pop(oldest_address).close()
-            client = self._clients[ip, port] = self._create_client(ip, port)
-        return client
+
+def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
+    """Send the response, and discard a request body that will not be forwarded."""
+    request_stream = exchange.request.stream
+    exchange.respond(response)
+    if request_stream is not None and response.stream is None:
+        request_stream.cancel()
 
 
 async def _resolve(host: str, port: int) -> str | Problem:
@@ -175,6 +191,6 @@ def _is_local_address(ip: str) -> bool:
 def _to_response(outcome: HttpResponse | RequestFailure, host: str, keep_content_length: bool) -> HttpResponse:
     if isinstance(outcome, HttpResponse):
         headers = filter_response_headers(outcome.headers, keep_content_length or outcome.status == 304)
-        return HttpResponse(outcome.status, headers, outcome.body)
+        return outcome._replace(headers=headers)
     code = Code.DEADLINE if outcome.kind is FailureKind.TIMEOUT else Code.BAD_GATEWAY
     return Problem(code, f"{host}: {outcome.detail}").as_response()
