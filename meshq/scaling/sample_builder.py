@@ -31,6 +31,7 @@ class _WorkloadTotals:
 
     busy_seconds: CounterSum = field(default_factory=CounterSum)
     busy_squares: CounterSum = field(default_factory=CounterSum)
+    stream_seconds: CounterSum = field(default_factory=CounterSum)
     handled_counter: CounterSum = field(default_factory=CounterSum)
     failed_counter: CounterSum = field(default_factory=CounterSum)
     expired_counter: CounterSum = field(default_factory=CounterSum)
@@ -148,6 +149,7 @@ class SampleBuilder:
         )
         has_only_calls_waiting = counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting
         calls = callers.values() if has_only_calls_waiting else ()
+        reports = (instance_reports or {}).values()
         queues_changed = totals.queues_changed
         if dequeued_count is not None and None not in (counts.waiting, counts.in_flight):
             totals.queues_changed = False
@@ -162,7 +164,8 @@ class SampleBuilder:
             ready=None
             if observation.snapshot is None
             else sum(item.state in LIVE_STATES for item in workload.instances),
-            slots=_mean_slots(workload, instance_reports),
+            slots=_mean([report.slots for report in reports])
+            or _mean([item.load.capacity for item in workload.instances]),
             busy_seconds=None if instance_reports is None else totals.busy_seconds.total,
             busy_squares=None if instance_reports is None else totals.busy_squares.total,
             handled=handled_count,
@@ -176,6 +179,13 @@ class SampleBuilder:
             oldest_call_seconds=max((item.oldest_pending_seconds for item in calls), default=None),
             queues_changed=queues_changed,
             starting={item.state for item in workload.instances} == {InstanceState.STARTING},
+            open_streams=sum(
+                report.inbound_stats.get(name, InboundStats()).open_streams
+                for report in reports
+                for name in workload.served_topics
+            ),
+            stream_seconds=None if instance_reports is None else totals.stream_seconds.total,
+            max_open=_mean([report.max_open for report in reports]),
         )
 
     def _update_counted_queues(
@@ -212,6 +222,7 @@ class SampleBuilder:
         }
         totals.busy_seconds.add({key: stats.busy_seconds for key, stats in inbound_stats.items()})
         totals.busy_squares.add({key: stats.busy_squares for key, stats in inbound_stats.items()})
+        totals.stream_seconds.add({key: stats.stream_seconds for key, stats in inbound_stats.items()})
         totals.handled_counter.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
         totals.failed_counter.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
         totals.expired_counter.add({key: float(stats.expired) for key, stats in callers.items()})
@@ -253,8 +264,7 @@ def _get_instance_reports(workload: Workload, reports: Mapping[tuple[str, str], 
     return {instance_id: report for instance_id, report in pairs if report is not None}
 
 
-def _mean_slots(workload: Workload, instance_reports: Mapping[str, LoadReport] | None) -> float | None:
-    slots = [report.slots for report in (instance_reports or {}).values() if report.slots]
-    if not slots:
-        slots = [instance.load.capacity for instance in workload.instances if instance.load.capacity]
-    return sum(slots) / len(slots) if slots else None
+def _mean(limits: Sequence[int]) -> float | None:
+    """Return the mean of the limits that are known, which are those above 0."""
+    known_limits = [limit for limit in limits if limit]
+    return sum(known_limits) / len(known_limits) if known_limits else None

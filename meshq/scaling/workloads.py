@@ -97,7 +97,7 @@ def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[In
 # counters stay continuous as versions appear and disappear.
 
 T = TypeVar("T")
-COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed")
+COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed", "stream_seconds")
 
 
 AggregateWorkload = tuple[Workload, Sequence[Workload]]
@@ -189,6 +189,8 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         oldest_call_seconds=_combine_if_known(max, (sample.oldest_call_seconds for sample in samples_with_backlog)),
         queues_changed=any(sample.queues_changed for sample in version_samples),
         starting=any(sample.starting for sample in version_samples),
+        open_streams=sum(sample.open_streams for sample in version_samples),
+        max_open=min((sample.max_open for sample in version_samples if sample.max_open), default=None),
     )
 
 

@@ -545,7 +545,7 @@ class Sidecar:
 
     @property
     def has_received_messages(self) -> bool:
-        return bool(self.in_flight or self._app_client.inbound_counters.get_stats_by_topic())
+        return bool(self.in_flight or self._app_client.inbound_counters.get_stats_by_topic(self._clock.monotonic()))
 
     @property
     def seconds_since_subscription_change(self) -> float:

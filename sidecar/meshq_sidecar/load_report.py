@@ -21,13 +21,14 @@ class LoadReporter:
 
     def build_report(self) -> LoadReport:
         status = self.status
+        slots = min(status.get_load().capacity, status.settings.app_max_open)
         report = LoadReport(
-            inbound_stats=self.inbound_counters.get_stats_by_topic(),
+            inbound_stats=self.inbound_counters.get_stats_by_topic(self.clock.monotonic()),
             outbound_stats=status.request_reply_client.get_stats_by_topic(),
             spooled_counts={}
             if status.spool_forwarder is None
             else status.spool_forwarder.spool_counts.counts_by_topic,
-            slots=status.get_load().capacity,
+            slots=slots,
             retrying_counts=self.inbound_counters.count_pending_retries(self.clock.monotonic()),
             awaited_topics=get_awaited_topics(
                 status.membership.missing_dependencies, status.membership.watcher.snapshot
@@ -35,6 +36,7 @@ class LoadReporter:
             external_queues=tuple(status.subscription_manager.external_queues),
             not_ready_status=self._get_unready_reason(),
             request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),
+            max_open=status.settings.app_max_open if slots else 0,
         )
         return truncate_report(report)
 

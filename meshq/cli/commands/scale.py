@@ -125,14 +125,16 @@ _SCALING_TERM_DESCRIPTIONS = {
     "leadSeconds": "measured or assumed startup time of a replica, in seconds",
     "ratePerReplica": "messages per second that one replica can handle",
     "slots": "concurrent messages per replica",
+    "maxOpen": "open requests and streams per replica",
     "waiting": "queued messages",
     "inFlight": "messages that apps are processing",
+    "openStreams": "streamed responses and WebSockets",
     "spooled": "messages in the senders' spools",
     "replicas": "registered instances",
     "ready": "ready instances",
     "replicasForArrivals": "replicas needed for the arrival rate",
     "replicasForBacklog": "replicas needed to clear the backlog",
-    "replicasForInFlight": "replicas occupied by long-running messages",
+    "replicasForInFlight": "replicas occupied by long-running messages and streams",
     "failing": "fraction of messages that fail",
 }
 _ESTIMATED_TERMS = ("arrivalRate", "serviceSeconds", "variation", "oldestAgeSeconds", "leadSeconds", "ratePerReplica")

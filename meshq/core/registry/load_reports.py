@@ -7,6 +7,7 @@ The encoding is a msgpack map:
     s   map   topic -> messages in its spool
     r   map   topic that it serves -> messages waiting in the broker for a retry
     n   uint  the app's concurrency limit
+    o   uint  the app's limit of open requests, including streams
     a   array topics that need a ready instance before this one starts
     l   map   event log that a replay subscription copies -> its length when fully copied; -1 while the copy lags
     e   array external queues from which the app receives messages
@@ -53,6 +54,10 @@ class InboundStats(NamedTuple):
     """The most recent failure: the app's HTTP status, or the reason for a missing response, such as `timeout`."""
     handled_at_last_failure: int = 0
     """The value of `handled` after the most recent failure. If the two are equal, the most recent message failed."""
+    stream_seconds: float = 0.0
+    """The total time for which streamed responses have been open, in seconds. It is not part of `busy_seconds`."""
+    open_streams: int = 0
+    """The number of streamed responses that are open now."""
 
 
 class OutboundStats(NamedTuple):
@@ -107,6 +112,8 @@ class LoadReport:
     """Why the app is not ready, and for how long. None if it is ready, or if the sidecar has no app."""
     request_stats: bytes = b""
     """The result of `request_stats.encode_window`. It stays encoded here, because the autoscaler does not need it."""
+    max_open: int = 0
+    """The limit of open requests, including streams (MESHQ_APP_MAX_OPEN); 0 if it is unknown."""
 
 
 class InstanceReport(NamedTuple):
@@ -155,6 +162,8 @@ def encode_report(report: LoadReport) -> bytes:
         "r": report.retrying_counts,
     }
     content["n"] = report.slots
+    if report.max_open:
+        content["o"] = report.max_open
     if report.awaited_topics:
         content["a"] = report.awaited_topics
     if report.external_queues:
@@ -192,6 +201,8 @@ def decode_report(packed_report: bytes) -> LoadReport:
                     _decode_count,
                     _decode_text,
                     _decode_count,
+                    _decode_seconds,
+                    _decode_count,
                 )
             ),
         ),
@@ -210,6 +221,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_topic_map(content, "l", lambda number: -1 if number == -1 else _decode_count(number)),
         NotReadyStatus(*_decode_row(content["u"], 2, _decode_text, _decode_seconds)) if "u" in content else None,
         content["g"] if isinstance(content.get("g"), bytes) else b"",
+        _decode_count(content.get("o", 0)),
     )
 
 

@@ -92,10 +92,12 @@ def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
     return {
         "waiting": sample.waiting,
         "inFlight": sample.in_flight,
+        "openStreams": sample.open_streams,
         "spooled": sample.spooled,
         "replicas": sample.replicas,
         "ready": sample.ready,
         "slots": sample.slots,
+        "maxOpen": sample.max_open,
         "arrivalRate": None,
         "serviceSeconds": None,
         "oldestAgeSeconds": None,
@@ -119,6 +121,9 @@ def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None
     depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
     if sample.other_work and not depth and estimates.required_replicas <= 1:
         return sample.other_work
+    if (load is None or load.includes_streams) and sample.replicas_for_open_streams >= max(1, *estimates):
+        subject = "1 open stream keeps" if sample.open_streams == 1 else f"{sample.open_streams} open streams keep"
+        return f"{subject} {_format_replicas(sample.replicas_for_open_streams)} busy"
     if load is None:
         if not depth:
             return "there is nothing to do"

@@ -49,6 +49,8 @@ class ServiceTimes:
     """When messages were first seen in flight. Set only until the first message completes."""
     recent_samples: tuple[tuple[float, float, float], ...] = ()
     """(Time, in-flight messages, cumulative dequeued messages) of the recent samples that had a backlog."""
+    stream_seconds: float = 0.0
+    """Sum of the times for which streamed responses were open, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ The unit of scaling is a consumer group: one topic of a service, with all the qu
 count has a timestamp, in seconds on a single monotonic clock. Unknown values are None, never 0.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -112,6 +113,16 @@ class Sample:
     """Whether the set of queues changed since the last sample, which makes the arrivals since then unknown."""
     starting: bool = False
     """Whether instances exist but none has become ready yet."""
+    open_streams: int = 0
+    """Streamed responses that are open. Their calls are acknowledged, so they are not part of `in_flight`."""
+    stream_seconds: float | None = None
+    """Cumulative time for which streamed responses have been open, including those that still are."""
+    max_open: float | None = None
+    """Number of requests and streams that one instance can have open."""
+
+    @property
+    def replicas_for_open_streams(self) -> int:
+        return math.ceil(self.open_streams / (self.max_open or self.open_streams or 1) - 1e-9)
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,6 +54,8 @@ class ConsumerGroupLoad(NamedTuple):
     startup_seconds: float
     target_wait: float
     quantile: float
+    includes_streams: bool = False
+    """Whether a message counts until its stream ends, and `slots` is the limit of open requests."""
 
     @property
     def rate_per_replica(self) -> float:

@@ -30,6 +30,7 @@ from meshq.core.scaling.saturation import update_scale_up_trial
 from meshq.core.scaling.service_time import (
     compute_failure_ratio,
     estimate_service_seconds,
+    estimate_stream_seconds,
     estimate_variation,
     record_throughput,
     update_service_times,
@@ -91,7 +92,8 @@ def recommend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) ->
     if not _has_fresh_counts(sample):
         return _decide_without_counts(history, sample, policy)
     if sample.slots is None and history.last_sample is not None:
-        sample = replace(sample, slots=history.last_sample.slots)  # assume that new replicas are like the last ones
+        # Assume that new replicas are like the last ones.
+        sample = replace(sample, slots=history.last_sample.slots, max_open=history.last_sample.max_open)
     return _decide(_add_sample(history, sample), sample, policy)
 
 
@@ -162,7 +164,7 @@ def _was_busy(previous_sample: Sample | None, sample: Sample) -> bool:
 
     Work that starts and ends between two samples is visible only in `dequeued`.
     """
-    if sample.waiting or sample.in_flight or sample.spooled or sample.other_work != "":
+    if sample.waiting or sample.in_flight or sample.open_streams or sample.spooled or sample.other_work != "":
         return True
     if sample.starting or (previous_sample is not None and previous_sample.starting):
         return True  # an app subscribes just after it becomes ready, so the idle timeout must not start earlier
@@ -228,8 +230,8 @@ def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimate
     If messages are pending, the existing replicas are kept, with a minimum of one to measure the service time.
     """
     if sample.waiting or sample.in_flight or sample.spooled:
-        return ReplicaEstimates(0, max(1, current_replicas), 0)
-    return ReplicaEstimates(1 if sample.other_work else 0, 0, 0)
+        return ReplicaEstimates(0, max(1, current_replicas), sample.replicas_for_open_streams)
+    return ReplicaEstimates(1 if sample.other_work else 0, 0, sample.replicas_for_open_streams)
 
 
 def _estimate_replicas(
@@ -250,6 +252,38 @@ def _estimate_replicas(
     elif _is_idle(history, sample, policy, load.service_seconds):
         replicas_for_arrivals = 0
     return ReplicaEstimates(replicas_for_arrivals, replicas_for_backlog, replicas_for_in_flight)
+
+
+def _add_streams(
+    load: ConsumerGroupLoad, estimates: ReplicaEstimates, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+) -> tuple[ConsumerGroupLoad, ReplicaEstimates]:
+    """Raise the estimates to what the limit of open requests requires, and return them with the load that needs more.
+
+    A call occupies one of `slots` until its response head, and one of `max_open` until its stream ends. The second
+    resource is sized with the same formulas as the first.
+    """
+    stream_seconds = estimate_stream_seconds(history.service_times)
+    max_open = sample.max_open or sample.open_streams
+    if not (max_open and (stream_seconds or sample.open_streams)):
+        return load, estimates
+    demand = load.waiting + load.in_flight + sample.open_streams
+    open_count = max(sample.open_streams, min(load.in_flight + sample.open_streams, max_open * max(1.0, load.ready)))
+    open_load = load._replace(
+        service_seconds=load.service_seconds + stream_seconds,
+        variation=1.0,
+        slots=max_open,
+        waiting=demand - open_count,
+        in_flight=open_count,
+        includes_streams=True,
+    )
+    # A stream can last for hours, so rate x duration can be far more than a burst of arrivals will ever occupy.
+    max_replicas = math.ceil(demand / max_open - 1e-9)
+    open_estimates = ReplicaEstimates(
+        *(min(replicas, max_replicas) for replicas in _estimate_replicas(open_load, history, sample, policy)[:2]),
+        sample.replicas_for_open_streams,
+    )
+    is_binding = sample.open_streams and open_estimates.required_replicas >= estimates.required_replicas
+    return open_load if is_binding else load, ReplicaEstimates(*map(max, estimates, open_estimates))
 
 
 def _is_failing(history: ScalingHistory) -> bool:
@@ -280,7 +314,8 @@ def _clamp_replicas(replicas: int, policy: ScalingPolicy) -> int:
 
 
 def _cap_for_serial_queues(replicas: int, sample: Sample) -> int:
-    return min(replicas, math.ceil(sample.parallel_share * replicas) + sample.serial_queues)
+    usable_replicas = math.ceil(sample.parallel_share * replicas) + sample.serial_queues
+    return min(replicas, max(usable_replicas, sample.replicas_for_open_streams))
 
 
 def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
@@ -288,12 +323,12 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
     if current_replicas is None:
         return history, explain.build_unknown_decision(sample)
     has_reports = _has_fresh_reports(sample)
-    load = _estimate_load(history, sample, policy)
-    estimates = (
-        _initial_estimates(sample, current_replicas)
-        if load is None
-        else _estimate_replicas(load, history, sample, policy)
-    )
+    load = limiting_load = _estimate_load(history, sample, policy)
+    if load is None:
+        estimates = _initial_estimates(sample, current_replicas)
+    else:
+        estimates = _estimate_replicas(load, history, sample, policy)
+        limiting_load, estimates = _add_streams(load, estimates, history, sample, policy)
     required_replicas = _clamp_replicas(_cap_for_serial_queues(estimates.required_replicas, sample), policy)
     history = _expire_flap_penalty(history, sample)
     default_window = max(STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy))
@@ -322,7 +357,7 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
         limited_by,
         sample,
         policy,
-        load,
+        limiting_load,
         estimates,
         compute_failure_ratio(history.service_times),
         not has_reports,

@@ -33,7 +33,7 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
     weight = 1 - math.exp(-seconds / THROUGHPUT_SMOOTHING_SECONDS)
     throughput = rate if history.throughput is None else history.throughput + weight * (rate - history.throughput)
     history = replace(history, throughput=throughput)
-    if not sample.waiting:
+    if not sample.waiting or _is_limited_by_streams(sample):
         return replace(history, scale_up_trial=None, saturated_until=0.0)
     ready_replicas, ready_replicas_before = sample.ready or 0, previous_sample.ready or 0
     if history.scale_up_trial is None:
@@ -48,6 +48,12 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
         else history.scale_up_trial
     )
     return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput, ready_replicas)
+
+
+def _is_limited_by_streams(sample: Sample) -> bool:
+    """Return whether streams occupy slots. Throughput then depends on when they end, and shows no bottleneck."""
+    spare_per_replica = (sample.max_open or math.inf) - (sample.slots or 1.0)
+    return sample.open_streams > max(0.0, spare_per_replica) * (sample.ready or 1)
 
 
 def _evaluate_scale_up_trial(

@@ -108,6 +108,7 @@ def _accumulate(
         service_times.failed_count * decay + get_increase("failed"),
         service_times.first_in_flight_at,
         service_times.recent_samples,
+        service_times.stream_seconds * decay + get_increase("stream_seconds"),
     )
 
 
@@ -135,6 +136,11 @@ def estimate_service_seconds(service_times: ServiceTimes, now: float) -> float |
         if service_times.first_in_flight_at is None or now <= service_times.first_in_flight_at
         else now - service_times.first_in_flight_at
     )
+
+
+def estimate_stream_seconds(service_times: ServiceTimes) -> float:
+    """Return the mean time per message for which a streamed response stays open, in seconds."""
+    return service_times.stream_seconds / service_times.message_count if service_times.message_count > 0 else 0.0
 
 
 def estimate_variation(service_times: ServiceTimes) -> float:

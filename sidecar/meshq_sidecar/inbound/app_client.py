@@ -152,7 +152,7 @@ class AppClient:
                     self.last_crash = AppCrash(now, self.limiter.in_flight)
                 self.last_crash.reset_count += 1
         self._metrics.record_handled(message_topic, code, duration_seconds)
-        if not connection_refused:
+        if not (connection_refused or (is_durable and stream is not None)):
             self.inbound_counters.record_duration(topic, duration_seconds)
         try:
             on_done(outcome)
@@ -163,11 +163,19 @@ class AppClient:
             if stream is None:
                 self._release_slot()
             elif is_durable:
-                stream.add_done_callback(lambda _: self._release_slot())
+                stream.add_done_callback(lambda _: self._on_durable_stream_done(topic, started_at))
             else:
                 self.limiter.release()
-                self.limiter.add_open_streams(1)
-                stream.add_done_callback(lambda _: self.limiter.add_open_streams(-1))
+                self._add_open_streams(topic, 1)
+                stream.add_done_callback(lambda _: self._add_open_streams(topic, -1))
+
+    def _on_durable_stream_done(self, topic: str, started_at: float) -> None:
+        self.inbound_counters.record_duration(topic, self._clock.monotonic() - started_at)
+        self._release_slot()
+
+    def _add_open_streams(self, topic: str, count: int) -> None:
+        self.inbound_counters.add_open_streams(topic, count, self._clock.monotonic())
+        self.limiter.add_open_streams(count)
 
     def _release_slot(self) -> None:
         self.limiter.release()

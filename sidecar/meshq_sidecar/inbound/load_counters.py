@@ -21,6 +21,8 @@ class _TopicCounters:
     requeued_count: int = 0
     last_failure: str = ""
     handled_at_last_failure: int = 0
+    stream_seconds: float = 0.0
+    open_streams: int = 0
 
 
 class InboundCounters:
@@ -30,12 +32,23 @@ class InboundCounters:
         self._counters_by_topic: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
         self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
         """Maps each topic to the number of its scheduled retries per second in which they are due."""
+        self._streams_counted_at = 0.0
 
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._counters_by_topic[topic]
         counters.busy_seconds += seconds
         counters.busy_seconds_squared += seconds * seconds
         counters.handled_count += 1
+
+    def add_open_streams(self, topic: str, count: int, now: float) -> None:
+        """Change the number of streamed responses at `now` (monotonic seconds)."""
+        self._update_stream_seconds(now)
+        self._counters_by_topic[topic].open_streams += count
+
+    def _update_stream_seconds(self, now: float) -> None:
+        elapsed_seconds, self._streams_counted_at = now - self._streams_counted_at, now
+        for counters in self._counters_by_topic.values():
+            counters.stream_seconds += counters.open_streams * elapsed_seconds
 
     def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
         if (counters := self._counters_by_topic.get(topic)) is not None:
@@ -68,5 +81,6 @@ class InboundCounters:
             counters.handled_count for counters in all_counters
         )
 
-    def get_stats_by_topic(self) -> dict[str, InboundStats]:
+    def get_stats_by_topic(self, now: float) -> dict[str, InboundStats]:
+        self._update_stream_seconds(now)
         return {topic: InboundStats(*astuple(counters)) for topic, counters in self._counters_by_topic.items()}

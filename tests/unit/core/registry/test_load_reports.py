@@ -36,7 +36,7 @@ reports = st.builds(
     LoadReport,
     st.dictionaries(
         topics,
-        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts),
+        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts, seconds, counts),
         max_size=20,
     ),
     st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds), max_size=20),
@@ -46,6 +46,7 @@ reports = st.builds(
     st.lists(topics, max_size=3).map(tuple),
     st.lists(st.text(max_size=5), max_size=3).map(tuple),
     not_ready_status=st.none() | st.builds(NotReadyStatus, st.text(max_size=5), seconds),
+    max_open=counts,
 ).map(truncate_report)
 ARBITRARY_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-5, 2**63) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
@@ -79,7 +80,7 @@ def test_bytes_that_are_not_msgpack_map_are_rejected(packed: bytes) -> None:
 
 def test_unknown_report_fields_are_ignored() -> None:
     packed = msgpack.packb(
-        {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
+        {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
     )
     assert decode_report(packed) == LoadReport(
         {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
@@ -154,7 +155,7 @@ def test_inbound_stats_are_summed_by_topic() -> None:
     done.record_failure("orders.v2", RequestFailure(FailureKind.TIMEOUT, "no answer in 60 s"))
     done.record_failure("orders.v9", HttpResponse(503, []))
     done.record_requeue("orders.v2")
-    assert done.get_stats_by_topic() == {
+    assert done.get_stats_by_topic(0.0) == {
         "orders.v1": InboundStats(4.0, 10.0, 2, 1, 0, "503", 2),
         "orders.v2": InboundStats(0.5, 0.25, 1, 1, 1, "timeout", 1),
     }
@@ -205,7 +206,7 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
 
     await orders.serve(service)
     web = await harness.start_client("web")
-    assert await next_report(harness, orders) == LoadReport(slots=5)
+    assert await next_report(harness, orders) == LoadReport(slots=5, max_open=1024)
 
     await asyncio.gather(*(web.call("orders", "POST /create") for _ in range(3)))
     assert (await web.call("orders", "GET /stock")).status == 500

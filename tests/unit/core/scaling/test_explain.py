@@ -114,7 +114,7 @@ def test_scaling_reason_names_the_data_that_is_missing_or_stale() -> None:
 
 def test_scaling_decision_reports_unavailable_inputs_as_none() -> None:
     terms = build_stale_decision(3, replace_sample(IDLE_SAMPLE, **NO_COUNTS, **NO_REGISTRY)).terms
-    assert {name for name, value in terms.items() if value is not None} == {"spooled"}
+    assert {name for name, value in terms.items() if value is not None} == {"spooled", "openStreams"}
 
 
 def test_scale_from_zero_decision_gives_message_arrival_as_reason() -> None:
