@@ -134,12 +134,35 @@ async def test_unknown_or_unreachable_host_gets_502(harness: Harness) -> None:
         assert (await proxy(checkout, host)).error == "bad-gateway", host
 
 
-async def test_response_larger_than_max_body_gets_502(harness: Harness) -> None:
-    server = await start_server(harness)
-    server.respond_with(200, bytes(2049))
+async def test_bodies_larger_than_max_body_are_streamed(harness: Harness) -> None:
+    server, body = await start_server(harness), bytes(range(256)) * 1000
+    server.respond_with(200, body)
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="partner.example", MESHQ_MAX_BODY="2KiB")
 
-    assert (await proxy(checkout, f"partner.example:{server.port}")).error == "bad-gateway"
+    assert (await proxy(checkout, f"partner.example:{server.port}", "POST", body=body)).body == body
+    assert server.requests[0].body == body
+
+
+async def test_websocket_is_tunnelled_and_outlasts_the_eviction_of_clients(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(passthrough, "MAX_CLIENTS", 1)
+    server, other = await start_server(harness), await start_server(harness)
+    server.handler = None
+    checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="partner.example")
+    host, upgrade = b"partner.example:%d" % server.port, b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+    reader, writer = await asyncio.open_connection("127.0.0.1", checkout.port)
+    writer.write(b"GET http://%b/ HTTP/1.1\r\nHost: %b\r\n%b" % (host, host, upgrade))
+    request = await server.next_request()
+    request.transport.write(b"HTTP/1.1 101 Switching Protocols\r\n" + upgrade)
+    assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 101")
+
+    assert (await proxy(checkout, f"partner.example:{other.port}")).status == 200
+    request.transport.write(b"frame")
+
+    assert await reader.readexactly(5) == b"frame"
+    writer.transport.abort()
+    await harness.until(lambda: request.disconnected)
 
 
 async def test_proxied_request_ends_when_the_client_disconnects_or_after_60_s(harness: Harness) -> None:
