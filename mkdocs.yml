@@ -85,6 +85,7 @@ nav:
           - Call a service: how-to/call-a-service.md
           - Write a service with the SDK: how-to/write-a-service.md
           - Use FastAPI, Flask or Django: how-to/web-frameworks.md
+          - Stream responses, uploads and WebSockets: how-to/stream-responses.md
           - Run a mesh locally: how-to/run-locally.md
           - Test your services: how-to/test-services.md
           - Check API compatibility: how-to/check-api-compatibility.md
