@@ -34,15 +34,14 @@ _PROTOCOL_BY_NUMBER = {
 _PROTOCOL_BY_NAME = {
     "grpc-?web": HTTP,
     "grpcs?": "gRPC",
-    "https|tls|ssl|websecure": "TLS",
+    "https|tls|ssl|wss|websecure": "TLS",
     "http2|h2c": "HTTP/2",
-    "wss?|websockets?": "WebSocket",
-    r"http[\w.]*|web\w*": HTTP,
+    r"http[\w.]*|ws|web\w*": HTTP,
     "postgres|mariadb|mongo|amqps": "a database or broker protocol",
     **{protocol.lower(): protocol for protocol in DATA_STORE_PORTS.values()},
 }
 """Maps a pattern for one word of a port name or an `appProtocol` to its protocol. The first match applies."""
-_DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, "gRPC", "TLS", "HTTP/2", "WebSocket"}
+_DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, "gRPC", "TLS", "HTTP/2"}
 MAX_EXAMINED_ITEMS = 32
 """The number of containers, of selecting Services, and of the ports of each, that detection considers.
 
