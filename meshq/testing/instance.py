@@ -161,7 +161,7 @@ class RunningInstance:
         )
         log_warnings(find_ineffective_settings(self._settings))
         self.broker = RecordingBroker(infrastructure.hub, name, infrastructure.recorder)
-        self._server = MemoryServer(self._settings.max_body)
+        self._server = MemoryServer(self._settings.max_body, self._settings.max_stream_body)
         self._sidecar = Sidecar(
             self._settings,
             self.broker,

@@ -147,8 +147,10 @@ def connect_protocols(
 class MemoryServer(Server):
     """An `HttpServer` without a TCP port. Clients call `connect` instead."""
 
-    def __init__(self, max_body: int) -> None:
-        super().__init__(Limits(max_body=max_body, sweep_interval=DISABLED_SWEEP_INTERVAL_SECONDS))
+    def __init__(self, max_body: int, max_stream_body: int = 0) -> None:
+        super().__init__(
+            Limits(max_body=max_body, max_stream_body=max_stream_body, sweep_interval=DISABLED_SWEEP_INTERVAL_SECONDS)
+        )
         self._handler: HttpHandler | None = None
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: object = None) -> int:

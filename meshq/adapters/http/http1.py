@@ -609,6 +609,7 @@ class Http1Connection(HttpConnection):
             set_reset_on_close(self._transport, True)  # a FIN would make a truncated body look complete
         limit_unsent_bytes(self._transport)
         self._response_stream = stream
+        stream.add_done_callback(lambda _: self._on_stream_event())  # in case someone else cancels it
         stream.start(self._on_stream_event)
         return True
 

@@ -283,8 +283,8 @@ class Http2Connection(HttpConnection):
         stream.body += event.data
         limits, upload = self._limits, stream.upload
         size = len(stream.body) if upload is None else len(stream.body) + upload.written_bytes
-        if size > (max_size := max(limits.max_body, limits.max_stream_body)):
-            raise body_too_large_error(max_size)
+        if size > limits.max_request_body:
+            raise body_too_large_error(limits.max_request_body)
         if stream.declared_length != CHUNKED and size > stream.max_body_bytes:
             raise MalformedRequestError(400, "the request body is longer than its Content-Length")
         if upload is not None:

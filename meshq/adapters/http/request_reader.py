@@ -4,6 +4,7 @@ Chunked bodies must follow RFC 9112 section 7.1 exactly.
 """
 
 import re
+from collections.abc import Callable
 
 from meshq.adapters.http.request import (
     CHUNKED,
@@ -95,8 +96,8 @@ class ChunkedBodyDecoder:
         """Whether the first chunk-size line has been read."""
         return self._declared_bytes > 0 or self._in_trailers
 
-    def feed(self, data: bytes, position: int) -> int:
-        """Decode as much of `data[position:]` as possible.
+    def feed(self, data: bytes, position: int, on_data: Callable[[memoryview], object] | None = None) -> int:
+        """Decode as much of `data[position:]` as possible into `body` or, to avoid that copy, into `on_data`.
 
         Returns:
             The position after the consumed bytes. If `done` is set, the next message starts there. Otherwise, the
@@ -124,7 +125,10 @@ class ChunkedBodyDecoder:
                 if self._declared_bytes > self._max_body:
                     raise body_too_large_error(self._max_body, self._setting)
             end = position + size
-            self.body += view[position:end]
+            if on_data is None:
+                self.body += view[position:end]
+            else:
+                on_data(view[position:end])
             if (terminator := data[end : end + 2]) != b"\r\n":
                 if terminator not in (b"", b"\r"):
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
@@ -291,8 +295,9 @@ class RequestReader:
         if stream is None:
             return
         if self._chunked_decoder is not None:
-            self._position = self._chunked_decoder.feed(self._data, start)
-            self._write_decoded_chunks(stream, self._chunked_decoder)
+            parts: list[memoryview] = []
+            self._position = self._chunked_decoder.feed(self._data, start, parts.append)
+            self._write_to_stream(stream, b"".join(parts), is_last=self._chunked_decoder.done)
             return
         end = len(self._data) if stream.length is None else start + stream.length - stream.written_bytes
         data = self._data[start:end]  # usually the whole buffer, which is not copied
@@ -301,14 +306,10 @@ class RequestReader:
 
     def _start_stream(self, head: RequestHead, stream: BodyStream) -> tuple[RequestHead, BodyStream]:
         self.stream, self._head, self._has_skipped_blank_line = stream, None, False
-        if self._chunked_decoder is not None:
-            self._write_decoded_chunks(stream, self._chunked_decoder)
+        if (decoder := self._chunked_decoder) is not None:
+            self._write_to_stream(stream, bytes(decoder.body), is_last=decoder.done)
+            decoder.body.clear()
         return head, stream
-
-    def _write_decoded_chunks(self, stream: BodyStream, decoder: ChunkedBodyDecoder) -> None:
-        data = bytes(decoder.body)
-        decoder.body.clear()
-        self._write_to_stream(stream, data, is_last=decoder.done)
 
     def _write_to_stream(self, stream: BodyStream, data: bytes, *, is_last: bool) -> None:
         if self._position == len(self._data):

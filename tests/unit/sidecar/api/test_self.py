@@ -147,3 +147,12 @@ async def test_state_changing_requests_require_the_csrf_header_and_the_correct_h
         assert (response.status, response.headers["Allow"]) == (405, "POST")
 
     assert (await orders.status())["state"] == "ready"
+
+
+async def test_api_rejects_streamed_bodies_and_ignores_websocket_upgrades(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_BODY="64KiB")
+
+    response = await orders.api("PATCH /v1/self", body=b"{}" + b" " * 2**20)
+    assert (response.status, response.json()["code"]) == (413, "too-large")
+    response = await orders.api("GET /v1/self", headers={"Connection": "Upgrade", "Upgrade": "websocket"})
+    assert response.json()["service"] == "orders"
