@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from meshq.sdk.service import Context as Context
     from meshq.sdk.service import Service as Service
     from meshq.sdk.service import SyncContext as SyncContext
+    from meshq.sdk.streaming import ServerSentEvent as ServerSentEvent
+    from meshq.sdk.streaming import StreamedResponse as StreamedResponse
     from meshq.sdk.sync import SyncMesh as SyncMesh
+    from meshq.sdk.sync import SyncStreamedResponse as SyncStreamedResponse
     from meshq.sdk.sync import SyncTicket as SyncTicket
     from meshq.sdk.ticket import Ticket as Ticket
     from meshq.sdk.views import ServiceView as ServiceView
@@ -43,10 +46,13 @@ _EXPORT_MODULES = {
     "Published": "meshq.sdk.events",
     "Reply": "meshq.sdk.reply",
     "Retry": "meshq.sdk.retry",
+    "ServerSentEvent": "meshq.sdk.streaming",
     "Service": "meshq.sdk.service",
     "ServiceView": "meshq.sdk.views",
+    "StreamedResponse": "meshq.sdk.streaming",
     "SyncContext": "meshq.sdk.service",
     "SyncMesh": "meshq.sdk.sync",
+    "SyncStreamedResponse": "meshq.sdk.sync",
     "SyncTicket": "meshq.sdk.sync",
     "Ticket": "meshq.sdk.ticket",
     "VersionView": "meshq.sdk.views",

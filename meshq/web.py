@@ -4,6 +4,7 @@ Endpoints and dependencies must be `async def`. FastAPI runs plain functions in 
 thread-safe.
 """
 
+import asyncio
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any
@@ -18,6 +19,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshq import __version__
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse, method_not_allowed_response, not_found_response, problem_response
+from meshq.core.streams import BodyStream
+from meshq.stream_io import iterate_stream
 
 MAX_REPORTED_ERRORS = 20
 _FRAMING_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
@@ -80,9 +83,11 @@ def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
         response: The response.
         is_head: Whether this is a relayed response to HEAD, whose Content-Length must be preserved.
     """
-    status, headers, body, _ = response
+    status, headers, body, stream = response
     keeps_length = status == 304 or (is_head and not body and status != 204)
-    starlette_response = Response(b"" if status in (204, 304) else body, status)
+    starlette_response = (
+        Response(b"" if status in (204, 304) else body, status) if stream is None else _StreamResponse(status, stream)
+    )
     end_to_end_headers = [
         (name, value.strip(b" \t"))
         for name, value in headers
@@ -92,6 +97,36 @@ def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
         end_to_end_headers if keeps_length else end_to_end_headers + starlette_response.raw_headers
     )
     return starlette_response
+
+
+async def wait_for_disconnect(receive: Receive) -> None:
+    """Return when the client has disconnected, or the response is complete."""
+    while (await receive())["type"] != "http.disconnect":
+        pass
+
+
+class _StreamResponse(Response):
+    """Sends a `BodyStream`, and cancels it if the client disconnects.
+
+    A truncated stream raises `StreamAbortedError`, so the server closes the connection without ending the response.
+    """
+
+    def __init__(self, status: int, stream: BodyStream) -> None:
+        self.status_code = status
+        self.background = None
+        self.raw_headers = [] if stream.length is None else [(b"content-length", b"%d" % stream.length)]
+        self._stream = stream
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        disconnect = asyncio.get_running_loop().create_task(wait_for_disconnect(receive))
+        disconnect.add_done_callback(lambda _: self._stream.cancel())
+        try:
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+            async for chunk in iterate_stream(self._stream):
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+            await send({"type": "http.response.body"})
+        finally:
+            disconnect.cancel()
 
 
 class _HeadAsGetMiddleware:

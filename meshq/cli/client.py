@@ -5,13 +5,15 @@
 
 import json
 import os
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from urllib.parse import quote, urlsplit
 
-from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
+from meshq.core.http import Headers, HttpRequest, HttpResponse, get_error_code, get_header
 
 if TYPE_CHECKING:
     import http.client
@@ -20,8 +22,8 @@ REQUEST_TIMEOUT_SECONDS = 10.0
 """Default timeout for a control API request."""
 PUBLISH_TIMEOUT_SECONDS = 45.0
 """Timeout for publishing an event. It allows 30 s for a publisher confirm during a broker leader election."""
-
-
+READ_BYTES = 256 * 1024
+"""How much of a streamed body is read at a time."""
 STREAM_READ_TIMEOUT_SECONDS = 45.0
 """Read timeout of an event stream. An idle control API sends a keep-alive about every 15 s."""
 
@@ -49,14 +51,41 @@ class ApiError(Exception):
         self.body = body
 
 
+class TruncatedBodyError(Exception):
+    """A streamed response ended before it was complete. The message is the reason."""
+
+
+class StreamedBody(NamedTuple):
+    """A request body that is too large to hold in memory."""
+
+    chunks: Iterator[bytes]
+    """The data. No chunk is empty."""
+    length: int | None
+    """The size in bytes, or None if it is unknown."""
+    looks_like_json: bool
+
+
+CallResponse = tuple[HttpResponse, Iterator[bytes]]
+"""The status and headers of a response, and its body as it arrives. The iterator may raise `TruncatedBodyError`."""
+
+
 class MeshClient(Protocol):
     """A connection to a mesh. Every method may raise MeshUnreachableError and ApiError."""
 
     def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         """Send a request to the control API, and return its successful response. `timeout` is in seconds."""
 
-    def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
-        """Call the service at `address`. `request.target` is the path within that service; `timeout` is in seconds."""
+    def call(
+        self, request: HttpRequest, address: str, timeout: float, upload: StreamedBody | None = None
+    ) -> AbstractContextManager[CallResponse]:
+        """Call a service. Leaving the block before the end of the response cancels the call.
+
+        Args:
+            request: The request. Its target is the path within the service.
+            address: The service name, with an optional version selector.
+            timeout: How long the mesh waits for the response headers, in seconds.
+            upload: The body, if `request` has none because it must be streamed.
+        """
 
     def publish(self, request: HttpRequest) -> HttpResponse:
         """Publish one event or a batch. `request.target` is `/v1/publish/<event>`."""
@@ -113,9 +142,22 @@ class ControlApiClient:
         response = self._send(request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")]), timeout)
         return check_response(response, self.api_name)
 
-    def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
-        target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target
-        return self._send(request._replace(target=target), timeout + REQUEST_TIMEOUT_SECONDS)
+    @contextmanager
+    def call(
+        self, request: HttpRequest, address: str, timeout: float, upload: StreamedBody | None = None
+    ) -> Iterator[CallResponse]:
+        request = request._replace(target=f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target)
+        # Not a plain `with`, in which `open_response` would mistake an error of the caller's block for its own.
+        with closing(ExitStack()) as stack:
+            response = stack.enter_context(
+                self.open_response(request, timeout + REQUEST_TIMEOUT_SECONDS, upload, is_call=True)
+            )
+            head, chunks = _get_head(response), _read_chunks(response)
+            if head.status == 403 and get_error_code(head):
+                body = b"".join(chunks)
+                self._check_token(head._replace(body=body))
+                chunks = iter([body])
+            yield head, chunks
 
     def publish(self, request: HttpRequest) -> HttpResponse:
         return self._send(request, PUBLISH_TIMEOUT_SECONDS)
@@ -153,33 +195,125 @@ class ControlApiClient:
 
     def _send(self, request: HttpRequest, timeout: float) -> HttpResponse:
         with self.open_response(request, timeout) as response:
-            headers = [(n.encode("latin-1"), v.encode("latin-1")) for n, v in response.getheaders()]
-            result = HttpResponse(response.status, headers, response.read())
+            result = _get_head(response)._replace(body=response.read())
+        self._check_token(result)
+        return result
+
+    def _check_token(self, result: HttpResponse) -> None:
+        """Raise `ApiError` with a hint if the control API denied a request because this client has no token."""
         # Only the control API's own 403 mentions the header; that of a called app is returned unchanged.
         if result.status == 403 and not self.token and self.missing_token_hint and b"Meshq-Token" in result.body:
             try:
                 check_response(result, self.api_name)
             except ApiError as error:
                 raise ApiError(f"{error}; {self.missing_token_hint}", error.status, error.body) from error
-        return result
 
     @contextmanager
-    def open_response(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
-        """Send the request and yield the response with its body unread. `timeout` applies to each socket operation."""
+    def open_response(
+        self, request: HttpRequest, timeout: float, upload: StreamedBody | None = None, *, is_call: bool = False
+    ) -> "Iterator[http.client.HTTPResponse]":
+        """Send the request and yield the response with its body unread.
+
+        `timeout` applies to each socket operation, except for an upload and for the response body of a call. The mesh
+        aborts those if they stall.
+        """
         import http.client
 
         url = self.url
         connection_class = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
         try:
-            with closing(connection_class(url.hostname or "", url.port, timeout=timeout)) as connection:
+            with (
+                closing(connection_class(url.hostname or "", url.port, timeout=timeout)) as connection,
+                ExitStack() as stack,
+            ):
                 target = url.path.rstrip("/").encode() + request.target
                 connection.putrequest(request.method.decode(), target.decode("latin-1"), skip_accept_encoding=True)
                 for name, value in self.with_token(request.headers):
                     connection.putheader(name, value)
                 if request.body is not None:
                     connection.putheader("Content-Length", str(len(request.body)))
-                connection.endheaders(request.body)
-                yield connection.getresponse()
+                if upload is None:
+                    connection.endheaders(request.body)
+                else:
+                    stack.enter_context(_uploading(connection, upload))
+                sock = connection.sock
+                response = stack.enter_context(connection.getresponse())
+                if is_call:
+                    sock.settimeout(None)
+                yield response
         except (OSError, http.client.HTTPException, ValueError) as error:
             message = "timed out" if isinstance(error, TimeoutError) else str(error)
             raise ConnectionFailedError(f"{self.api_name} cannot be reached ({message}): is it running?") from error
+
+
+def _get_head(response: "http.client.HTTPResponse") -> HttpResponse:
+    return HttpResponse(response.status, [(n.encode("latin-1"), v.encode("latin-1")) for n, v in response.getheaders()])
+
+
+def _read_chunks(response: "http.client.HTTPResponse") -> Iterator[bytes]:
+    import http.client
+
+    try:
+        yield from iter(partial(response.read1, READ_BYTES), b"")
+    except (OSError, http.client.HTTPException):
+        is_complete = False
+    else:
+        is_complete = not response.length  # `read1` does not check Content-Length
+    if not is_complete:
+        raise TruncatedBodyError("the stream broke, or the connection to the mesh was lost")
+
+
+@contextmanager
+def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -> Iterator[None]:
+    """End the request's headers, and send its body from a thread, because the app may respond while it reads.
+
+    The body waits for 100 Continue. With unread data on the connection, the server would not notice Ctrl-C.
+    """
+    import http.client
+    import socket
+
+    errors: list[Exception] = []
+
+    def send_body() -> None:
+        try:
+            for chunk in upload.chunks:
+                if not send(b"%x\r\n%b\r\n" % (len(chunk), chunk) if upload.length is None else chunk):
+                    return
+            send(b"0\r\n\r\n" if upload.length is None else b"")
+        except Exception as error:  # noqa: BLE001 - raised in the main thread
+            errors.append(error)
+            shut_down()
+
+    def send(data: bytes) -> bool:
+        with suppress(OSError):  # the main thread gets an early response or the same error
+            sock.sendall(data)
+            return True
+        return False
+
+    def shut_down() -> None:
+        with suppress(OSError):
+            socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket's method would let `send` continue without TLS
+
+    class Response(http.client.HTTPResponse):
+        def _read_status(self) -> tuple[str, int, str]:  # http.client has no public hook for 100 Continue
+            line: tuple[str, int, str] = super()._read_status()  # type: ignore[misc]
+            if line[1] == http.client.CONTINUE and thread.ident is None:
+                thread.start()
+            return line
+
+    thread = threading.Thread(target=send_body, daemon=True)  # it may be blocked on stdin when the call ends
+    connection.response_class = Response
+    connection.putheader("Expect", "100-continue")
+    if upload.length is None:
+        connection.putheader("Transfer-Encoding", "chunked")
+    else:
+        connection.putheader("Content-Length", str(upload.length))
+    connection.endheaders()
+    sock = connection.sock
+    sock.settimeout(None)
+    try:
+        yield
+    finally:
+        shut_down()
+        if errors:
+            raise errors[0]

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshq.adapters.clock import SystemClock
-from meshq.cli.client import ConnectionFailedError, ControlApiClient
+from meshq.cli.client import ConnectionFailedError, ControlApiClient, StreamedBody
 from meshq.cli.kubectl import DEFAULT_NAMESPACE, WEBHOOK_PATH, Kubectl, KubectlError, PortForward
 from meshq.control import PORT
 from meshq.core.http import HttpRequest, HttpResponse
@@ -72,12 +72,14 @@ class ClusterClient(ControlApiClient):
             forward.close()
 
     @contextmanager
-    def open_response(self, request: HttpRequest, timeout: float) -> Iterator[http.client.HTTPResponse]:
+    def open_response(
+        self, request: HttpRequest, timeout: float, upload: StreamedBody | None = None, *, is_call: bool = False
+    ) -> Iterator[http.client.HTTPResponse]:
         with self._lock:
             forward = self._forward if self._forward and self._forward.is_running else self._connect()
             self._request_counts[forward] += 1
         try:
-            with super().open_response(request, timeout) as response:
+            with super().open_response(request, timeout, upload, is_call=is_call) as response:
                 self._has_responded = True
                 yield response
         except ConnectionFailedError:

@@ -3,13 +3,14 @@
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshq import __version__
 from meshq.adapters.clock import SystemClock
-from meshq.cli.client import MeshUnreachableError, check_response
+from meshq.cli.client import CallResponse, MeshUnreachableError, StreamedBody, TruncatedBodyError, check_response
 from meshq.control import DOMAIN
 from meshq.control.app import build_mesh_from_urls
 from meshq.control.authorization import ApiAccessRules
@@ -18,6 +19,10 @@ from meshq.control.mesh import ControlledMesh
 from meshq.core.errors import ProblemError
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.protocol.call import parse_call_address
+from meshq.core.streams import BodyStream
+from meshq.sdk.transport.loop_thread import LoopThread
+from meshq.sdk.transport.upload import Upload
+from meshq.stream_io import StreamAbortedError, iterate_stream
 
 if TYPE_CHECKING:
     from meshq.control.api.application import ControlApplication
@@ -77,11 +82,49 @@ class DirectClient:
                 f"the broker or the registry did not respond within {timeout:g} s: try again"
             ) from error
 
-    def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
+    @contextmanager
+    def call(
+        self, request: HttpRequest, address: str, timeout: float, upload: StreamedBody | None = None
+    ) -> Iterator[CallResponse]:
+        async def send(request: HttpRequest) -> HttpResponse:
+            try:
+                return await self._mesh.call(request, parse_call_address(address), request.target)
+            except ProblemError as error:
+                return error.problem.as_response()
+            except UnavailableError as error:
+                raise MeshUnreachableError(str(error)) from error
+
+        def read_chunks(stream: BodyStream) -> Iterator[bytes]:
+            chunks = iterate_stream(stream)
+
+            async def read_chunk() -> bytes:
+                return await anext(chunks, b"")
+
+            try:
+                while chunk := run(read_chunk):
+                    yield chunk
+            except StreamAbortedError as error:
+                raise TruncatedBodyError(str(error)) from error
+
+        # The loop runs in a thread, so that the stream is kept alive while writing to stdout blocks.
+        loop, stream = self._runner.get_loop(), None
+        thread, run = threading.Thread(target=loop.run_forever, daemon=True), LoopThread(loop).run
+        thread.start()
         try:
-            return self._run(self._mesh.call(request, parse_call_address(address), request.target))
-        except ProblemError as error:
-            return error.problem.as_response()
+            request = request._replace(accepts_stream=True)
+            response = run(
+                lambda: send(request) if upload is None else Upload(upload.chunks, upload.length).send(send, request, 0)
+            )
+            stream = response.stream
+            yield (
+                response._replace(body=b"", stream=None),
+                iter([response.body]) if stream is None else read_chunks(stream),
+            )
+        finally:
+            if stream is not None:
+                loop.call_soon_threadsafe(stream.cancel)
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
 
     def publish(self, request: HttpRequest) -> HttpResponse:
         return self._run(self._mesh.publish(request))

@@ -2,19 +2,25 @@
 
 import ipaddress
 import json
+import os
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import nullcontext, suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from meshq.cli.client import READ_BYTES, StreamedBody
 from meshq.core.http import Headers, are_valid_header_names, get_header, has_control_chars
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from meshq.formats.yaml_file import YamlDocument
+
+MAX_BUFFERED_DATA_BYTES = 4 * 2**20
+"""The size above which `meshq call` streams a file. It is the default of MESHQ_MAX_BODY."""
 
 DataOption = Annotated[
     str | None,
@@ -89,22 +95,62 @@ def _validate_listen_address(text: str) -> None:
 
 
 def parse_headers_and_body(
-    raw_headers: list[str] | None, data: str | None, content_type: bytes
+    raw_headers: list[str] | None, data: str | bytes | StreamedBody | None, content_type: bytes
 ) -> tuple[Headers, bytes | None]:
     """Parse the -H and -d options into headers and a body.
 
     Unless -H sets a Content-Type, it is `application/json` if the body is valid JSON, and `content_type` otherwise.
+    `data` may be the result of `open_data`. A `StreamedBody` is not returned, and counts as JSON if it begins like it.
     """
     headers = [_parse_header(text) for text in raw_headers or ()]
     if data is None:
         return headers, None
-    body = read_file(data[1:], "-d") if data.startswith("@") else data.encode()
+    if isinstance(data, str):
+        data = read_file(data[1:], "-d") if data.startswith("@") else data.encode()
     if get_header(headers, b"content-type") is None:
         with suppress(ValueError):
-            json.loads(body)
-            content_type = b"application/json"
+            if isinstance(data, bytes):
+                json.loads(data)
+            if isinstance(data, bytes) or data.looks_like_json:
+                content_type = b"application/json"
         headers.append((b"Content-Type", content_type))
-    return headers, body
+    return headers, data if isinstance(data, bytes) else None
+
+
+def open_data(data: str | None) -> bytes | StreamedBody | None:
+    """Return the body that the -d option specifies. Of a large file, only the beginning is read now."""
+    if data is None or not data.startswith("@"):
+        return None if data is None else data.encode()
+    file = data[1:]
+    length = None
+
+    def read_chunks() -> Iterator[bytes]:
+        nonlocal length
+        # Unbuffered, because Python cannot exit while another thread is blocked in the buffered stdin.
+        stdin = nullcontext(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)) if file == "-" else None
+        try:
+            with stdin or Path(file).open("rb", buffering=0) as source:
+                with suppress(OSError):  # a pipe's size is unknown
+                    length = os.fstat(source.fileno()).st_size - source.tell()
+                size = 0
+                while chunk := source.read(READ_BYTES):
+                    size += len(chunk)
+                    if length and MAX_BUFFERED_DATA_BYTES < length < size:
+                        break
+                    yield chunk
+        except OSError as error:
+            raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint="-d") from error
+        if length and MAX_BUFFERED_DATA_BYTES < length != size:
+            raise typer.BadParameter(f"the size of {file} changed during the upload", param_hint="-d")
+
+    chunks, start = read_chunks(), bytearray()
+    for chunk in chunks:
+        start += chunk
+        if len(start) > MAX_BUFFERED_DATA_BYTES:
+            looks_like_json = start.lstrip().startswith((b"{", b"["))
+            known_length = length if length and length >= len(start) else None
+            return StreamedBody(chain([bytes(start)], chunks), known_length, looks_like_json)
+    return bytes(start)
 
 
 def _parse_header(text: str) -> tuple[bytes, bytes]:

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 DEFAULT_HOST = "127.0.0.1"
+MAX_CALL_BODY_BYTES = 10 * 2**30
+"""The limit for the streamed body of an operator's call. It is the default of MESHQ_MAX_STREAM_BODY."""
 
 
 def build_mesh_from_urls(
@@ -129,7 +131,7 @@ class ControlServer:
         restart_app: "RestartApp | None" = None,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
-        from meshq.adapters.http.asgi import AsgiServer
+        from meshq.adapters.http.asgi import AsgiServer, Limits
         from meshq.control.api.application import ControlApplication
 
         self._mesh = mesh
@@ -141,7 +143,7 @@ class ControlServer:
             overview_interval,
             restart_app,
         )
-        self._server = AsgiServer()
+        self._server = AsgiServer(Limits(max_stream_body=MAX_CALL_BODY_BYTES))
 
     async def start(self, port: int, host: str = DEFAULT_HOST) -> int:
         """Start listening, connect to the mesh, and return the bound port. Port 0 selects a free port.

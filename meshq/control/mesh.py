@@ -210,21 +210,25 @@ class ControlledMesh:
     async def call(self, request: HttpRequest, address: Address, target: bytes, prefix: bytes = b"") -> HttpResponse:
         """Send a call to a service and return the response, as a sidecar would.
 
-        The result of a durable call (`Prefer: respond-async`) is not stored.
+        The result of a durable call (`Prefer: respond-async`) is not stored. With `request.accepts_stream`, the
+        response may have a stream. Cancelling this coroutine cancels the call.
         """
         await self.registry_cache.fetch()
         self._require_broker()
         assert self._caller is not None
-        call = parse_call(request, address, target, prefix)
+        call = parse_call(request, address, target, prefix, accepts_stream=request.accepts_stream)
         if call.durable is not None and call.durable.delay_seconds:
             await self.declare_shared_topology()
-        response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
-        abandon_call = self._caller.call(call, partial(resolve_future, response))
+        responses: asyncio.Queue[HttpResponse] = asyncio.Queue()
+        abandon_call = self._caller.call(call, responses.put_nowait)
         try:
-            return _remove_location_header(await response) if call.durable is not None else await response
+            response = await responses.get()
         except asyncio.CancelledError:
             abandon_call()
+            if not responses.empty() and (stream := responses.get_nowait().stream) is not None:
+                stream.cancel()
             raise
+        return response if call.durable is None else _remove_location_header(response)
 
     async def publish(self, request: HttpRequest) -> HttpResponse:
         """Publish an event or a batch, as a sidecar would. `request.target` is `/v1/publish/<event>`.

@@ -12,6 +12,7 @@ from meshq.core.errors import Code
 from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
 from meshq.core.names import validate_service_name
 from meshq.core.protocol.cloudevents import percent_encode
+from meshq.core.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import decode
 from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
 from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
@@ -29,11 +30,13 @@ from meshq.sdk.requests import (
     quote_segment,
 )
 from meshq.sdk.retry import Retry, call_with_retry
+from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.ticket import Ticket
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport import manager
 from meshq.sdk.transport.loop_thread import retain_inherited_objects
 from meshq.sdk.transport.manager import SidecarConnection, Transport
+from meshq.sdk.transport.upload import Upload
 from meshq.sdk.views import ServiceView, parse_service_view
 
 T = TypeVar("T")
@@ -44,6 +47,8 @@ RETRY_LIMIT_GRACE_SECONDS = 0.25
 """Extra time, beyond `Retry.within`, that the SDK waits for the sidecar's own timeout response."""
 MAX_CALL_SECONDS = 900.0
 """Time limit for a call that was made without `timeout`. It is high because a route policy may set a long timeout."""
+ENDLESS_BODY_TIMEOUT_SECONDS = 60.0
+"""How long a call without `timeout` reads a streamed response of unknown length, which may never end."""
 SIDECAR_API_TIMEOUT_SECONDS = 15.0
 """Timeout for a request to the sidecar's own API."""
 WATCH_TIMEOUT_SECONDS = 30.0
@@ -172,22 +177,28 @@ class Mesh:
         retry: Retry | None = None,
         **options: Unpack[Options],
     ) -> Any:
-        """Make a request-reply call to a service.
+        """Make a request-reply call to a service, and return the whole response body.
+
+        A streamed response is read into memory, up to 256 MiB; use `stream` to read it as it arrives. Cancelling the
+        task cancels the call, unless it is already running and has an idempotency key.
 
         Args:
             address: The service name with an optional version selector: `orders`, `orders@2` or `orders@^2.1`.
             operation: The method and path, such as `POST /create` or `GET /orders/{id}`. The method defaults to GET.
-            body: The request body: a pydantic model, a dataclass, a JSON value, bytes or str.
+            body: The request body: a pydantic model, a dataclass, a JSON value, bytes or str. A binary file, or an
+                iterator or async iterable of bytes, is streamed, and its exceptions propagate.
             returns: The type to decode the response body as: a model, a dataclass, a generic such as `list[Order]`,
                 bytes, str or None. Use `Reply` or `Reply[Order]` to get the status and headers too. Default: JSON and
                 msgpack are parsed, text is returned as str, and anything else as bytes.
             params: Values for the path parameters, by name. The remaining values are added to the query string.
             timeout: Time limit for each attempt, including any wait for the sidecar to start. Default: the route
-                policy's timeout, or else 30 s. In a handler, the deadline of the handler's message also applies.
+                policy's timeout, or else 30 s. In a handler, the deadline of the handler's message also applies. The
+                default restarts while an upload makes progress, and a streamed response of unknown length gets 60 s
+                more.
             idempotency_key: Calls with the same key and operation are handled once, and all receive the first response.
                 In a handler whose message may be redelivered, non-idempotent calls (such as POST) get a key
                 automatically; pass "" to send none. A call with an automatic key is processed again if its stored
-                response is not available.
+                response is not available. A file or an iterator as the body gets no such key.
             retry: The client-side retry policy. Default: the SDK does not retry. With a policy, a non-idempotent call
                 gets an idempotency key automatically.
             **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
@@ -212,44 +223,143 @@ class Mesh:
         request, derived_idempotency_key = self._request_builder.build_call(
             address, operation, params, headers, encoded_body, idempotency_key, retry, request_reply=True
         )
-        make_attempt = partial(self._attempt_call, request, None if timeout is None else _to_positive_seconds(timeout))
+        response = await self._call(
+            address, operation, request, encoded_body, timeout, retry, derived_idempotency_key, buffers=True
+        )
+        return decode_response(
+            response, returns, is_head=request.method == b"HEAD", host=get_header(headers, b"meshq-host")
+        )
+
+    def stream(
+        self,
+        address: str,
+        operation: str,
+        body: Any = None,
+        *,
+        params: Mapping[str, object] | None = None,
+        timeout: Seconds | None = None,
+        idempotency_key: str | None = None,
+        retry: Retry | None = None,
+        **options: Unpack[Options],
+    ) -> StreamedResponse:
+        """Make a request-reply call, and read the response as it arrives.
+
+        Use the result in `async with`, or iterate over it directly. That sends the call, and raises the same errors as
+        `call`. Leaving the block early, or cancelling the task, cancels the call.
+
+        Args:
+            address: The service name with an optional version selector, as for `call`.
+            operation: The method and path, as for `call`.
+            body: The request body, as for `call`.
+            params: Path and query parameters, as for `call`.
+            timeout: Time limit for each attempt, until the response headers. After that, the stream is aborted if no
+                data moves for MESHQ_STREAM_IDLE_TIMEOUT.
+            idempotency_key: Deduplicates the call. Unlike with `call`, no key is added automatically, because a
+                running call that has one is not cancelled.
+            retry: The client-side retry policy, until the response headers. Without `idempotency_key`, a retried call
+                may be handled twice.
+            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+
+        Raises:
+            TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
+            ValueError: An argument is malformed.
+
+        Examples:
+            ```python
+            async with mesh.stream("llm", "POST /generate", {"prompt": "Hello"}) as response:
+                async for event in response.aiter_sse():
+                    print(event.data)
+            ```
+        """
+        headers, encoded_body = build_headers_and_body(body, **options)
+        if idempotency_key is None and get_header(headers, b"idempotency-key") is None:
+            idempotency_key = ""
+        request, _ = self._request_builder.build_call(
+            address, operation, params, headers, encoded_body, idempotency_key, retry, request_reply=True
+        )
+
+        async def send() -> HttpResponse:
+            response = await self._call(address, operation, request, encoded_body, timeout, retry, "", buffers=False)
+            return response._replace(headers=strip_mount_prefix(response.headers, get_header(headers, b"meshq-host")))
+
+        return StreamedResponse(send, encoded_body if isinstance(encoded_body, Upload) else None)
+
+    async def _call(
+        self,
+        address: str,
+        operation: str,
+        request: HttpRequest,
+        body: bytes | Upload | None,
+        timeout: Seconds | None,
+        retry: Retry | None,
+        derived_idempotency_key: str,
+        *,
+        buffers: bool,
+    ) -> HttpResponse:
+        """Make a request-reply call, with retries. If `buffers` is set, a streamed response is read into memory."""
+        upload = body if isinstance(body, Upload) else None
+        timeout_seconds = None if timeout is None else _to_positive_seconds(timeout)
+        make_attempt = partial(self._attempt_call, request, upload, timeout_seconds, buffers)
         context = get_current_context()
         if context is not None:
             context.nested.on_call_started(derived_idempotency_key)
         try:
-            response = await _run_with_retry(make_attempt, retry)
+            return await _run_with_retry(make_attempt, retry, upload)
         except CallError as error:
             error.add_note(f"while calling {operation} on {address}")
             raise
         finally:
             if context is not None:
                 context.nested.on_call_finished()
-        return decode_response(
-            response, returns, is_head=request.method == b"HEAD", host=get_header(headers, b"meshq-host")
-        )
 
     async def _attempt_call(
-        self, request: HttpRequest, timeout: float | None, remaining_seconds: float
+        self,
+        request: HttpRequest,
+        upload: Upload | None,
+        timeout: float | None,
+        buffers: bool,
+        remaining_seconds: float,
     ) -> HttpResponse:
         """Make one attempt at a request-reply call. `remaining_seconds` is the time left for this and later attempts."""
-        if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
-            return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining_seconds))
         now = asyncio.get_running_loop().time
-        attempt_deadline, retry_deadline = now() + min(timeout, remaining_seconds), now() + remaining_seconds
-        if self.transport.connection is None:
-            await self.transport.open(attempt_deadline - now())
-        attempt_timeout = max(0.001, attempt_deadline - now())
-        request_with_timeout = request._replace(
-            headers=merge_headers(request.headers, [(b"Meshq-Timeout", format_duration_header(attempt_timeout))])
-        )
-        return await self._request_or_raise(
-            request_with_timeout,
-            min(attempt_timeout + TIMEOUT_GRACE_SECONDS, retry_deadline - now() + RETRY_LIMIT_GRACE_SECONDS),
-        )
+        retry_deadline = now() + remaining_seconds
+        if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
+            attempt_deadline = retry_deadline
+            limit = min(MAX_CALL_SECONDS, remaining_seconds)
+        else:
+            attempt_deadline = min(now() + timeout, retry_deadline)
+            if self.transport.connection is None:
+                await self.transport.open(attempt_deadline - now())
+            attempt_timeout = max(0.001, attempt_deadline - now())
+            request = request._replace(
+                headers=merge_headers(request.headers, [(b"Meshq-Timeout", format_duration_header(attempt_timeout))])
+            )
+            limit = min(attempt_timeout + TIMEOUT_GRACE_SECONDS, retry_deadline - now() + RETRY_LIMIT_GRACE_SECONDS)
+        response = await self._request_or_raise(request, limit, upload)
+        if response.stream is None or not buffers:
+            return response
+        limit = max(0.001, attempt_deadline - now())
+        if timeout is None:
+            limit = min(limit, ENDLESS_BODY_TIMEOUT_SECONDS if response.stream.length is None else MAX_CALL_SECONDS)
+        try:
+            return await buffer_response(response, limit)
+        except MeshError:
+            if upload is not None and upload.error is not None:
+                raise upload.error from upload.error.__cause__
+            raise
 
-    async def _submit(self, request: HttpRequest, remaining_seconds: float) -> HttpResponse:
-        """Make one attempt to submit a durable call or an event to the sidecar."""
-        return await self._request_or_raise(request, min(SIDECAR_API_TIMEOUT_SECONDS, remaining_seconds))
+    def _submit(
+        self, request: HttpRequest, body: bytes | Upload | None, retry: Retry | None
+    ) -> Awaitable[HttpResponse]:
+        """Submit a durable call or an event to the sidecar, with retries."""
+        upload = body if isinstance(body, Upload) else None
+        # Storing a large body takes longer.
+        limit = SIDECAR_API_TIMEOUT_SECONDS if upload is None else MAX_CALL_SECONDS
+        return _run_with_retry(
+            lambda remaining_seconds: self._request_or_raise(request, min(limit, remaining_seconds), upload),
+            retry,
+            upload,
+        )
 
     # --- Durable calls ---
 
@@ -286,7 +396,7 @@ class Mesh:
         Args:
             address: The service name with an optional version selector, as for `call`.
             operation: The method and path, as for `call`.
-            body: The request body, as for `call`.
+            body: The request body, as for `call`. Above MESHQ_MAX_BODY, the sidecar needs MESHQ_BLOB_URL.
             returns: The type that `Ticket.result` decodes the response body as.
             params: Path and query parameters, as for `call`.
             delay: How long to delay delivery, up to 12 days.
@@ -325,7 +435,7 @@ class Mesh:
             retry,
             request_reply=False,
         )
-        response = await _run_with_retry(partial(self._submit, request), retry)
+        response = await self._submit(request, encoded_body, retry)
         call_id = get_header(response.headers, b"meshq-message-id") or b""
         return Ticket(call_id.decode(), self, returns)
 
@@ -397,7 +507,7 @@ class Mesh:
         request = self._request_builder.build_event(
             event, merge_headers(headers, option_headers), body, idempotency_key, retry
         )
-        return Published.from_response(await _run_with_retry(partial(self._submit, request), retry))
+        return Published.from_response(await self._submit(request, body, retry))
 
     @must_be_awaited
     async def publish_many(
@@ -604,7 +714,8 @@ class Mesh:
         headers.append((b"Meshq-Api", b"1"))
         return decode_response(
             await self._request_or_raise(
-                self._request_builder.build_request(method, path.encode(), headers, encoded_body)
+                self._request_builder.build_request(method, path.encode(), headers, encoded_body),
+                upload=encoded_body if isinstance(encoded_body, Upload) else None,
             ),
             Any,
         )
@@ -612,19 +723,20 @@ class Mesh:
     async def api_get(self, path: str) -> HttpResponse:
         """Send a GET request to the sidecar's own API, and return the raw response whatever its status.
 
+        If the response has a `stream`, read or cancel it.
+
         Raises:
             MeshError: No response arrived.
         """
-        return await self.transport.request(
-            self._request_builder.build_request("GET", path.encode(), [], None), SIDECAR_API_TIMEOUT_SECONDS
-        )
+        request = self._request_builder.build_request("GET", path.encode(), [], None)
+        return await self.transport.request(request._replace(accepts_stream=True), SIDECAR_API_TIMEOUT_SECONDS)
 
     async def _request_or_raise(
-        self, request: HttpRequest, timeout: float = SIDECAR_API_TIMEOUT_SECONDS
+        self, request: HttpRequest, timeout: float = SIDECAR_API_TIMEOUT_SECONDS, upload: Upload | None = None
     ) -> HttpResponse:
         """Send a request and return the response. Raise `CallError` if its status is 400 or above."""
-        response = await self.transport.request(request, timeout)
-        if (error := parse_call_error(response)) is not None:
+        response = await self.transport.request(request, timeout, upload)
+        if response.status >= 400 and (error := parse_call_error(await buffer_response(response, None))) is not None:
             raise error
         return response
 
@@ -642,9 +754,9 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def _run_with_retry(
-    make_attempt: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None
+    make_attempt: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None, upload: Upload | None
 ) -> Awaitable[HttpResponse]:
-    return make_attempt(math.inf) if retry is None else call_with_retry(make_attempt, retry)
+    return make_attempt(math.inf) if retry is None else call_with_retry(make_attempt, retry, upload)
 
 
 def _to_positive_seconds(timeout: Seconds) -> float:

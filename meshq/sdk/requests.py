@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
-from meshq.core.errors import Code
 from meshq.core.http import (
     IDEMPOTENT_METHODS,
     Headers,
@@ -21,15 +20,17 @@ from meshq.core.http import (
 from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
 from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
 from meshq.sdk import tracing
-from meshq.sdk.bodies import MAX_BODY_BYTES, encode, select_content_type
-from meshq.sdk.errors import mesh_error
+from meshq.sdk.bodies import BINARY_CONTENT_TYPE, encode, select_content_type
 from meshq.sdk.operation import apply_params, parse_operation
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.retry import Retry
 from meshq.sdk.times import Seconds, Timestamp, to_seconds, to_unix_time
+from meshq.sdk.transport.upload import Upload, is_upload_source
 
 MAX_HEADER_BYTES = 64 * 1024
 """Maximum total size of the request headers. It matches the sidecar's limit for HTTP requests."""
+SMALL_BODY_BYTES = 64 * 1024
+"""A body of up to this size is passed to the link as it is, without the overhead of an `Upload`."""
 _KEY_GENERATED_HEADER = b"Meshq-Idempotency-Generated"
 Priority = Literal["low", "normal", "high"]
 
@@ -52,7 +53,7 @@ class Options(TypedDict, total=False):
 
 
 class CallOptions(Options, total=False):
-    """The keyword arguments of `Mesh.call`."""
+    """The keyword arguments of `Mesh.call` and `Mesh.stream`."""
 
     params: Mapping[str, object] | None
     timeout: Seconds | None
@@ -124,18 +125,27 @@ def build_headers_and_body(
     priority: Priority | None = None,
     headers: Mapping[str, str] | None = None,
     content_type: str | None = None,
-) -> tuple[Headers, bytes | None]:
+) -> tuple[Headers, bytes | Upload | None]:
     """Encode a request body, and convert the `Options` to request headers.
+
+    A file, an iterator, or a value that may exceed the sidecar's MESHQ_MAX_BODY becomes an `Upload`.
 
     Raises:
         TypeError: The body cannot be encoded, or a header value is not a string.
         ValueError: An option is malformed.
     """
     caller_headers = _filter_caller_headers(headers) if headers else []
-    encoded_body = encode(body, content_type or select_content_type(body, get_header(caller_headers, b"content-type")))
+    caller_content_type = get_header(caller_headers, b"content-type")
+    content: bytes | Upload | None
+    if is_upload_source(body):
+        content, body_type = Upload(body), content_type or BINARY_CONTENT_TYPE
+    else:
+        content, body_type = encode(body, content_type or select_content_type(body, caller_content_type))
+        if content is not None and len(content) > SMALL_BODY_BYTES:
+            content = Upload(content)
     option_headers: Headers = []
-    if encoded_body.content_type and (content_type or get_header(caller_headers, b"content-type") is None):
-        option_headers.append(encode_header("Content-Type", encoded_body.content_type))
+    if body_type and (content_type or caller_content_type is None):
+        option_headers.append(encode_header("Content-Type", body_type))
     if key is not None:
         option_headers.append(encode_header("Meshq-Key", key))
         if not 0 < len(key) <= MAX_ORDERING_KEY_LENGTH:
@@ -144,7 +154,7 @@ def build_headers_and_body(
         option_headers.append(encode_header("Meshq-Priority", priority))
     if deadline is not None:
         option_headers.append((b"Meshq-Deadline", b"%d" % (to_unix_time(deadline) * 1000)))
-    return merge_headers(caller_headers, option_headers), encoded_body.body
+    return merge_headers(caller_headers, option_headers), content
 
 
 def format_duration_header(duration: Seconds) -> bytes:
@@ -162,15 +172,11 @@ def quote_segment(text: str) -> bytes:
 
 
 def check_size_limits(request: HttpRequest) -> HttpRequest:
-    """Check the size of a request, and return it unchanged.
+    """Check the size of a request's headers, and return it unchanged.
 
     Raises:
-        MeshError: The body exceeds `MAX_BODY_BYTES` (`too-large`).
         ValueError: The headers are too many or too large.
     """
-    if request.body is not None and len(request.body) > MAX_BODY_BYTES:
-        detail = f"the body is over {MAX_BODY_BYTES} bytes, more than any sidecar accepts"
-        raise mesh_error(Code.TOO_LARGE, detail)
     header_bytes = sum(len(name) + len(value) for name, value in request.headers)
     if header_bytes > MAX_HEADER_BYTES or len(request.headers) > MAX_HTTP_HEADERS:
         raise ValueError(f"the request has more than {MAX_HTTP_HEADERS} headers or {MAX_HEADER_BYTES} bytes of headers")
@@ -193,7 +199,7 @@ class SidecarRequestBuilder:
         operation: str,
         params: Mapping[str, object] | None,
         headers: Headers,
-        body: bytes | None,
+        body: bytes | Upload | None,
         idempotency_key: str | None,
         retry: Retry | None,
         *,
@@ -217,7 +223,12 @@ class SidecarRequestBuilder:
         return self.build_request(method, target, headers, body, request_reply=request_reply), derived_key
 
     def build_event(
-        self, event: str, headers: Headers, body: bytes | None, idempotency_key: str | None, retry: Retry | None
+        self,
+        event: str,
+        headers: Headers,
+        body: bytes | Upload | None,
+        idempotency_key: str | None,
+        retry: Retry | None,
     ) -> HttpRequest:
         """Build the request that publishes an event or a batch. See `Mesh.publish` for the arguments."""
         if _needs_idempotency_key(headers, idempotency_key):
@@ -227,7 +238,7 @@ class SidecarRequestBuilder:
         )
 
     def build_request(
-        self, method: str, target: bytes, headers: Headers, body: bytes | None, *, request_reply: bool = False
+        self, method: str, target: bytes, headers: Headers, body: bytes | Upload | None, *, request_reply: bool = False
     ) -> HttpRequest:
         """Build a request with the API token, the trace context, and headers inherited from the running handler.
 
@@ -235,11 +246,11 @@ class SidecarRequestBuilder:
             method: The HTTP method.
             target: The path and query string.
             headers: Headers that take precedence over the inherited ones.
-            body: The encoded body, or None.
-            request_reply: Whether the caller waits for the response. Only such calls inherit the handler's deadline.
+            body: The encoded body, or None. An `Upload` is left out, because each attempt needs its own stream.
+            request_reply: Whether the caller waits for the response. Only such calls inherit the handler's deadline,
+                and accept a streamed response.
 
         Raises:
-            MeshError: The body is too large (`too-large`).
             ValueError: The headers are too many or too large.
         """
         context = get_current_context()
@@ -253,9 +264,9 @@ class SidecarRequestBuilder:
             default_headers and get_header(headers, b"traceparent") is not None
         ):  # a tracestate belongs to its own traceparent
             default_headers = [item for item in default_headers if item[0] != b"tracestate"]
-        return check_size_limits(
-            HttpRequest(method.encode(), target, merge_headers(self._auth_headers + default_headers, headers), body)
-        )
+        headers = merge_headers(self._auth_headers + default_headers, headers)
+        content = None if isinstance(body, Upload) else body
+        return check_size_limits(HttpRequest(method.encode(), target, headers, content, None, request_reply))
 
 
 def _needs_idempotency_key(headers: Headers, idempotency_key: str | None) -> bool:
@@ -270,7 +281,9 @@ def _with_idempotency_key(headers: Headers, idempotency_key: str | None) -> Head
     return [*other_headers, encode_header("Idempotency-Key", idempotency_key)] if idempotency_key else other_headers
 
 
-def _generate_idempotency_key(call_description: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
+def _generate_idempotency_key(
+    call_description: str, body: bytes | Upload | None, retry: Retry | None
+) -> tuple[str, str]:
     """Generate an idempotency key for a call that has none.
 
     Returns:
@@ -278,5 +291,10 @@ def _generate_idempotency_key(call_description: str, body: bytes | None, retry: 
         except that a call with `retry` and no derived key sends a random key.
     """
     context = get_current_context()
-    derived_key = "" if context is None else context.nested.derive_idempotency_key(call_description, body)
+    content = body.source if isinstance(body, Upload) else body
+    derived_key = ""
+    # A file or an iterator cannot be hashed before it is sent. A key that ignored its content could match another
+    # upload of an earlier attempt, and this one would be dropped as a duplicate.
+    if context is not None and isinstance(content, bytes | None):
+        derived_key = context.nested.derive_idempotency_key(call_description, content)
     return derived_key, derived_key or ("" if retry is None else os.urandom(16).hex())

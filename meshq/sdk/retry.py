@@ -11,6 +11,7 @@ from meshq.core.backoff import backoff_seconds
 from meshq.sdk.errors import Problem
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.times import Seconds, to_seconds
+from meshq.sdk.transport.upload import Upload
 
 T = TypeVar("T")
 
@@ -21,7 +22,8 @@ class Retry:
 
     Only `retryable` errors are retried. Each delay is drawn uniformly from 0 to a bound that starts at
     `initial_backoff` and doubles up to `max_backoff` ("full jitter": Brooker, Exponential Backoff And Jitter, AWS
-    Architecture Blog 2015). The error's `retry_after` is added to the delay.
+    Architecture Blog 2015). The error's `retry_after` is added to the delay. A call is not retried once a streamed
+    request or response body has begun.
 
     Raises:
         ValueError: `within` is zero or not a valid duration.
@@ -67,13 +69,14 @@ class Retry:
         return None if remaining is not None and delay >= remaining else delay
 
 
-async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry) -> T:
+async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry, upload: Upload | None = None) -> T:
     """Await `call` repeatedly until it succeeds or the retry policy is exhausted.
 
     Args:
         call: Makes one attempt. It receives the seconds remaining of `retry.within` (infinity if there is no limit),
             and must finish within that time.
         retry: The retry policy.
+        upload: The streamed request body, if any. The call is not retried once that has started.
 
     Raises:
         Problem: The error of the last attempt.
@@ -99,7 +102,7 @@ async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry) -
             return await call(max(0.0, deadline - now()))
         except Problem as problem:
             delay = retry.compute_delay(attempt, problem, last_attempt_deadline - now(), random.random)
-            if delay is None:
+            if delay is None or (upload is not None and upload.has_started):
                 if previous_error:  # the last attempt may have failed only because little time was left
                     problem.add_note(f"attempt {attempt - 1} failed with {previous_error}")
                 raise

@@ -1,13 +1,15 @@
 """`SyncMesh`: the blocking client. It runs the methods of `Mesh` on an event loop in another thread."""
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
+from meshq.sdk import streaming
 from meshq.sdk.errors import MeshError
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.reply import Body
+from meshq.sdk.streaming import Decoder, ServerSentEvent, StreamedResponse
 from meshq.sdk.ticket import Ticket
 from meshq.sdk.times import Seconds
 from meshq.sdk.transport.loop_thread import LoopThread
@@ -40,6 +42,75 @@ def make_blocking(
     return blocking_method
 
 
+class SyncStreamedResponse:
+    """The blocking counterpart of `StreamedResponse`. Returned by `SyncMesh.stream` and `SyncTicket.stream`.
+
+    Examples:
+        ```python
+        with mesh.stream("llm", "POST /generate", {"prompt": "Hello"}) as response:
+            for event in response.iter_sse():
+                print(event.data)
+        ```
+    """
+
+    def __init__(
+        self, response: StreamedResponse, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
+    ) -> None:
+        self._response = response
+        self._run = run
+
+    def __enter__(self) -> Self:
+        self._run(self._response.__aenter__)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Cancel the call, unless its response has been read completely."""
+        if self._response._stream.outcome is None:
+            with suppress(MeshError):  # raised if the process is exiting, when there is nothing left to close
+                self._run(self._response.aclose)
+
+    @property
+    def status(self) -> int:
+        """The HTTP status, which is below 400."""
+        return self._response.status
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The response headers. Names are case-insensitive."""
+        return self._response.headers
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self.iter_bytes()
+
+    def iter_bytes(self) -> Generator[bytes, None, None]:
+        """Yield the body in chunks. See `StreamedResponse.aiter_bytes`."""
+        return self._iterate(streaming.decode_bytes)
+
+    def iter_text(self) -> Generator[str, None, None]:
+        """Yield the body in chunks, decoded as UTF-8. See `StreamedResponse.aiter_text`."""
+        return self._iterate(streaming.create_text_decoder())
+
+    def iter_lines(self) -> Generator[str, None, None]:
+        """Yield the lines of the body. See `StreamedResponse.aiter_lines`."""
+        return self._iterate(streaming.create_line_decoder())
+
+    def iter_sse(self) -> Generator[ServerSentEvent, None, None]:
+        """Yield the server-sent events of the body. See `StreamedResponse.aiter_sse`."""
+        return self._iterate(streaming.create_event_decoder())
+
+    def _iterate(self, decode: Decoder[T]) -> Generator[T, None, None]:
+        is_owner = self._response._is_unsent
+        try:
+            while items := self._run(partial(self._response._read, decode)):
+                yield from items
+        finally:
+            if is_owner:
+                self.close()
+
+
 class SyncTicket(Generic[Body]):
     """The blocking counterpart of `Ticket`. Returned by `SyncMesh.send` and `SyncMesh.ticket`."""
 
@@ -60,6 +131,10 @@ class SyncTicket(Generic[Body]):
         body: Body = self._run(lambda: self._ticket.result(timeout))
         return body
 
+    def stream(self, timeout: Seconds | None = None) -> SyncStreamedResponse:
+        """Wait for the call to complete, and read its result incrementally. See `Ticket.stream`."""
+        return SyncStreamedResponse(self._ticket.stream(timeout), self._run)
+
     def cancel(self) -> bool:
         """Cancel the call, and return whether it was cancelled before it started. See `Ticket.cancel`."""
         return bool(self._run(self._ticket.cancel))
@@ -73,6 +148,16 @@ def _make_blocking_send(
         return SyncTicket(wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs)), wrapper._run)
 
     return blocking_send
+
+
+def _make_blocking_stream(
+    method: Callable[Concatenate[Mesh, P], StreamedResponse],
+) -> Callable[Concatenate[BlockingWrapper[Mesh], P], SyncStreamedResponse]:
+    @wraps(method)
+    def blocking_stream(wrapper: BlockingWrapper[Mesh], /, *args: P.args, **kwargs: P.kwargs) -> SyncStreamedResponse:
+        return SyncStreamedResponse(method(wrapper.mesh, *args, **kwargs), wrapper._run)
+
+    return blocking_stream
 
 
 class SyncMesh:
@@ -146,6 +231,7 @@ class SyncMesh:
             self._loop_thread.stop()
 
     call = make_blocking(Mesh.call)
+    stream = _make_blocking_stream(Mesh.stream)
     send = _make_blocking_send(Mesh.send)
 
     @overload

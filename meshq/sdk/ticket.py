@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, Generic, Protocol, cast
 from urllib.parse import quote
 
@@ -9,6 +10,7 @@ from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
 from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, parse_call_error
 from meshq.sdk.reply import Body, decode_response
+from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
 
@@ -60,7 +62,10 @@ class Ticket(Generic[Body]):
         Raises:
             CallError: The sidecar could not determine the status of the call.
         """
-        return not _is_pending(await self._fetch_status())
+        response = await self._fetch_status()
+        if response.stream is not None:
+            response.stream.cancel()
+        return not _is_pending(response)
 
     async def result(self, timeout: Seconds | None = None) -> Body:
         """Wait for the call to complete, and return its result.
@@ -77,21 +82,35 @@ class Ticket(Generic[Body]):
         Raises:
             AppError: The call was dead-lettered; the error is the app's last response. Also raised if the result does
                 not match `returns` (`invalid`).
-            MeshError: The mesh abandoned the call, or its result is no longer stored (status 410).
+            MeshError: The mesh abandoned the call, or its result is no longer stored (status 410), is incomplete
+                (`bad-gateway`) or exceeds 256 MiB (`too-large`; use `stream`).
             CallTimeout: The timeout expired. The call itself is not cancelled.
         """
+        return cast(Body, decode_response(await self._wait(timeout, buffers=True), self._result_type, "the result"))
+
+    def stream(self, timeout: Seconds | None = None) -> StreamedResponse:
+        """Wait for the call to complete, and read a large result incrementally, as with `Mesh.stream`.
+
+        Args:
+            timeout: How long to wait for the call to complete, as for `result`.
+        """
+        return StreamedResponse(partial(self._wait, timeout, buffers=False))
+
+    async def _wait(self, timeout: Seconds | None, *, buffers: bool) -> HttpResponse:
+        response = None
         try:
             async with asyncio.timeout(None if timeout is None else to_seconds(timeout)) as timeout_scope:
                 response = await self._poll_until_finished()
+                if buffers or _get_result_error(response) is not None:
+                    response = await buffer_response(response, None)
         except TimeoutError as timeout_error:
             if not timeout_scope.expired():
                 raise
-            raise mesh_error(
-                Code.DEADLINE, "timed out waiting for the result; the call is still pending"
-            ) from timeout_error
+            state = "the call is still pending" if response is None else "it was still being downloaded"
+            raise mesh_error(Code.DEADLINE, f"timed out waiting for the result; {state}") from timeout_error
         if (error := _get_result_error(response)) is not None:
             raise error
-        return cast(Body, decode_response(response, self._result_type, "the result"))
+        return response
 
     async def cancel(self) -> bool:
         """Cancel the call if it has not started.

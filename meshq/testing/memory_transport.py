@@ -6,16 +6,24 @@ Both ends of a connection run on the test's event loop. Other event loops send r
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Any
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
 
 from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
 from meshq.interfaces import HttpHandler
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
+from meshq.sdk.transport.upload import Upload
+from meshq.stream_io import StreamAbortedError, iterate_stream, wait_writable
+from meshq.testing.virtual_time import MeshStalledError
+
+T = TypeVar("T")
 
 DISABLED_SWEEP_INTERVAL_SECONDS = 10.0**9
 """A sweep interval so long that the HTTP server never checks its timeouts.
@@ -187,18 +195,51 @@ class RelayConnection:
         self._mesh = mesh
         self._loop = loop
         self._keep_running = keep_running
+        self._relay_tasks: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
         """Do nothing: the `Mesh` connects on its first request."""
 
-    async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
+        if upload is not None:  # its source may belong to this event loop
+            read_chunk, loop = upload.read_chunk, asyncio.get_running_loop()
+            upload.read_chunk = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_call(read_chunk), loop))
+        response = await self._run_on_test_loop(lambda: self._mesh.transport.request(request, timeout, upload))
+        if (source := response.stream) is None:
+            return response
+        stream = BodyStream(source.length)
+        task = asyncio.get_running_loop().create_task(self._relay(source, stream))
+        self._relay_tasks.add(task)
+        task.add_done_callback(self._relay_tasks.discard)
+
+        def stop(_: object) -> None:
+            task.cancel()
+            with suppress(RuntimeError):  # the test's loop is closed
+                self._loop.call_soon_threadsafe(source.cancel)
+
+        stream.add_done_callback(stop)
+        return response._replace(stream=stream)
+
+    async def _relay(self, source: BodyStream, stream: BodyStream) -> None:
+        """Copy a response stream from the test's event loop to this one."""
+        chunks = iterate_stream(source)
+        try:
+            while await wait_writable(stream):
+                if not (chunk := await self._run_on_test_loop(partial(anext, chunks, b""))):
+                    stream.end()
+                stream.write(chunk)
+        except (StreamAbortedError, MeshStalledError) as error:
+            stream.abort(str(error))
+        finally:
+            stream.abort("the relay from the test's event loop has stopped")
+
+    async def _run_on_test_loop(self, function: Callable[[], Awaitable[T]]) -> T:
         task_name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
-        async def request_on_test_loop() -> HttpResponse:
-            request_coroutine = self._mesh.transport.request(request, timeout)
-            return await asyncio.get_running_loop().create_task(request_coroutine, name=task_name)
+        async def run_in_named_task() -> T:
+            return await asyncio.get_running_loop().create_task(_call(function), name=task_name)
 
-        future = asyncio.run_coroutine_threadsafe(request_on_test_loop(), self._loop)
+        future = asyncio.run_coroutine_threadsafe(run_in_named_task(), self._loop)
         try:
             await asyncio.to_thread(self._keep_running, future)
             return await asyncio.wrap_future(future)
@@ -211,6 +252,10 @@ class RelayConnection:
 
     async def close(self) -> None:
         """Do nothing: the connection on the test's event loop stays open."""
+
+
+async def _call(function: Callable[[], Awaitable[T]]) -> T:
+    return await function()
 
 
 class NullNameServer:

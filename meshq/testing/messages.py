@@ -13,12 +13,16 @@ from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import parse_topic
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import FrameType, Request, StreamFrame
+from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.protocol.message_codec import decode as decode_messages
 from meshq.core.protocol.topology import delayed_event_topic, parse_queue_name, resolve_destination
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.operation import parse_operation
+
+MAX_RECORDED_BODY_BYTES = 64 * 2**20
+"""A larger body is not recorded, so that a test can send more than fits in memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +46,7 @@ class Message:
     """The method and path, such as `POST /create`. Empty for an event."""
     body: Any
     """The body, decoded by content type: JSON and msgpack are parsed, text is str, and anything else is bytes. None if
-    there is no body.
+    there is no body, if it exceeds 64 MiB, or if its upload is incomplete.
     """
     key: str
     """The ordering key. Empty if there is none."""
@@ -156,6 +160,14 @@ class _SentRequest(NamedTuple):
     sent_at: float
 
 
+@dataclass(slots=True)
+class _RecordedUpload:
+    """The part of a streamed request body that has been sent so far."""
+
+    content: bytearray = field(default_factory=bytearray)
+    frame_count: int = 0
+
+
 class MessageRecorder:
     """Records the calls and events that sidecars publish, and their delivery attempts.
 
@@ -168,20 +180,47 @@ class MessageRecorder:
         self._sent_requests: dict[str, _SentRequest] = {}
         """The requests by message ID, so that a retried message is recorded once."""
         self._attempt_counts: dict[str, int] = {}
+        self._uploads: dict[str, _RecordedUpload] = {}
 
     def record(self, publication: Publication) -> None:
-        """Record the calls or events in a publication. Replies and dead letters are ignored."""
+        """Record the calls or events in a publication, and their streamed bodies. Replies and dead letters are ignored."""
         target = resolve_destination(publication.routing_key)
         event_topic = delayed_event_topic(target)
         parsed_queue_name = parse_queue_name(target)
         topic = (
             event_topic if event_topic is not None else None if parsed_queue_name is None else parsed_queue_name.topic
         )
-        if topic is None:  # a reply or a dead letter
+        if topic is None and not self._uploads:  # a reply or a dead letter
             return
-        for message in decode_messages(publication.body):
-            if isinstance(message, Request) and not message.mirrored:
-                self._sent_requests.setdefault(message.id, _SentRequest(message, topic, self._get_elapsed()))
+        try:
+            messages = decode_messages(publication.body)
+        except DecodeError:  # a message for a native AMQP client
+            return
+        for message in messages:
+            if isinstance(message, StreamFrame) and message.from_caller:
+                self._record_frame(message)
+            elif (
+                topic
+                and isinstance(message, Request)
+                and not message.mirrored
+                and message.id not in self._sent_requests
+            ):
+                self._sent_requests[message.id] = _SentRequest(message, topic, self._get_elapsed())
+                if message.streamed_body is not None:
+                    self._uploads[message.id] = _RecordedUpload()
+
+    def _record_frame(self, frame: StreamFrame) -> None:
+        upload = self._uploads.get(frame.id)
+        if upload is None or frame.type not in (FrameType.DATA, FrameType.END) or frame.sequence != upload.frame_count:
+            return  # a frame may be retransmitted
+        upload.frame_count += 1
+        upload.content += frame.payload
+        if frame.error or len(upload.content) > MAX_RECORDED_BODY_BYTES:
+            del self._uploads[frame.id]
+        elif frame.type is FrameType.END:
+            sent = self._sent_requests[frame.id]
+            request = sent.request._replace(body=bytes(self._uploads.pop(frame.id).content))
+            self._sent_requests[frame.id] = sent._replace(request=request)
 
     def record_attempt(self, request: HttpRequest) -> None:
         """Record the attempt number of a request that is delivered to an application."""

@@ -20,10 +20,13 @@ from meshq import (
     Published,
     Reply,
     Retry,
+    ServerSentEvent,
     Service,
     ServiceView,
+    StreamedResponse,
     SyncContext,
     SyncMesh,
+    SyncStreamedResponse,
     SyncTicket,
     Ticket,
     VersionView,
@@ -62,6 +65,12 @@ async def calls(mesh: Mesh, order: Order) -> None:
     assert_type(await mesh.call("orders", "/any"), Any)
     assert_type(await mesh.call("orders", "/maybe", returns=Order | None), Any)
 
+    async with mesh.stream("llm", "POST /generate", order, timeout=MINUTE, priority="high") as response:
+        assert_type(response, StreamedResponse)
+        assert_type(response.status, int)
+        assert_type([event async for event in response.aiter_sse()], list[ServerSentEvent])
+    assert_type([chunk async for chunk in mesh.stream("llm", "/raw")], list[bytes])
+
     ticket = await mesh.send("orders", "POST /create", order, key="customer-7", idempotency_key="o-1", delay=1.5)
     assert_type(ticket, Ticket[Any])
     assert_type(ticket.id, str)
@@ -94,6 +103,9 @@ async def calls(mesh: Mesh, order: Order) -> None:
 def calls_that_block(mesh: SyncMesh, order: Order) -> None:
     assert_type(mesh.call("orders", "POST /create", order, returns=Receipt), Receipt)
     assert_type(mesh.call("orders", "/any"), Any)
+    with mesh.stream("llm", "POST /generate", order, timeout=2) as response:
+        assert_type(response, SyncStreamedResponse)
+        assert_type(list(response.iter_lines()), list[str])
     ticket = mesh.send("orders", "POST /create", order)
     assert_type(ticket, SyncTicket[Any])
     assert_type(mesh.send("orders", "POST /create", order, returns=Receipt).result(), Receipt)

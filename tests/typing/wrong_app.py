@@ -15,6 +15,9 @@ async def calls(mesh: Mesh) -> None:
     print(mesh.watch("orders").ready)  # wrong
     await mesh.call("orders", "/a", priority="urgent")  # wrong
     await mesh.call("orders", "/a", prioritty="high")  # wrong
+    await mesh.stream("orders", "/a")  # wrong
+    mesh.stream("orders", "/a", returns=str)  # wrong
+    meshq.SyncMesh().stream("orders", "/a", timeout="2s")  # wrong
 
 
 @orders.get("/a")

@@ -8,6 +8,7 @@ limit on bodies or TLS handshakes, so its connections are accepted and supervise
 import asyncio
 import logging
 import ssl
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
@@ -29,7 +30,9 @@ from meshq.adapters.http.response import encode_response, rejection_response
 from meshq.adapters.http.server import Server
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryReservation
+from meshq.stream_io import StreamAbortedError, fill_stream
 
 __all__ = ["CLIENT_NAME_KEY", "AsgiServer", "Limits"]
 
@@ -47,6 +50,9 @@ class AsgiServer:
 
     The application is called once the whole request has arrived, and `scope[RAW_REQUEST_KEY]` holds it as sent. A
     request that is malformed or exceeds `limits` gets a problem+json response. There are no lifespan events.
+
+    If `limits.max_stream_body` is set, a body above `limits.max_body` is the raw request's `stream` instead, and
+    `receive` returns no body. An application that raises `StreamAbortedError` truncates its response.
     """
 
     def __init__(self, limits: Limits | None = None) -> None:
@@ -130,6 +136,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         self._write_buffer_reservation: MemoryReservation | None = None
         self._memory_available_event = asyncio.Event()
         """Set to resume a request that is waiting for the body memory budget."""
+        self._disconnected_event = asyncio.Event()
         self._is_half_closed = False
         self._awaits_disconnect = False
         self._client_name = ""
@@ -145,6 +152,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         self._unset_keepalive_if_required()  # after a reset, uvicorn leaves this timer running
         self._write_buffer_reservation = None
         self._memory_available_event.set()
+        self._disconnected_event.set()
         self._server.on_connection_lost(self)
 
     def eof_received(self) -> bool:  # type: ignore[override]
@@ -172,9 +180,10 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         self.transport.close()
 
     async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
+        upload_task = None
         try:
             try:
-                request, _reservation = await self._read_request(receive)
+                request, _reservation, upload_task = await self._read_request(receive)
             except MalformedRequestError as error:
                 await self._reject_and_linger(rejection_response(error.status, error.detail), receive, send)
                 return
@@ -186,21 +195,36 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                 self._awaits_disconnect = True
                 if self._is_half_closed:
                     self.transport.close()
-                return await receive()
+                if upload_task is None:
+                    return await receive()
+                await self._disconnected_event.wait()  # only the upload task may call `receive`
+                return {"type": "http.disconnect"}
 
             scope = {**scope, RAW_REQUEST_KEY: request, CLIENT_NAME_KEY: self._client_name}
             await self.config.loaded_app(scope, receive_buffered_request, send)
         except (ClientDisconnect, asyncio.CancelledError):
             pass  # the connection is closed, and uvicorn would log either as a failure of the application
+        except StreamAbortedError:
+            self.cycle.disconnected = True  # otherwise uvicorn logs the incomplete response as an error
+            self.transport.close()
         except Exception:
             logger.exception(
                 "unhandled error in the ASGI application (method=%s, path=%s)",
                 scope["method"],
                 scope["raw_path"].decode("latin-1"),
             )
+        finally:
+            if upload_task is not None:
+                upload_task.cancel()
 
-    async def _read_request(self, receive: Receive) -> tuple[HttpRequest, MemoryReservation | None]:
-        """Read the whole request, and return it with its body's memory reservation (None if the body is small)."""
+    async def _read_request(
+        self, receive: Receive
+    ) -> tuple[HttpRequest, MemoryReservation | None, "asyncio.Task[None] | None"]:
+        """Read the request, unless its body must be streamed.
+
+        Returns:
+            The request, its body's memory reservation (None if the body is small), and the task that fills its stream.
+        """
         limits, loop = self._limits, self.loop
         # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
         head = parse_head(self.conn.raw_head, limits)
@@ -208,7 +232,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         if not more_body:
             await receive()
         deadline = loop.time() + limits.body_grace_period
-        while more_body:
+        length = None if head.body_length == CHUNKED else head.body_length
+        while more_body and (length or len(body)) <= limits.max_body:
             try:
                 async with asyncio.timeout_at(deadline):
                     message = await receive()
@@ -221,7 +246,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                 raise ClientDisconnect
             body += message["body"]
             more_body = message["more_body"]
-            if len(body) > limits.max_body:
+            if len(body) > limits.max_body and not limits.max_stream_body:
                 raise MalformedRequestError(413, f"the request body is larger than {limits.max_body} bytes")
             if reservation is None and len(body) >= LARGE_BODY_BYTES:
                 reservation = await self._reserve_body_memory(
@@ -233,8 +258,31 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                 deadline + len(message["body"]) / limits.min_body_bytes_per_second,
                 loop.time() + limits.body_grace_period,
             )
-        content = None if head.body_length is None else bytes(body)
-        return HttpRequest(head.method, head.target, head.headers, content), reservation
+        if (length or len(body)) <= limits.max_body:
+            content = None if head.body_length is None else bytes(body)
+            return HttpRequest(head.method, head.target, head.headers, content), reservation, None
+        stream = BodyStream(length, expects_continue=head.expects_continue and not body)
+        task = loop.create_task(self._fill_request_stream(stream, bytes(body), more_body, receive))
+        return HttpRequest(head.method, head.target, head.headers, None, stream), reservation, task
+
+    async def _fill_request_stream(self, stream: BodyStream, start: bytes, more_body: bool, receive: Receive) -> None:
+        """Write `start` and the rest of the body. The first `receive` sends 100 Continue, if the client expects it."""
+
+        async def read_chunks(more_body: bool) -> AsyncIterator[bytes]:
+            yield start
+            while more_body:
+                async with asyncio.timeout(self._limits.idle_timeout):
+                    message = await receive()
+                if message["type"] == "http.disconnect":
+                    raise StreamAbortedError("the client has disconnected")
+                if stream.written_bytes + len(message["body"]) > self._limits.max_stream_body:
+                    raise StreamAbortedError(f"it is larger than {self._limits.max_stream_body} bytes")
+                more_body = message["more_body"]
+                yield message["body"]
+
+        with suppress(StreamAbortedError, TimeoutError):  # the stream's reader gets the error
+            await fill_stream(stream, read_chunks(more_body))
+        self.flow.resume_reading()  # a paused transport would not notice a disconnect
 
     async def _reject_and_linger(self, response: HttpResponse, receive: Receive, send: Send) -> None:
         """Send `response`, then discard the rest of the request before the connection closes.

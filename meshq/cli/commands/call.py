@@ -2,14 +2,23 @@
 
 import json
 import sys
+from collections.abc import Iterable
 from typing import Annotated, NoReturn
 
 import typer
 
 from meshq.cli import tables
+from meshq.cli.client import StreamedBody, TruncatedBodyError
 from meshq.cli.connect import open_client
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import DataOption, HeaderOptions, duration_option, make_validator, parse_headers_and_body
+from meshq.cli.options import (
+    DataOption,
+    HeaderOptions,
+    duration_option,
+    make_validator,
+    open_data,
+    parse_headers_and_body,
+)
 from meshq.cli.output import ControlOption, OutputFormat, format_option, write_output
 from meshq.cli.targets import Target, address_callback, check_registered
 from meshq.core.errors import Code
@@ -36,7 +45,10 @@ MethodOption = Annotated[
 ]
 TimeoutOption = Annotated[
     str | None,
-    duration_option(help="How long to wait for the response, such as 500ms or 2s. Default: 30s.", metavar="DURATION"),
+    duration_option(
+        help="How long to wait for the response headers, such as 500ms or 2s. Default: 30s, restarted while an upload makes progress.",
+        metavar="DURATION",
+    ),
 ]
 AsyncOption = Annotated[
     bool,
@@ -64,9 +76,13 @@ def call(
 ) -> None:
     """Call a service and print the response.
 
-    Exits with 1 if the status is 400 or above.
+    A streamed response is printed as it arrives, and a file or stdin of more than 4 MiB is uploaded as a stream. Ctrl-C
+    cancels the call.
+
+    Exits with 1 if the status is 400 or above, or if the response is incomplete.
     """
-    request = build_call_request(path, method, data, headers)
+    body = open_data(data)
+    request = build_call_request(path, method, body, headers)
     if durable:
         request.headers.append((b"Prefer", b"respond-async"))
     elif output is not None:
@@ -78,16 +94,34 @@ def call(
         timeout_seconds = parse_duration_ms(timeout) / 1000
         request.headers.append((b"Meshq-Timeout", timeout.strip().encode()))
     with open_client(control) as client:
-        response = client.call(request, address, timeout_seconds)
-        code = get_error_code(response)
+        upload = body if isinstance(body, StreamedBody) else None
+        try:
+            with client.call(request, address, timeout_seconds, upload) as (response, chunks):
+                if include:
+                    _print_head(response)
+                code = get_error_code(response)
+                is_receipt = output is not None and response.status == 202
+                if code or is_receipt:
+                    response = response._replace(body=b"".join(chunks))
+                else:
+                    _print_body(chunks)
+        except TruncatedBodyError as error:
+            exit_with_error(EXIT_FAILURE, f"the response is incomplete: {error}")
         if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION) and (
             message := check_registered(client, Target(parse_address(address).service))
         ):
             exit_with_error(EXIT_FAILURE, f"{message} ({code})")
-    _print_response(response, include, output)
+    if code:
+        _exit_with_problem(response)
+    if output is not None and is_receipt:
+        write_output(json.loads(response.body), tables.accepted_call_table, output)
+    if response.status >= 400:
+        exit_with_error(EXIT_FAILURE, f"the app returned status {response.status}")
 
 
-def build_call_request(path: str, method: str | None, data: str | None, raw_headers: list[str] | None) -> HttpRequest:
+def build_call_request(
+    path: str, method: str | None, data: str | bytes | StreamedBody | None, raw_headers: list[str] | None
+) -> HttpRequest:
     """Build a request from the PATH argument and the -X, -d and -H options."""
     target = path if path.startswith("/") else f"/{path}"
     if not target.isascii() or any(character <= " " for character in target):
@@ -99,23 +133,22 @@ def build_call_request(path: str, method: str | None, data: str | None, raw_head
     return HttpRequest(verb, target.encode(), headers, body)
 
 
-def _print_response(response: HttpResponse, include_headers: bool, output: OutputFormat | None) -> None:
-    if include_headers:
-        typer.echo(f"HTTP {response.status}", err=True)
-        for name, value in response.headers:
-            typer.echo(f"{name.decode('latin-1')}: {value.decode('latin-1')}", err=True)
-        typer.echo(err=True)
-    if get_error_code(response):
-        _exit_with_problem(response)
-    if output is not None and response.status == 202:
-        write_output(json.loads(response.body), tables.accepted_call_table, output)
-        return
-    sys.stdout.buffer.write(response.body)
-    if sys.stdout.isatty() and response.body and not response.body.endswith(b"\n"):
-        sys.stdout.write("\n")
-    sys.stdout.flush()
-    if response.status >= 400:
-        exit_with_error(EXIT_FAILURE, f"the app returned status {response.status}")
+def _print_head(response: HttpResponse) -> None:
+    typer.echo(f"HTTP {response.status}", err=True)
+    for name, value in response.headers:
+        typer.echo(f"{name.decode('latin-1')}: {value.decode('latin-1')}", err=True)
+    typer.echo(err=True)
+
+
+def _print_body(chunks: Iterable[bytes]) -> None:
+    chunk = b""
+    try:
+        for chunk in chunks:
+            sys.stdout.buffer.write(chunk)
+            sys.stdout.flush()
+    finally:
+        if sys.stdout.isatty() and chunk and not chunk.endswith(b"\n"):
+            typer.echo()
 
 
 def publish(

@@ -34,7 +34,7 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview
 from meshq.control.registry_cache import registry_unavailable_error
 from meshq.control.tokens import RegistrationTokens
-from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse, conflict_response, problem_response
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.interfaces import RegistryUnavailableError
@@ -80,8 +80,8 @@ async def _handle_unmatched_route(request: Request, error: HTTPException) -> Res
             await auth.operator_permission(request)
         elif permissions.isdisjoint({allow_anonymous, auth.registration_permission}):
             await auth.read_permission(request)
-    except ProblemError as problem_error:
-        return to_response(problem_error.problem.as_response())
+    except ProblemError as denial:
+        return to_response(denial.problem.as_response())
     return await handle_http_error(request, error)
 
 
@@ -174,8 +174,11 @@ class ControlApplication:
 
         try:
             self._context.access_rules.check_host(request)
-        except ProblemError as problem_error:
-            await to_response(problem_error.problem.as_response())(scope, receive, send)
+            if request.stream is not None and not request.target.startswith(b"/v1/call/"):
+                detail = "the request body is too large: only a call may have a streamed body"
+                raise problem_error(Code.TOO_LARGE, detail)
+        except ProblemError as error:
+            await to_response(error.problem.as_response())(scope, receive, send)
             return
         # Routes match the percent-encoded path, so that an id may contain %2F and a call's path may contain %0A.
         await app({**scope, "path": scope["raw_path"].decode("latin-1"), "state": state}, receive, send_and_audit)

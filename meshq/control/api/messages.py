@@ -3,6 +3,7 @@
 Calls and events are forwarded unchanged, so these endpoints read the raw request instead of a request model.
 """
 
+import asyncio
 from typing import Annotated, Any
 
 from fastapi import Query, Request, Response
@@ -13,7 +14,7 @@ from meshq.control.api.context import Mesh, get_raw_request
 from meshq.control.api.parameters import ADDRESS_PATTERN, EVENT_PATTERN, DurationMs, Flag, string_param
 from meshq.control.api.routers import error_responses, operator_router
 from meshq.core.protocol.call import split_path
-from meshq.web import to_response
+from meshq.web import to_response, wait_for_disconnect
 
 _ID_PATTERN = "[A-Za-z0-9_-]{1,64}"
 
@@ -25,10 +26,18 @@ def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
 
 async def call(request: Request, mesh: Mesh) -> Response:
     """Call a service with the operator's identity, in the same way as through a sidecar. Any method is allowed."""
-    raw_request = get_raw_request(request)
-    return to_response(
-        await mesh.call(raw_request, *split_path(raw_request.target)), is_head=raw_request.method == b"HEAD"
-    )
+    # An HTTP/1.0 client could not tell a truncated stream from a complete one.
+    raw_request = get_raw_request(request)._replace(accepts_stream=request.scope.get("http_version") == "1.1")
+    response = asyncio.get_running_loop().create_task(mesh.call(raw_request, *split_path(raw_request.target)))
+    disconnect = asyncio.get_running_loop().create_task(wait_for_disconnect(request.receive))
+    try:
+        await asyncio.wait((response, disconnect), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        disconnect.cancel()
+        is_abandoned = response.cancel()
+    if is_abandoned:
+        return Response(status_code=499)  # never sent; nginx logs this status for a client that has disconnected
+    return to_response(response.result(), is_head=raw_request.method == b"HEAD")
 
 
 # An empty list matches every method, which OpenAPI cannot express, so the routes after it only document this one.

@@ -14,6 +14,7 @@ from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import PATH, PROTOCOL
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.transport.manager import RequestNotSentError, SidecarAddress, without_context
+from meshq.sdk.transport.upload import Upload
 
 CONNECT_TIMEOUT_SECONDS = 5.0
 """Time allowed for the TCP connection, the 101 Switching Protocols response and the HELLO frame."""
@@ -130,14 +131,18 @@ class LinkConnection(asyncio.Protocol):
         """Whether new requests can be sent. Stays True after `stop_accepting`, so handlers can still make calls."""
         return self._link is not None and not self._link.is_peer_draining
 
-    async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
         assert self._link is not None
+        if upload is not None:
+            return await upload.send(partial(self.request, timeout=timeout), request, self._link.peer_max_body)
         future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
         cancel_request = self._link.request(request, timeout, partial(_resolve_future, future))
         try:
             outcome = await future
         except asyncio.CancelledError:
             cancel_request()
+            if future.done() and not future.cancelled():  # the response arrived just before the cancellation
+                _discard(future.result())
             raise
         if isinstance(outcome, HttpResponse):
             return outcome
@@ -181,8 +186,15 @@ def _build_upgrade_error(url: str, status: str) -> Exception:
 def _resolve_future(
     future: "asyncio.Future[HttpResponse | RequestFailure]", outcome: HttpResponse | RequestFailure
 ) -> None:
-    if not future.done():
+    if future.done():
+        _discard(outcome)
+    else:
         future.set_result(outcome)
+
+
+def _discard(outcome: HttpResponse | RequestFailure) -> None:
+    if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+        outcome.stream.cancel()
 
 
 def _as_exception(request_failure: RequestFailure) -> RequestNotSentError | MeshError:

@@ -24,6 +24,7 @@ from meshq.core.names import format_host_port
 from meshq.core.units import parse_duration_ms
 from meshq.sdk.errors import mesh_closed_error, mesh_error, no_sidecar_error
 from meshq.sdk.times import Seconds, to_seconds
+from meshq.sdk.transport.upload import Upload
 
 T = TypeVar("T")
 
@@ -120,8 +121,8 @@ class SidecarConnection(Protocol):
 
     @property
     def is_usable(self) -> bool: ...
-    async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        """Send a request, and wait up to `timeout` seconds for the response.
+    async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
+        """Send a request, and wait up to `timeout` seconds for the response. That time restarts as `upload` progresses.
 
         Raises:
             RequestNotSentError: The request was not sent.
@@ -206,12 +207,13 @@ class Transport:
                 os.dup2(devnull_fd, descriptor)
                 os.close(devnull_fd)
 
-    async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
         """Send a request to the sidecar and return its response, connecting first if necessary.
 
         Args:
             request: The request to send.
             timeout: Time limit in seconds, including any wait for the sidecar to become reachable.
+            upload: The request body, if it may have to be streamed.
 
         Raises:
             MeshError: The code is `unavailable` if no sidecar was reachable within `timeout` or MESHQ_HEALTH_TIMEOUT,
@@ -223,8 +225,10 @@ class Transport:
         while True:
             connection = self.connection or await self.open(deadline - loop.time())
             try:
-                return await connection.request(request, max(0.0, deadline - loop.time()))
+                return await connection.request(request, max(0.0, deadline - loop.time()), upload)
             except RequestNotSentError as error:
+                if upload is not None and upload.has_started:
+                    raise mesh_error(Code.BAD_GATEWAY, f"the upload was interrupted: {error}") from error
                 if connection.is_usable:
                     raise mesh_error(Code.OVERLOADED, str(error)) from error
 

@@ -183,7 +183,7 @@ def test_retried_call_keeps_its_idempotency_key() -> None:
 
         async def open(self, within: float) -> None: ...
 
-        async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+        async def request(self, request: HttpRequest, timeout: float, upload: object = None) -> HttpResponse:
             requests.append(request)
             return HttpResponse(503 if len(requests) < 3 else 204, [], b"")
 
@@ -307,13 +307,11 @@ def test_non_string_header_or_relative_deadline_is_rejected_with_hint() -> None:
             build_headers_and_body(None, deadline=deadline)  # type: ignore[arg-type]
 
 
-def test_invalid_duration_or_oversized_body_or_headers_are_rejected() -> None:
+def test_invalid_duration_or_oversized_headers_are_rejected() -> None:
     assert format_duration_header(0.0015) == b"2ms"
     for wrong in (-1, float("nan"), 1e9):
         with pytest.raises(ValueError, match="is not a valid duration"):
             format_duration_header(wrong)
-    with pytest.raises(Problem, match="too-large"):
-        check_size_limits(HttpRequest(b"POST", b"/", [], bytes(16 * 2**20 + 1)))
     with pytest.raises(ValueError, match=r"the request has more than .* headers"):
         check_size_limits(HttpRequest(b"POST", b"/", [(b"a", bytes(70_000))], None))
 

@@ -189,9 +189,7 @@ async def test_request_reply_call_times_out_on_virtual_clock() -> None:
             await call
         assert (caught.value.code, caught.value.by_mesh) == ("deadline", True)
         await mesh.advance(20)
-        began, ended = shop.time_left
-        assert began == pytest.approx(5, abs=0.01)
-        assert ended == 0, "the handler's own clock has gone as far"
+        assert shop.time_left == [pytest.approx(5, abs=0.01)], "the handler was cancelled before its second reading"
 
 
 @run

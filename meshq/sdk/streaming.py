@@ -1,0 +1,245 @@
+"""Reads streamed responses: incrementally for `Mesh.stream`, and into memory for `Mesh.call`."""
+
+import asyncio
+import codecs
+import io
+import json
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, Self, TypeVar
+
+from meshq.core.errors import Code
+from meshq.core.http import HttpResponse
+from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.sdk.errors import MeshError, mesh_error
+from meshq.sdk.reply import decode_headers
+from meshq.sdk.transport.upload import Upload
+from meshq.stream_io import StreamAbortedError, iterate_stream
+
+T = TypeVar("T")
+Decoder = Callable[[bytes], list[T]]
+"""Takes the next chunk of a body, or b"" at its end, and returns the items that are now complete."""
+
+MAX_BUFFERED_BYTES = 256 * 2**20
+"""Maximum size of a response body, line or event that the SDK holds in memory, in bytes."""
+MAX_ERROR_BYTES, MAX_ERROR_SECONDS = 2**20, 5.0
+"""How much of a streamed error response is read for the exception's message, and for how long."""
+_STREAM_HINT = "read it incrementally with mesh.stream(...) or ticket.stream()"
+
+
+async def buffer_response(response: HttpResponse, timeout: float | None) -> HttpResponse:
+    """Return the response with its stream, if any, read into `body`.
+
+    Args:
+        response: The response. If its status is 400 or above, an incomplete body is not an error, because the status is.
+        timeout: Time limit in seconds, or None for no limit.
+
+    Raises:
+        MeshError: The body is truncated (`bad-gateway`), exceeds `MAX_BUFFERED_BYTES` (`too-large`), or did not end in
+            time (`deadline`). None of these is retryable, because the app has handled the call.
+    """
+    if (stream := response.stream) is None:
+        return response
+    body = io.BytesIO()
+
+    async def read(max_bytes: int, max_seconds: float | None) -> None:
+        try:
+            async with asyncio.timeout(max_seconds):
+                async for chunk in iterate_stream(stream):
+                    body.write(chunk)
+                    if max(body.tell(), stream.length or 0) > max_bytes:
+                        raise mesh_error(Code.TOO_LARGE, f"the response exceeds {max_bytes} bytes: {_STREAM_HINT}")
+        except TimeoutError:
+            detail = f"the response was still streaming after {max_seconds:.3g} s: raise `timeout`, or {_STREAM_HINT}"
+            raise mesh_error(Code.DEADLINE, detail, retryable=False) from None
+        except StreamAbortedError:
+            raise _build_truncation_error(stream) from None
+        finally:
+            stream.cancel()
+
+    if response.status < 400:
+        await read(MAX_BUFFERED_BYTES, timeout)
+    else:
+        with suppress(MeshError):
+            await read(MAX_ERROR_BYTES, MAX_ERROR_SECONDS if timeout is None else min(timeout, MAX_ERROR_SECONDS))
+    return response._replace(body=body.getvalue(), stream=None)
+
+
+def _build_truncation_error(stream: BodyStream) -> MeshError:
+    reason = stream.error or "it was closed by this app"
+    return mesh_error(
+        Code.BAD_GATEWAY, f"the response is incomplete after {stream.read_bytes} bytes: {reason}", retryable=False
+    )
+
+
+class ServerSentEvent(NamedTuple):
+    """One event of a `text/event-stream` response."""
+
+    data: str
+    """The event's `data` lines, joined with line feeds."""
+    event: str = "message"
+    """The event type."""
+    id: str = ""
+    """The latest event ID of the stream. To resume after this event, send it in the `Last-Event-ID` header."""
+
+    def json(self) -> Any:
+        """Parse `data` as JSON, and raise `ValueError` if it is not valid."""
+        return json.loads(self.data)
+
+
+def decode_bytes(chunk: bytes) -> list[bytes]:
+    """Return a chunk unchanged, as a `Decoder`."""
+    return [chunk] if chunk else []
+
+
+def create_text_decoder() -> Decoder[str]:
+    """Return a UTF-8 decoder for characters that may span chunks."""
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    return lambda chunk: [text] if (text := decoder.decode(chunk, final=not chunk)) else []
+
+
+def create_line_decoder() -> Decoder[str]:
+    """Return a decoder for UTF-8 lines that end in LF, CRLF or CR. `str.splitlines` would also split at U+2028."""
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("replace"), translate=True)
+    parts: list[str] = []
+
+    def decode(chunk: bytes) -> list[str]:
+        *lines, rest = decoder.decode(chunk, final=not chunk).split("\n")
+        if lines:
+            lines[0] = "".join([*parts, lines[0]])
+            parts.clear()
+        parts.append(rest)
+        return lines if chunk or not any(parts) else [*lines, "".join(parts)]
+
+    return decode
+
+
+def create_event_decoder() -> Decoder[ServerSentEvent]:
+    """Return a parser for server-sent events, as specified in section 9.2.6 of the HTML standard."""
+    decode_lines = create_line_decoder()
+    data_lines: list[str] = []
+    fields = {"event": "", "id": ""}
+
+    def decode(chunk: bytes) -> list[ServerSentEvent]:
+        events = []
+        for line in decode_lines(chunk):
+            name, _, value = line.partition(":")
+            if not line:
+                if data_lines:
+                    events.append(ServerSentEvent("\n".join(data_lines), fields["event"] or "message", fields["id"]))
+                data_lines.clear()
+                fields["event"] = ""
+            elif name == "data":
+                data_lines.append(value.removeprefix(" "))
+            elif name in fields:
+                fields[name] = value.removeprefix(" ")
+        return events
+
+    return decode
+
+
+class StreamedResponse:
+    """A response whose body is read as it arrives. Returned by `Mesh.stream` and `Ticket.stream`.
+
+    The request is sent when the `async with` block is entered, or else when iteration begins. Leaving the block, or
+    the loop, before the end of the body cancels the call. The body can be read once. Iterating over this object is the
+    same as `aiter_bytes`.
+
+    If the stream breaks, every way of reading it raises `MeshError` (`bad-gateway`) after the data that did arrive.
+    """
+
+    def __init__(self, send: Callable[[], Awaitable[HttpResponse]], upload: Upload | None = None) -> None:
+        self._send: Callable[[], Awaitable[HttpResponse]] | None = send
+        self._upload = upload
+        self._response: HttpResponse | None = None
+        self._stream = BodyStream()
+        self._readable = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        send, self._send = self._send, None
+        if send is None:
+            raise RuntimeError("this call was already sent: call stream(...) again to repeat it")
+        response = self._response = await send()
+        self._stream = response.stream or BodyStream.from_bytes(response.body)
+        self._stream.add_done_callback(lambda _: self._readable.set())
+        self._stream.start(self._readable.set)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Cancel the call, unless its response has been read completely."""
+        self._stream.cancel()
+
+    @property
+    def status(self) -> int:
+        """The HTTP status, which is below 400."""
+        return self._get_response().status
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The response headers. Names are case-insensitive."""
+        return decode_headers(self._get_response().headers)
+
+    def _get_response(self) -> HttpResponse:
+        if self._response is None:
+            raise RuntimeError("there is no response yet: use `with` or `async with mesh.stream(...) as response`")
+        return self._response
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self.aiter_bytes()
+
+    def aiter_bytes(self) -> AsyncGenerator[bytes, None]:
+        """Yield the body in chunks. Their boundaries need not be those that the app wrote."""
+        return self._iterate(decode_bytes)
+
+    def aiter_text(self) -> AsyncGenerator[str, None]:
+        """Yield the body in chunks, decoded as UTF-8. Invalid bytes become U+FFFD."""
+        return self._iterate(create_text_decoder())
+
+    def aiter_lines(self) -> AsyncGenerator[str, None]:
+        """Yield the lines of a UTF-8 body, without their line endings."""
+        return self._iterate(create_line_decoder())
+
+    def aiter_sse(self) -> AsyncGenerator[ServerSentEvent, None]:
+        """Yield the server-sent events of a `text/event-stream` body. Unlike `EventSource`, this never reconnects."""
+        return self._iterate(create_event_decoder())
+
+    async def _iterate(self, decode: Decoder[T]) -> AsyncGenerator[T, None]:
+        is_owner = self._is_unsent
+        try:
+            while items := await self._read(decode):
+                for item in items:
+                    yield item
+        finally:
+            if is_owner:
+                await self.aclose()
+
+    @property
+    def _is_unsent(self) -> bool:
+        return self._send is not None
+
+    async def _read(self, decode: Decoder[T]) -> list[T]:
+        """Wait for at least one item and return all that are available, or an empty list at the end of the body."""
+        if self._is_unsent:
+            await self.__aenter__()
+        stream = self._stream
+        limit = stream.read_bytes + MAX_BUFFERED_BYTES
+        while stream.outcome is None:
+            self._readable.clear()
+            chunk = stream.read()
+            items = decode(chunk) if chunk else []
+            if stream.outcome is StreamOutcome.COMPLETED:
+                items += decode(b"")
+            if items:
+                return items
+            if stream.read_bytes > limit:
+                raise mesh_error(
+                    Code.TOO_LARGE, f"a line or event exceeds {MAX_BUFFERED_BYTES} bytes: read it as bytes"
+                )
+            if not chunk and stream.outcome is None:
+                await self._readable.wait()
+        if stream.outcome is not StreamOutcome.COMPLETED:
+            raise (self._upload and self._upload.error) or _build_truncation_error(stream)
+        return []

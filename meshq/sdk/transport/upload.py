@@ -1,0 +1,158 @@
+"""`Upload`: a request body that is read from a file or an iterator while it is being sent."""
+
+import asyncio
+import inspect
+import os
+from collections import deque
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import is_dataclass
+from functools import cached_property, partial
+from typing import Any
+
+from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
+from meshq.stream_io import fill_stream
+
+CHUNK_BYTES = 256 * 1024
+"""How much is read from a file at a time. It is large enough that handing each read to a thread costs little."""
+_END = object()
+
+
+def is_upload_source(value: Any) -> bool:
+    """Return whether a request body is a file, an iterator or an async iterable, as opposed to a value to encode."""
+    if isinstance(value, dict | list | str | bytes | None) or hasattr(value, "model_dump_json") or is_dataclass(value):
+        return False
+    return isinstance(value, Iterator | AsyncIterable) or callable(getattr(value, "read", None))
+
+
+class Upload:
+    """A request body that may have to be streamed.
+
+    Args:
+        source: Bytes, a binary file (synchronous or not), or an iterator or async iterable of bytes. It is not closed.
+        length: The size in bytes. Default: that of the bytes or the rest of the file, if it can be determined.
+
+    Attributes:
+        read_chunk: Returns the next chunk of the source, or b"" at its end.
+        error: The exception that the source raised while it was being streamed, if any.
+    """
+
+    def __init__(self, source: Any, length: int | None = None) -> None:
+        self.source = source
+        self.read_chunk: Callable[[], Awaitable[bytes]] = self._read_source
+        self.error: Exception | None = None
+        self._length = _measure(source) if length is None else length
+        self._is_exhausted = isinstance(source, bytes)
+        self._buffered_chunks: deque[bytes] = deque([source] if self._is_exhausted else [])
+        self._stream: BodyStream | None = None
+        self._fill_task: asyncio.Task[None] | None = None
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the body has been requested as a stream. Until then, it can be sent again."""
+        return self._stream is not None and self._stream.is_started
+
+    async def send(
+        self, send: Callable[[HttpRequest], Awaitable[HttpResponse]], request: HttpRequest, max_body: int
+    ) -> HttpResponse:
+        """Make one attempt at a request. If the response is streamed, the upload continues until that stream ends.
+
+        Args:
+            send: Sends a request.
+            request: The request, without a body.
+            max_body: The size up to which a body needs no stream, in bytes (MESHQ_MAX_BODY).
+
+        Raises:
+            Exception: Whatever `send` or the source raised.
+        """
+        # A small body goes in one message, which can be retried and needs no object store. The exception is a
+        # request-reply body of unknown length, which may be produced slowly or depend on the response.
+        if not request.accepts_stream if self._length is None else self._length <= max_body:
+            size = sum(map(len, self._buffered_chunks))
+            while size <= max_body and not self._is_exhausted:
+                self._buffered_chunks.append(chunk := await self.read_chunk())
+                size, self._is_exhausted = size + len(chunk), not chunk
+            if size <= max_body:
+                return await send(request._replace(body=b"".join(self._buffered_chunks)))
+        stream = self._stream = BodyStream(self._length)
+        waiting: asyncio.Timeout | None = None
+
+        async def fill() -> None:
+            try:
+                await fill_stream(stream, self._iterate())
+            except Exception as error:  # noqa: BLE001 - raised in the caller's task
+                self.error = error
+                if waiting is not None:
+                    waiting.reschedule(0)  # cancels the request
+
+        def stop(_: object = None) -> None:
+            stream.abort("the call has ended")
+            task.cancel()  # it may be waiting for the source
+
+        task = self._fill_task = asyncio.create_task(fill(), name="upload")
+        try:
+            async with asyncio.timeout(None) as waiting:
+                response = await send(request._replace(stream=stream))
+        except BaseException as error:
+            stop()
+            if self.error is not None and isinstance(error, Exception):
+                raise self.error from self.error.__cause__
+            raise
+        finally:
+            waiting = None
+        if response.stream is None:
+            stop()
+        else:
+            response.stream.add_done_callback(stop)
+        if self.error is not None:
+            if response.stream is not None:
+                response.stream.cancel()
+            raise self.error
+        return response
+
+    async def _iterate(self) -> AsyncIterator[bytes]:
+        while self._buffered_chunks:
+            yield self._buffered_chunks.popleft()
+        while not self._is_exhausted and (chunk := await self.read_chunk()):
+            yield chunk
+
+    @cached_property
+    def _read_next(self) -> Callable[[], Awaitable[Any]]:
+        source = self.source
+        if hasattr(source, "read"):
+            if inspect.iscoroutinefunction(source.read):
+                return partial(source.read, CHUNK_BYTES)
+            # Unlike `read`, `read1` returns what a pipe holds now.
+            return partial(asyncio.to_thread, getattr(source, "read1", source.read), CHUNK_BYTES)
+        if isinstance(source, AsyncIterable):
+            return partial(anext, aiter(source), _END)
+        # In a thread, because an iterator may block, for example on a download that needs this event loop.
+        return partial(asyncio.to_thread, next, source, _END)
+
+    async def _read_source(self) -> bytes:
+        while (chunk := await self._read_next()) is not _END:
+            if not isinstance(chunk, bytes | bytearray | memoryview):
+                raise TypeError(
+                    f"a streamed body must consist of bytes, not {type(chunk).__name__}: open files in binary mode, "
+                    "encode text, or pass a list to send a JSON array"
+                )
+            if chunk or hasattr(self.source, "read"):
+                return bytes(chunk)
+        return b""
+
+
+def _measure(source: Any) -> int | None:
+    """Return the number of bytes that are left in `source`, or None if that is unknown."""
+    if isinstance(source, bytes):
+        return len(source)
+    file = getattr(source, "file", source)  # the upload objects of FastAPI and Django wrap a file
+    if not all(hasattr(file, name) for name in ("seek", "tell")) or inspect.iscoroutinefunction(file.seek):
+        return None
+    try:
+        position = file.tell()
+        file.seek(0, os.SEEK_END)
+        size: int = file.tell()
+        file.seek(position)
+    except OSError:  # a pipe
+        return None
+    return size - position if size > position else None  # devices and the files in /proc report 0
