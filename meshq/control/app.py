@@ -19,7 +19,7 @@ from meshq.control.tokens import RegistrationTokens, parse_secrets
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 from meshq.core.names import format_host_port
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
-from meshq.interfaces import Broker, Clock, Registry
+from meshq.interfaces import BlobStore, Broker, Clock, Registry
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
@@ -45,7 +45,7 @@ def build_mesh_from_urls(
         broker_url: The broker's URL, or "" if none is configured.
         registry_url: The registry's URL, or "" if none is configured.
         mesh_name: The name of the mesh.
-        environment: Environment variables, read for MESHQ_MANAGEMENT_URL and the TLS files.
+        environment: Environment variables, read for MESHQ_MANAGEMENT_URL, MESHQ_BLOB_URL and the TLS files.
         clock: The time source.
 
     Raises:
@@ -65,9 +65,12 @@ def build_mesh_from_urls(
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             registry = factory.create_registry(registry_url, mesh_name, clock, tls_config)
+    blob_store: BlobStore | None = None
+    with collect_errors(errors, "MESHQ_BLOB_URL"):
+        blob_store = factory.create_blob_store(environment.get("MESHQ_BLOB_URL", ""), mesh_name)
     if errors:
         raise InvalidSettingsError(errors)
-    return build_mesh(broker, registry, list_queues, clock)
+    return build_mesh(broker, registry, list_queues, clock, blob_store=blob_store)
 
 
 def build_mesh(
@@ -76,6 +79,7 @@ def build_mesh(
     list_queues: ListQueues | None,
     clock: Clock,
     sample_interval: float = SAMPLE_INTERVAL_SECONDS,
+    blob_store: BlobStore | None = None,
 ) -> ControlledMesh:
     """Build a mesh from existing adapters.
 
@@ -85,6 +89,7 @@ def build_mesh(
         list_queues: Lists the broker's queues with their statistics, or None if that is not possible.
         clock: The time source.
         sample_interval: Time between the autoscaler's samples of the queue statistics, in seconds.
+        blob_store: The object store, or None if none is configured.
     """
     scaling_sampler = None
     if list_queues is not None and registry is not None:
@@ -92,7 +97,7 @@ def build_mesh(
             Sampler(list_queues, registry, clock, interval=sample_interval, publishes_decisions=False), clock
         )
     return ControlledMesh(
-        broker, registry, clock, PrometheusMetrics(), list_queues, scaling_sampler, send_admin_request
+        broker, registry, clock, PrometheusMetrics(), list_queues, scaling_sampler, send_admin_request, blob_store
     )
 
 

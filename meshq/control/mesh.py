@@ -33,9 +33,10 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.selectors import Address
-from meshq.interfaces import Broker, Clock, Metrics, Publication, QueueStats, Registry, Tracer
+from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.caller import Caller
+from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher, OutcomeCallback
 from meshq.messaging.events import EventPublisher
 from meshq.messaging.sender import Sender
@@ -66,6 +67,7 @@ class ControlledMesh:
         list_queues: Lists the broker's queues with their statistics, or None if that is not possible.
         scaler: Computes scaling decisions. None without a registry or queue statistics.
         send_request: Sends a request to a sidecar's admin port.
+        blob_store: Holds the bodies of large durable messages, or None if none is configured. `close` closes it.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class ControlledMesh:
         list_queues: ListQueues | None,
         scaler: OnDemandSampler | None,
         send_request: AdminRequestSender,
+        blob_store: BlobStore | None = None,
     ) -> None:
         self.scaler = scaler
         self.clock = clock
@@ -90,6 +93,7 @@ class ControlledMesh:
         self._reports_read_at = -inf
         self._reports_single_flight = SingleFlight(self._read_reports)
         self._tasks = BackgroundTasks()
+        self._claim_check = ClaimCheck(SERVICE, blob_store)
         self._sender: Sender | None = None
         self._caller: Caller | None = None
         self._event_publisher: EventPublisher | None = None
@@ -108,7 +112,16 @@ class ControlledMesh:
         if broker is not None:
             instance_id = names.make_instance_id(socket.gethostname(), secrets.token_hex(3))
             activate = noop if registry is None else Activator(registry, clock, self._tasks).activate
-            sender = Sender(SERVICE, instance_id, broker, self.registry_cache, clock, metrics, journal=journal)
+            sender = Sender(
+                SERVICE,
+                instance_id,
+                broker,
+                self.registry_cache,
+                clock,
+                metrics,
+                journal=journal,
+                claim_check=self._claim_check,
+            )
             durable_publisher = DurablePublisher(broker, clock, sender.denials)
             # The control API has no result store, so a durable call returns its receipt but never its result.
             self._sender = sender
@@ -126,7 +139,7 @@ class ControlledMesh:
                 durable_publisher.publish(publication, on_done)
 
             self._dead_letter_manager = DeadLetterManager(
-                broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty
+                broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty, self._claim_check
             )
 
     def set_tracer(self, tracer: Tracer | None) -> None:
@@ -140,6 +153,7 @@ class ControlledMesh:
 
     async def close(self) -> None:
         await self._tasks.close()
+        await self._claim_check.close()
         if self.scaler is not None:
             await self.scaler.close()
         if self._broker is not None:

@@ -6,7 +6,7 @@ app's own errors pass through the mesh unchanged and are not in the table.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -75,6 +75,8 @@ class Problem:
     """Whether retrying the request may succeed. None selects the error code's default from `CODE_INFO`."""
     retry_after: int = 1
     """The `Retry-After` value in seconds. Sent only with the codes in `RETRY_AFTER_CODES`."""
+    may_be_delivered: bool = field(default=False, compare=False, kw_only=True)
+    """Whether a durable message may have reached the broker despite this error."""
 
     def as_response(self) -> HttpResponse:
         """Return the `application/problem+json` response (RFC 9457)."""

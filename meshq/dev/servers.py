@@ -112,7 +112,8 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock),
             SAMPLE_INTERVAL_SECONDS,
         )
-    mesh = build_mesh(make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval)
+    blob_store = factory.create_blob_store(plan.blob_url, plan.mesh)
+    mesh = build_mesh(make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval, blob_store)
     return Backends(mesh, make_sidecar, make_gateway, make_registry(), list_queues, stats_interval)
 
 

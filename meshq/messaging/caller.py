@@ -10,13 +10,16 @@ The code is callback-based, so a call needs no asyncio task. docs/internals/code
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import MethodType
 from typing import Any
 
+from meshq.core.blobs import BlobRef
+from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, make_call_key
 from meshq.core.delivery.decisions import is_idempotent_call
-from meshq.core.delivery.results import as_result_response, make_call_id
+from meshq.core.delivery.results import as_result_response, get_result_blob, make_call_id
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
 from meshq.core.interop.celery import wrap_task
@@ -42,7 +45,7 @@ from meshq.core.traffic.sinks import (
     explain_unroutable_worker_call,
     to_native_request,
 )
-from meshq.interfaces import Publication
+from meshq.interfaces import BlobError, Publication
 from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
 from meshq.messaging.mirror import TrafficMirror
 from meshq.messaging.pending_calls import CallTableFullError, PendingCall, ResponseCallback
@@ -88,6 +91,7 @@ class Caller:
         self._snapshot_source = sender.snapshots
         self._generate_random_bytes = sender.random_bytes
         self._publisher = publisher
+        self.tasks = tasks
         self._accepted_callback = on_accepted
         self._activate_topic = activate
         self.has_app = has_app
@@ -133,6 +137,10 @@ class Caller:
             return self._reject(call, call_id, route, on_response, now)
         if durable_options is None:
             return self._send_request_reply(call, call_id, route, random_bytes, on_response, now)
+        if call.stream is not None and (
+            problem := self.sender.claim_check.check_stream(call.stream, is_external=route.worker is not None)
+        ):
+            return self._reject(call, call_id, problem, on_response, now)
         if route.worker is not None:
             return self._send_durable_to_worker(
                 DurableCall(self, call, call_id, route, random_bytes, on_response, now), route.worker
@@ -392,13 +400,15 @@ class Caller:
         problem = self._check_durable_call(call, durable_options, destination)
         if problem is not None:
             return self._reject(call, call_id, problem, on_response, now)
-        durable_call = DurableCall(self, call, call_id, route, random_bytes, on_response, now)
+        if self.sender.claim_check.should_store(call.body, self.sender.broker.max_message_bytes):
+            call = call._replace(body=None, stream=BodyStream.from_bytes(call.body or b""))
+        durable_call = DurableCall(self, call, call_id, route, random_bytes, on_response, now, call.accepts_stream)
         if durable_options.delay_seconds:
             self._queue_lookup.check_exists(
-                route.topic, call.key, partial(self._publish_durable_call, durable_call, durable_options, destination)
+                route.topic, call.key, partial(self._store_and_publish, durable_call, durable_options, destination)
             )
         else:
-            self._publish_durable_call(durable_call, durable_options, destination)
+            self._store_and_publish(durable_call, durable_options, destination)
         return durable_call.abandon
 
     def _check_durable_call(
@@ -424,7 +434,7 @@ class Caller:
             return problem
         return self.sender.check_backlog(call.address.service, destination.queue)
 
-    def _publish_durable_call(
+    def _store_and_publish(
         self,
         durable_call: "DurableCall",
         durable_options: DurableOptions,
@@ -437,6 +447,25 @@ class Caller:
                 explain_unroutable(call.address, self._snapshot_source.snapshot, call.key, durable=True)
             )
             return
+        sender = self.sender
+        if call.stream is None and not (call.key and (route.topic, call.key) in sender.claim_check.last_tasks):
+            self._publish_durable_call(durable_call, durable_options, destination, None)
+            return
+        key = make_call_key(sender.service, sender.broker.secret, call.address.service, durable_call.id)
+        if route.mirror is not None and route.mirror.should_mirror(durable_call.random_bytes):
+            key = key._replace(token=key.token + MIRRORED_SUFFIX)
+        publish = partial(self._publish_durable_call, durable_call, durable_options, destination)
+        body = call.stream or call.body
+        sender.claim_check.upload_in_order((route.topic, call.key), key, body, publish, durable_call.reject)
+
+    def _publish_durable_call(
+        self,
+        durable_call: "DurableCall",
+        durable_options: DurableOptions,
+        destination: Destination,
+        blob: BlobRef | None,
+    ) -> None:
+        call, route, durable_call.blob = durable_call.call, durable_call.route, blob
         reply_to = self.sender.broker.reply_to if durable_options.wait_seconds else ""
         if reply_to:
             try:
@@ -448,7 +477,7 @@ class Caller:
                 return
             durable_call.wait_seconds = durable_options.wait_seconds
         self._record_route_use(route, self._clock.monotonic(), should_activate=not durable_options.delay_seconds)
-        durable_call.request = request = self._build_request(
+        request = self._build_request(
             call,
             durable_call.id,
             route,
@@ -457,6 +486,7 @@ class Caller:
             callback=durable_options.callback,
             reply_to=reply_to,
         )
+        durable_call.request = request = request if blob is None else request._replace(blob=blob)
         durable_call.publication = Publication(
             destination.exchange,
             destination.key,
@@ -548,6 +578,9 @@ class DurableCall:
     random_bytes: bytes
     on_response: ResponseCallback | None
     started_at: float
+    accepts_stream: bool = False
+    blob: BlobRef | None = None
+    """The call's body, if it is in the object store."""
     request: Request | None = None
     publication: Publication | None = None
     """The message to publish. It and `request` are reset to None once the call is accepted, to free memory."""
@@ -561,6 +594,8 @@ class DurableCall:
             self._finish("client-closed")
 
     def reject(self, problem: Problem) -> None:
+        if self.blob is not None:
+            self.caller.sender.claim_check.on_published(self.blob, problem)
         self._respond(problem.as_response(), problem.code.value)
 
     def on_outcome(self, outcome: DurablePublishOutcome | Problem) -> None:
@@ -580,13 +615,32 @@ class DurableCall:
             self._respond(self._build_accepted_response(), "202")
 
     def on_reply(self, reply: Response | ErrorReply | None) -> None:
-        wait_seconds, self.wait_seconds = self.wait_seconds, 0
-        if reply is not None:
-            response = as_result_response(reply, self.call.method)
-            response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % wait_seconds))
-            self._respond(response, str(response.status))
-        elif self.is_accepted:
+        if reply is None:
+            self.wait_seconds = 0
+            if self.is_accepted:
+                self._respond(self._build_accepted_response(), "202")
+        elif (blob := get_result_blob(reply)) is None:
+            self._respond_with_result(reply, None)
+        else:
+            self.caller.tasks.start(self._respond_with_stored_result(reply, blob), "open a stored result")
+
+    async def _respond_with_stored_result(self, reply: Response | ErrorReply, blob: BlobRef) -> None:
+        """Respond with a result from the object store, or with 202 if that is not possible: its URL still works."""
+        stream = None
+        if self.accepts_stream:
+            with suppress(BlobError):
+                stream = await self.caller.sender.claim_check.open_result(blob, self.call.address.service, self.id)
+        if stream is None:
             self._respond(self._build_accepted_response(), "202")
+        elif self.on_response is None:
+            stream.cancel()
+        else:
+            self._respond_with_result(reply, stream)
+
+    def _respond_with_result(self, reply: Response | ErrorReply, stream: BodyStream | None) -> None:
+        response = as_result_response(reply, self.call.method)._replace(stream=stream)
+        response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % self.wait_seconds))
+        self._respond(response, str(response.status))
 
     def _build_accepted_response(self) -> HttpResponse:
         call_id = self.id.encode()

@@ -11,7 +11,7 @@ The code is callback-based. A single timer drives retries and timeouts while any
 import asyncio
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
 from itertools import takewhile
@@ -343,6 +343,12 @@ class DurablePublisher:
             if pending_message.ordering_key and not pending_message.is_blocked_by_key:
                 # Deferred to avoid deep recursion: a key may have a thousand messages that each finish synchronously.
                 asyncio.get_running_loop().call_soon(self._start_next_for_key, pending_message.ordering_key)
+            # An older message may have been given up while it still awaited its confirm.
+            if isinstance(outcome, Problem) and (
+                pending_message.maybe_published
+                or pending_message.started_at + RETRY_WINDOW_SECONDS[PublishOutcome.UNKNOWN] <= self._clock.monotonic()
+            ):
+                outcome = replace(outcome, may_be_delivered=True)
             on_outcome(outcome)
 
 

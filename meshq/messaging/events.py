@@ -14,6 +14,8 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from meshq.core.blobs import BlobRef
+from meshq.core.delivery.claim_check import BlobKind
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     TRACE_CONTEXT_HEADERS,
@@ -42,11 +44,12 @@ from meshq.core.protocol.cloudevents import (
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.registry.instances import Snapshot
+from meshq.core.streams import BodyStream
 from meshq.core.subscriptions.routing import queues_to_activate
 from meshq.core.traffic.routing import MAX_CACHED_ROUTES
 from meshq.core.traffic.sinks import ORDERING_KEY_HEADER, EventSink, describe_target, to_native_event
 from meshq.interfaces import HttpExchange, Publication
-from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
+from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome, OutcomeCallback
 from meshq.messaging.sender import Sender
 
 PATH_PREFIX = b"/v1/publish/"
@@ -100,6 +103,7 @@ class EventPublisher:
     ) -> None:
         self._sender = sender
         self._publisher = publisher
+        self._claim_check = sender.claim_check
         self._clock = sender.clock
         self._service = sender.service
         self._activate_queue = activate
@@ -137,6 +141,8 @@ class EventPublisher:
         content_mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
         context = self._build_context(address, request_headers)
         common_headers = self._build_common_headers(request_headers)
+        if request.stream is not None:
+            self._check_stream(request.stream, content_mode, context.topic)
         if content_mode is ContentMode.BATCHED:
             batch_headers = _filter_structured_headers(common_headers)
             if sum(len(name) + len(value) for name, value in batch_headers) > MAX_BATCH_HEADER_BYTES:
@@ -157,9 +163,63 @@ class EventPublisher:
             )
         else:
             event = parse_binary_event(common_headers, request.body, event_id, context.attribute_defaults)
-        ordering_key = context.ordering_key or event.key
-        publication = self._build_publication(event, event_id, ordering_key, context)
-        self._publisher.publish(publication, partial(self._on_outcome, context, event_id, on_response), ordering_key)
+        on_outcome = partial(self._on_outcome, context, event_id, on_response)
+        self._submit(event, event_id, context.ordering_key or event.key, context, on_outcome, request.stream)
+
+    def _check_stream(self, stream: BodyStream, content_mode: ContentMode, topic: str) -> None:
+        """Raise `ProblemError` if a body above MESHQ_MAX_BODY cannot be stored."""
+        if content_mode is not ContentMode.BINARY:
+            raise problem_error(
+                Code.TOO_LARGE,
+                "a structured event or a batch is parsed in memory, so it may not exceed MESHQ_MAX_BODY: send smaller "
+                "batches, and send a large event in binary mode, which can use MESHQ_BLOB_URL",
+            )
+        if problem := self._claim_check.check_stream(stream, is_external=topic in self._sinks_by_topic):
+            raise ProblemError(problem)
+
+    def _submit(
+        self,
+        event: EncodedEvent,
+        event_id: str,
+        ordering_key: str,
+        context: _PublishContext,
+        on_outcome: OutcomeCallback,
+        stream: BodyStream | None = None,
+    ) -> None:
+        """Publish an event, after storing its body if that is too large. Raises like `_build_publication`."""
+        claim_check, topic = self._claim_check, context.topic
+        if (
+            claim_check.should_store(event.body, self._sender.broker.max_message_bytes)
+            and topic not in self._sinks_by_topic
+        ):
+            event, stream = event._replace(body=None), BodyStream.from_bytes(event.body or b"")
+        if stream is None and not (ordering_key and (topic, ordering_key) in claim_check.last_tasks):
+            self._publisher.publish(
+                self._build_publication(event, event_id, ordering_key, context), on_outcome, ordering_key
+            )
+            return
+        key = claim_check.make_key(BlobKind.EVENT, topic, event_id)
+        publish = partial(self._publish_after_upload, event, event_id, ordering_key, context, on_outcome)
+        claim_check.upload_in_order((topic, ordering_key), key, stream or event.body, publish, on_outcome)
+
+    def _publish_after_upload(
+        self,
+        event: EncodedEvent,
+        event_id: str,
+        ordering_key: str,
+        context: _PublishContext,
+        on_outcome: OutcomeCallback,
+        blob: BlobRef | None,
+    ) -> None:
+        def on_published(outcome: DurablePublishOutcome | Problem) -> None:
+            if blob is not None:
+                self._claim_check.on_published(blob, outcome)
+            on_outcome(outcome)
+
+        context = context._replace(now_ms=self._clock.mesh_ms())  # the upload does not count as queue wait
+        self._publisher.publish(
+            self._build_publication(event, event_id, ordering_key, context, blob), on_published, ordering_key
+        )
 
     def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
         """Parse the Meshq-* headers. Raise `ProblemError` if one is invalid or the deadline has passed."""
@@ -206,7 +266,12 @@ class EventPublisher:
         ]
 
     def _build_publication(
-        self, event: EncodedEvent, event_id: str, ordering_key: str, context: _PublishContext
+        self,
+        event: EncodedEvent,
+        event_id: str,
+        ordering_key: str,
+        context: _PublishContext,
+        blob: BlobRef | None = None,
     ) -> Publication:
         """Build the broker message for an event. Raise `ProblemError` if the event cannot be sent to its event sink."""
         sink = self._sinks_by_topic.get(context.topic)
@@ -226,6 +291,7 @@ class EventPublisher:
             event=context.topic,
             key_forwarded=context.idempotency_key_propagated,
             delay_seconds=context.delay_seconds,
+            blob=blob,
         )
         partition = topology.get_partition(ordering_key)
         exchange, routing_key = topology.EVENTS_EXCHANGE, topology.event_routing_key(context.topic, partition)
@@ -321,14 +387,12 @@ class EventPublisher:
                 if idempotency_key is None
                 else [*common_headers, (b"Idempotency-Key", b"%b.%d" % (idempotency_key, index))]
             )
+            on_outcome = partial(batch_responder.on_outcome, index, event_id)
             try:
                 event = parse_structured_event(raw_event, event_headers, event_id, context.attribute_defaults)
-                ordering_key = event.key or context.ordering_key
-                publication = self._build_publication(event, event_id, ordering_key, context)
+                self._submit(event, event_id, event.key or context.ordering_key, context, on_outcome)
             except ProblemError as error:
-                batch_responder.on_outcome(index, event_id, error.problem)
-                continue
-            self._publisher.publish(publication, partial(batch_responder.on_outcome, index, event_id), ordering_key)
+                on_outcome(error.problem)
         if not raw_events:
             batch_responder.respond()
 

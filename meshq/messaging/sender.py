@@ -17,6 +17,7 @@ from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
+from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.denial_cache import DenialCache
 from meshq.messaging.topic_usage import TopicUsage
 
@@ -56,6 +57,8 @@ class Sender:
     tracer: Tracer | None = None
     inbox: int = 0
     """The `Instance.inbox` of a sidecar; 0 for a tool that receives no calls."""
+    claim_check: ClaimCheck = field(default_factory=ClaimCheck)
+    """Stores the bodies of large durable messages. The default has no object store."""
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)
     stats_recorder: StatsRecorder = field(init=False)

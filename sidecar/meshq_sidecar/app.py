@@ -30,6 +30,7 @@ from meshq.interfaces import Broker, BrokerState, Clock, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.backlog_limiter import BacklogLimiter
 from meshq.messaging.caller import Caller
+from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher
 from meshq.messaging.events import EventPublisher
 from meshq.messaging.sender import Sender
@@ -49,6 +50,7 @@ from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.capacity import CALL_PREFETCH_FACTOR, CapacityController, CapacityThrottle, compute_prefetch
 from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.durable.result_writer import ResultWriter
+from meshq_sidecar.inbound.durable.stored_bodies import StoredBodies
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
@@ -175,7 +177,9 @@ class Sidecar:
     def _init_outbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
         self._backlog_limiter = BacklogLimiter(broker, self.watcher)
-        self.requests_api = RequestsApi(self._store, settings.service)
+        blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
+        self._claim_check = ClaimCheck(settings.service, blob_store, settings.stream_idle_timeout)
+        self.requests_api = RequestsApi(self._store, settings.service, self._claim_check, broker.secret)
         self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
         self._spool_forwarder = (
             None
@@ -195,6 +199,7 @@ class Sidecar:
             self._backlog_limiter,
             topic_usage,
             inbox=self._membership.inbox,
+            claim_check=self._claim_check,
         )
         sender.tracer = self._tracer
         if settings.access_log:
@@ -285,7 +290,13 @@ class Sidecar:
         client.on_caller_records, client.on_caller_frame = pipeline.on_caller_records, pipeline.caller_monitor.on_frame
         client.streams.endpoint.idle_timeout = pipeline.stream_endpoint.idle_timeout = settings.stream_idle_timeout
         self._result_writer = ResultWriter(
-            self._store, clock, metrics, settings.service, broker.secret, verifies_callers=self._verifies_callers
+            self._store,
+            self._claim_check,
+            clock,
+            metrics,
+            settings.service,
+            broker.secret,
+            verifies_callers=self._verifies_callers,
         )
         # The SDK declares its concurrency, so an app without a port starts at the maximum limit.
         concurrency_limit = AdaptiveConcurrencyLimit(
@@ -298,6 +309,7 @@ class Sidecar:
             self.request_reply_pipeline,
             self._store,
             self._result_writer.submit,
+            StoredBodies(context, self._claim_check, self._store, settings.max_stream_body),
             concurrency_limit,
             compute_prefetch(max_concurrency, None),
             self._rng,
@@ -596,6 +608,7 @@ class Sidecar:
         await self._result_writer.close()
         await self.requests_api.close()
         self.caller.request_reply_client.streams.endpoint.reset_all("the calling sidecar is stopping")
+        await self._claim_check.close()
         await self._broker.close()
         if self.spool is not None:
             await self.spool.close()

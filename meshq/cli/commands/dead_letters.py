@@ -129,7 +129,7 @@ def list_dead_letters(
     """List dead letters, oldest first.
 
     Possible reasons: rejected, attempts, deadline, no-such-version, key-reused, too-large, bad-request, denied,
-    unsendable, undecodable, delivery-limit, queue-gone.
+    unsendable, undecodable, delivery-limit, queue-gone, body-lost, body-denied.
     """
     rows, remaining_count = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
     if rows or not output.is_table:
@@ -462,6 +462,7 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
         ("selector", get_field("selector")),
         ("replayed", f"{get_field('replays')} times" if get_field("replays") else None),
         ("body", f"{_format_size(body['size'])}{', shown in base64' if body['bodyEncoding'] == 'base64' else ''}"),
+        ("stored at", get_field("bodyObject") and f"{body['bodyObject']} in the object store (MESHQ_BLOB_URL)"),
     ]
 
 

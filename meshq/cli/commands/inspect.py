@@ -180,6 +180,8 @@ def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
         )
         if part["body"] is not None:
             yield from (f"  {direction_marker}   {text}" for text in sanitize_text(part["body"]).splitlines())
+        elif part.get("stored"):
+            yield f"  {direction_marker}   ({part['size']:,} bytes not shown: the body is in the object store)"
         elif part["size"]:
             yield f"  {direction_marker}   ({part['size']:,} bytes not shown: too large, compressed or binary)"
 

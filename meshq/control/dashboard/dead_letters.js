@@ -15,6 +15,8 @@ export const REASON_LABELS = {
   "key-reused": "idempotency key reused with a different body",
   "too-large": "too large for the app",
   denied: "sender not allowed",
+  "body-lost": "stored body missing or corrupt",
+  "body-denied": "stored body belongs to another message",
   unsendable: "rejected by the broker",
   "delivery-limit": "broker's delivery limit reached",
   "queue-gone": "its queue was deleted",

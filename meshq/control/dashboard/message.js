@@ -147,7 +147,13 @@ function drawDeadLetter(deadLetter, runAction) {
     h("h2", null, "Body"),
     deadLetter.body
       ? h("pre", { tabindex: "0" }, indentJson(deadLetter.body))
-      : h("p.empty", null, "The body is empty."),
+      : h(
+          "p.empty",
+          null,
+          deadLetter.bodyObject
+            ? `The body (${deadLetter.size.toLocaleString("en")} bytes) is in the object store: ${deadLetter.bodyObject}`
+            : "The body is empty.",
+        ),
     deadLetter.bodyEncoding === "base64" && h("p.muted", null, "The body is binary, so it is shown as Base64."),
     deadLetter.bodyTruncated &&
       h(

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped, plan_replay, plan_return
 from meshq.control.dead_letters.replayer import DeadLetterReplayer, outcome_row
+from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
 from meshq.control.dead_letters.views import DeadLetterFilter, decode_delivery, detail_row, matches_topic, summary_row
 from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names
@@ -26,6 +27,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.selectors import Address
 from meshq.core.traffic.routing import Route, resolve_route
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, QueueStats
+from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import OutcomeCallback
 
 READ_TIMEOUT_SECONDS = 30.0
@@ -89,6 +91,7 @@ class DeadLetterManager:
         publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
         get_snapshot: Returns the registry snapshot, or raises `UnavailableError`.
         list_queues: Returns all queues of the broker.
+        claim_check: Provides the stored bodies of dead letters; None if there is no object store.
     """
 
     def __init__(
@@ -98,12 +101,14 @@ class DeadLetterManager:
         publish: Callable[[Publication, OutcomeCallback], None],
         get_snapshot: Callable[[], Awaitable[Snapshot]],
         list_queues: Callable[[], Awaitable[list[QueueStats]]],
+        claim_check: ClaimCheck | None = None,
     ) -> None:
         self._broker = broker
         self._clock = clock
         self._get_snapshot = get_snapshot
         self._list_queues = list_queues
         self._publish = publish
+        self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), broker.user == names.OPERATOR_NAME)
         self._lock = asyncio.Lock()
 
     async def list_summaries(self, topic: str | None, selection: DeadLetterFilter) -> DeadLetterListing:
@@ -198,6 +203,7 @@ class DeadLetterManager:
             selection,
             lambda dead_letter: plan_replay(dead_letter, target_route, self._clock.mesh_ms(), force),
             dry_run,
+            force,
         )
 
     async def return_to_queue(
@@ -212,15 +218,27 @@ class DeadLetterManager:
         selection: DeadLetterFilter,
         plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped],
         dry_run: bool,
+        force: bool = False,
     ) -> ChangeResult:
-        replayer = DeadLetterReplayer(self._broker, self._clock, self._publish, self._list_queues, plan_action, dry_run)
+        replayer = DeadLetterReplayer(
+            self._broker, self._clock, self._publish, self._list_queues, plan_action, self._bodies, dry_run, force
+        )
         return await self._apply_change(topic, selection, replayer.replay)
 
     async def drop(self, topic: str | None, selection: DeadLetterFilter, *, dry_run: bool = False) -> ChangeResult:
         async def drop(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
-            return [_drop_delivery(delivery, dry_run) for delivery in deliveries]
+            return [await self._drop_delivery(delivery, dry_run) for delivery in deliveries]
 
         return await self._apply_change(topic, selection, drop)
+
+    async def _drop_delivery(self, delivery: Delivery, dry_run: bool) -> dict[str, Any]:
+        dead_letter = decode_delivery(delivery)
+        if not dry_run:
+            if not delivery.can_settle:
+                return outcome_row(dead_letter, "skipped", "the connection to the broker was lost")
+            delivery.ack()
+            await self._bodies.delete(dead_letter)
+        return outcome_row(dead_letter, "dropped")
 
     async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ChangeAction) -> ChangeResult:
         """Apply `action` to the selected dead letters. If the broker fails midway, return the partial result."""
@@ -338,12 +356,3 @@ def _check_unambiguous_ids(selection: DeadLetterFilter, matched_ids: Iterable[st
             f"the id prefix {ambiguous_prefixes[0]} matches several dead letters: use a longer prefix "
             "(`dead list -o json` shows full ids)",
         )
-
-
-def _drop_delivery(delivery: Delivery, dry_run: bool) -> dict[str, Any]:
-    dead_letter = decode_delivery(delivery)
-    if not dry_run:
-        if not delivery.can_settle:
-            return outcome_row(dead_letter, "skipped", "the connection to the broker was lost")
-        delivery.ack()
-    return outcome_row(dead_letter, "dropped")

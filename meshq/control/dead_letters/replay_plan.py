@@ -41,6 +41,8 @@ class ReplayMessage(NamedTuple):
     """A note for the operator on how the replay changes the message, or "" if there is nothing to report."""
     encoded_properties: bytes | None = None
     """The encoded AMQP properties if a native AMQP message is being returned to an external queue, otherwise None."""
+    has_copied_body: bool = False
+    """Whether the message refers to a copy of the dead letter's stored body."""
 
 
 class ReplaySkipped(NamedTuple):

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from meshq.control.dead_letters.replay_plan import KIND_RETURN, ReplayMessage, ReplaySkipped
+from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
 from meshq.control.dead_letters.views import decode_delivery, summary_row
 from meshq.core.errors import Problem
 from meshq.core.protocol import topology
@@ -41,7 +42,9 @@ class DeadLetterReplayer:
         publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
         list_queues: Returns all queues of the broker.
         plan_action: `plan_replay` or `plan_return`, bound to the request's options.
+        bodies: Copies the stored bodies that a receiver may not read.
         dry_run: Report the expected outcomes without publishing or deleting anything.
+        force: Copy a stored body even if it may belong to another message.
     """
 
     broker: Broker
@@ -49,7 +52,9 @@ class DeadLetterReplayer:
     publish: Callable[[Publication, OutcomeCallback], None]
     list_queues: Callable[[], Awaitable[list[QueueStats]]]
     plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
+    bodies: DeadLetterBodies
     dry_run: bool
+    force: bool
 
     async def replay(self, deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
         """Replay the deliveries in batches of `MAX_UNCONFIRMED_REPLAYS`, and return an `outcome_row` for each.
@@ -67,7 +72,7 @@ class DeadLetterReplayer:
                     for delivery in delivery_batch
                 ]
                 continue
-            plans = await self._build_plans(delivery_batch)
+            plans = [await self._prepare_body(plan, deadline) for plan in await self._build_plans(delivery_batch)]
             async with self._bind_fanout_exchanges(plans):
                 confirms = [self._publish(plan) for plan in plans]
                 for plan, confirm in zip(plans, confirms, strict=True):
@@ -75,9 +80,26 @@ class DeadLetterReplayer:
                     if isinstance(publish_outcome, Problem):
                         stop_reason = publish_outcome.detail
                     rows.append(_settle_replay(plan, publish_outcome))
+                    has_copied_body = isinstance(plan.action, ReplayMessage) and plan.action.has_copied_body
+                    if has_copied_body and rows[-1]["outcome"] == "replayed":
+                        await self.bodies.delete(plan.dead_letter)
             if self.clock.monotonic() > deadline:
                 stop_reason = f"the time limit of {REPLAY_BUDGET_SECONDS:g} s was reached"
         return rows
+
+    async def _prepare_body(self, plan: _ReplayPlan, deadline: float) -> _ReplayPlan:
+        if isinstance(plan.action, ReplaySkipped):
+            return plan
+        try:
+            async with asyncio.timeout(deadline - self.clock.monotonic()):
+                action = await self.bodies.prepare_replay(
+                    plan.dead_letter, plan.action, force=self.force, dry_run=self.dry_run
+                )
+        except TimeoutError:
+            action = ReplaySkipped(
+                f"its stored body was not copied within the time limit of {REPLAY_BUDGET_SECONDS:g} s"
+            )
+        return plan._replace(action=action)
 
     @asynccontextmanager
     async def _bind_fanout_exchanges(self, plans: Sequence[_ReplayPlan]) -> AsyncIterator[None]:

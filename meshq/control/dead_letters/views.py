@@ -9,9 +9,10 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+from meshq.core.blobs import BlobRef
 from meshq.core.http import get_header
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import ErrorReply, PermitRecord, Request
+from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.core.protocol.topology import delayed_event_topic
 from meshq.core.registry.views import format_unix_ms
@@ -131,6 +132,7 @@ def parse_since(text: str, now_ms: int) -> int:
 
 def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
     """Return the JSON row for `meshq dead list`. `path` is the request path with its query, or an event's topic."""
+    blob = _get_blob(dead_letter)
     return {
         "id": dead_letter.id,
         "topic": dead_letter.topic,
@@ -140,7 +142,7 @@ def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
         "attempts": dead_letter.attempts,
         "instance": dead_letter.instance,
         "path": _get_path(dead_letter),
-        "size": len(_get_payload(dead_letter)),
+        "size": len(_get_payload(dead_letter)) if blob is None else blob.size,
     }
 
 
@@ -148,8 +150,9 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
     """Return the JSON for `meshq dead show`.
 
     The body is truncated to `MAX_BODY_PREVIEW_BYTES` unless `full_body` is set. `bodyEncoding` is `text` or `base64`.
+    If the body is in the object store, it is left out, and `bodyObject` is its key.
     """
-    request = dead_letter.request
+    request, blob = dead_letter.request, _get_blob(dead_letter)
     request_fields = {} if request is None else _request_fields(request)
     return {
         **summary_row(dead_letter),
@@ -162,7 +165,13 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
         "sender": dead_letter.sender or None,
         **request_fields,
         **_body_fields(_get_payload(dead_letter), full_body, dead_letter.truncated),
+        "bodyObject": None if blob is None else blob.key,
     }
+
+
+def _get_blob(dead_letter: DeadLetterEntry) -> BlobRef | None:
+    record = dead_letter.records[0] if len(dead_letter.records) == 1 else None
+    return record.blob if isinstance(record, Request | Response) else None
 
 
 def _request_fields(request: Request) -> dict[str, Any]:

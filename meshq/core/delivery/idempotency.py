@@ -167,7 +167,8 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
     scope = _digest(caller.encode(), get_principal(request.headers), operation.encode(), path, value)
     # A streamed body is read only after the key is claimed, so its declared length has to represent it.
     body = request.body or b"" if request.streamed_body is None else f"stream {request.streamed_body.length}".encode()
-    return IdempotencyKey(service, scope, _digest(query, body)[:16], request.key_forwarded)
+    content = (body,) if request.blob is None else (b"", request.blob.sha256)
+    return IdempotencyKey(service, scope, _digest(query, *content)[:16], request.key_forwarded)
 
 
 def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> IdempotencyKey:

@@ -9,6 +9,7 @@ import re
 from hashlib import blake2b
 from hmac import compare_digest
 
+from meshq.core.blobs import BlobRef
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers, get_error_code, get_header
@@ -23,6 +24,7 @@ _ERROR_CODES_BY_REASON = {
     dead_letters.KEY_REUSED: Code.KEY_REUSED,
     dead_letters.TOO_LARGE: Code.TOO_LARGE,
     dead_letters.DENIED: Code.DENIED,
+    dead_letters.BODY_DENIED: Code.DENIED,
 }
 """Maps a dead-letter reason to the error code used if the app did not respond. The default is `bad-gateway`."""
 
@@ -33,8 +35,13 @@ def encode_failed_result(request: Request, decision: SendToDeadLetters, served_b
     return encode_result(request, decision.response or problem, served_by, decision.reason)
 
 
-def encode_result(request: Request, response: HttpResponse | Problem, served_by: str, reason: str = "") -> bytes:
-    """Encode a call's result as a wire record. `reason` is the dead-letter reason, or "" if there is none."""
+def encode_result(
+    request: Request, response: HttpResponse | Problem, served_by: str, reason: str = "", blob: BlobRef | None = None
+) -> bytes:
+    """Encode a call's result as a wire record.
+
+    `reason` is the dead-letter reason, or "" if there is none. `blob` is the response's body, if that was stored.
+    """
     result_fields = (reason, request.callback, *_trace_headers(request))
     if isinstance(response, Problem):
         retryable = CODE_INFO[response.code].retryable if response.retryable is None else response.retryable
@@ -42,7 +49,9 @@ def encode_result(request: Request, response: HttpResponse | Problem, served_by:
             ErrorReply(request.id, response.code, response.detail, retryable, served_by, *result_fields)
         )
     headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
-    record = Response(request.id, response.status, headers, response.body, served_by, request.attempt, *result_fields)
+    record = Response(
+        request.id, response.status, headers, response.body, served_by, request.attempt, *result_fields, blob
+    )
     return encode_response(record)
 
 
@@ -100,7 +109,14 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a
     # dead-letter replay may still succeed.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
-    return Request(callback_id, "POST", message.callback, headers, response.body, callee, accepted_ms=accepted_ms)
+    request = Request(callback_id, "POST", message.callback, headers, response.body, callee, accepted_ms=accepted_ms)
+    blob = get_result_blob(message)
+    return request if blob is None else request._replace(body=None, blob=blob)
+
+
+def get_result_blob(message: Response | ErrorReply) -> BlobRef | None:
+    """Return the unverified reference to the result's body, or None if the body is in the result."""
+    return message.blob if isinstance(message, Response) else None
 
 
 def get_serving_service(message: Response | ErrorReply) -> str:

@@ -102,6 +102,8 @@ class Payload(NamedTuple):
     body: bytes | None
     """None if there is no body, or it is too large to display."""
     size: int
+    is_stored: bool = False
+    """Whether the body is in the object store."""
 
 
 class TappedMessage(NamedTuple):
@@ -161,8 +163,13 @@ class Tap:
             return TappedMessage(entry, request_line, "", "" if request_line else entry.topic, b"", ())
         payloads: tuple[Payload, ...] = ()
         if self.filter.include_payload:
-            payloads = (_make_payload(request.headers, request.body),)
-            if isinstance(outcome, HttpResponse):
+            if request.blob is None:
+                payloads = (_make_payload(request.headers, request.body),)
+            else:
+                payloads = (Payload(request.headers, None, request.blob.size, True),)
+            if isinstance(outcome, HttpResponse) and outcome.stream is not None and request.durable:
+                payloads += (Payload(outcome.headers, None, outcome.stream.read_bytes, True),)
+            elif isinstance(outcome, HttpResponse):
                 payloads += (_make_payload(outcome.headers, outcome.body),)
         caller, query = request.verified_caller or request.caller, request.target.partition(b"?")[2]
         return TappedMessage(
@@ -220,6 +227,7 @@ def _payload_as_json(payload: Payload) -> dict[str, Any]:
         "headers": redact_headers(payload.headers),
         "body": redact_body(payload.headers, payload.body),
         "size": payload.size,
+        **({"stored": True} if payload.is_stored else {}),
     }
 
 

@@ -41,6 +41,10 @@ BAD_REQUEST = "bad-request"
 """Dead-letter reason: a native AMQP message lacks a value that the subscription's path template needs."""
 DENIED = "denied"
 """Dead-letter reason: the service's route policy does not allow the sender."""
+BODY_LOST = "body-lost"
+"""Dead-letter reason: the message's body is missing from the object store, or does not match its checksum."""
+BODY_DENIED = "body-denied"
+"""Dead-letter reason: the message refers to a stored body that does not belong to it."""
 UNSENDABLE = "unsendable"
 """Dead-letter reason: the broker permanently rejected a spooled message or a result."""
 DELIVERY_LIMIT = "delivery-limit"
@@ -51,7 +55,7 @@ REPLAY_LOOP = "loop"
 """Dead-letter reason: the message was already replayed from the dead-letter queue `MAX_REPLAYS` times."""
 REASONS = (
     REJECTED, ATTEMPTS_EXHAUSTED, DEADLINE_EXCEEDED, UNDECODABLE, NO_SUCH_VERSION, KEY_REUSED, TOO_LARGE, BAD_REQUEST,
-    DENIED, UNSENDABLE, DELIVERY_LIMIT, QUEUE_GONE,
+    DENIED, UNSENDABLE, DELIVERY_LIMIT, QUEUE_GONE, BODY_LOST, BODY_DENIED,
 )  # fmt: skip
 """The reasons with which meshq dead-letters a message."""
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from meshq.core.blobs import BlobRef
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     Headers,
@@ -114,6 +115,8 @@ class Request(NamedTuple):
     sent_ms: int | None = None
     """When a request-reply call was first sent, in mesh time; None if its caller does not accept stream frames."""
     streamed_body: StreamedBody | None = None
+    blob: BlobRef | None = None
+    """The body of a durable message, if it is in the object store. `body` is then None."""
 
     @property
     def durable(self) -> bool:
@@ -147,6 +150,8 @@ class Response(NamedTuple):
     traceparent: str = ""
     tracestate: str = ""
     baggage: str = ""
+    blob: BlobRef | None = None
+    """The body of a result, if it is in the object store. `body` is then empty."""
 
 
 class ErrorReply(NamedTuple):

@@ -60,6 +60,8 @@ otherwise deliver with an empty body. Such a release could not have carried that
       sm  uint  request-reply call: the caller accepts stream frames; when it sent the call, mesh time in milliseconds
       sb  array version 2: the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
                 tunnel (bool), and whether the client expects 100 Continue (bool)
+      bl  array version 2, durable message: the body is in the object store. Its key (str), its size (uint) and its
+                SHA-256 digest (bin). See docs/internals/claim-check.md
     response
       s   uint  status
       h   array as above
@@ -70,6 +72,7 @@ otherwise deliver with an empty body. Such a release could not have carried that
       p   word  result: the request's `traceparent`
       g   str   result with a callback: the request's `tracestate`, at most MAX_TRACE_LIST_LENGTH printable characters
       a   str   result with a callback: the request's `baggage`, with the same limit
+      bl  array version 2, result: as in a request
     error reply
       c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
       t   str   human-readable detail
@@ -113,6 +116,7 @@ from typing import Any
 
 import msgpack
 
+from meshq.core.blobs import BlobRef, is_valid_blob_key
 from meshq.core.errors import CODE_INFO, Code
 from meshq.core.http import (
     Headers,
@@ -234,6 +238,8 @@ def encode_request(message: Request) -> bytes:
             None if native_message.body is None else len(native_message.body),
         ]
         body = (body or b"") + (native_message.body or b"")
+    if message.blob is not None:
+        return _encode_record(header | {"bl": list(message.blob)}, b"", DETACHED_BODY_WIRE_VERSION)
     if message.streamed_body is not None:
         header["sb"] = list(message.streamed_body)
         return _encode_record(header, b"", DETACHED_BODY_WIRE_VERSION)
@@ -243,7 +249,10 @@ def encode_request(message: Request) -> bytes:
 def encode_response(message: Response) -> bytes:
     headers = _flatten_headers(message.headers)
     header = {"k": "r", "i": message.id, "s": message.status, "h": headers, "y": message.served_by}
-    return _encode_record(_add_optional_fields(header, message, _RESPONSE_FIELDS), message.body)
+    _add_optional_fields(header, message, _RESPONSE_FIELDS)
+    if message.blob is not None:
+        return _encode_record(header | {"bl": list(message.blob)}, b"", DETACHED_BODY_WIRE_VERSION)
+    return _encode_record(header, message.body)
 
 
 def encode_error_reply(message: ErrorReply) -> bytes:
@@ -410,7 +419,19 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         permit,
         _decode_uint(fields["sm"], "sm") if accepted_ms is None and "sm" in fields else None,
         _decode_streamed_body(fields) if "sb" in fields else None,
+        _decode_blob(fields["bl"], accepted_ms is not None and not (payload or native_message))
+        if "bl" in fields
+        else None,
     )
+
+
+def _decode_blob(value: Any, is_allowed: bool) -> BlobRef:
+    if not is_allowed:
+        raise DecodeError("record field bl is allowed only in a durable message or a result that has no payload")
+    match value:
+        case [str(key), int(size), bytes(sha256), *_] if is_valid_blob_key(key) and len(sha256) == 32:
+            return BlobRef(key, _decode_uint(size, "bl") or 0, sha256)
+    raise DecodeError("record field bl is not a reference to a stored body")
 
 
 def _decode_streamed_body(fields: dict[str, Any]) -> StreamedBody:
@@ -461,9 +482,8 @@ def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) ->
         raise DecodeError("record field s is not an HTTP status from 200 to 999")
     attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
     served_by = _decode_token(get_field("y", ""), "y", 300)
-    return Response(
-        message_id, status, decode_headers(get_field("h")), payload, served_by, attempt, *_decode_result_fields(fields)
-    )
+    headers, blob = decode_headers(get_field("h")), _decode_blob(fields["bl"], not payload) if "bl" in fields else None
+    return Response(message_id, status, headers, payload, served_by, attempt, *_decode_result_fields(fields), blob)
 
 
 def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:

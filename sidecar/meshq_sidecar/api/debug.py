@@ -128,7 +128,7 @@ class TraceApi:
     async def _get_stored_steps(self, message_id: str) -> list[dict[str, Any]]:
         """Return the stored record of one of this service's durable calls, as a trace step."""
         try:
-            response = await self.requests_api.get_outcome(message_id)
+            response = await self.requests_api.get_outcome(message_id, with_stored_body=False)
         except StoreUnavailableError:
             return []
         status = get_header(response.headers, b"meshq-request-status")

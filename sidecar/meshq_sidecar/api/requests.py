@@ -12,7 +12,9 @@ from collections.abc import Awaitable
 from itertools import islice
 from typing import Any
 
-from meshq.core.delivery.results import CANCELLED_REASON, as_result_response
+from meshq.core.blobs import BlobRef
+from meshq.core.delivery.claim_check import make_call_key
+from meshq.core.delivery.results import CANCELLED_REASON, as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     HttpResponse,
@@ -25,7 +27,17 @@ from meshq.core.http import (
 from meshq.core.protocol.message import ErrorReply, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_error_reply
 from meshq.core.registry.views import format_unix_ms
-from meshq.interfaces import FailedAttempt, HttpExchange, RequestRecord, Store, StoreUnavailableError
+from meshq.interfaces import (
+    BlobError,
+    BlobMissingError,
+    BlobUnavailableError,
+    FailedAttempt,
+    HttpExchange,
+    RequestRecord,
+    Store,
+    StoreUnavailableError,
+)
+from meshq.messaging.claim_check import ClaimCheck
 from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -60,10 +72,18 @@ class RequestsApi:
     """Handles `/v1/requests/<id>`: status queries and cancellations of durable calls.
 
     `ApiRouter` authorizes DELETE requests before they reach this class.
+
+    Args:
+        store: Holds the calls and their results.
+        service: Name of this service.
+        claim_check: Provides the bodies that are in the object store.
+        secret: The key from which the object keys of calls are derived (`Broker.secret`).
     """
 
-    def __init__(self, store: Store, service: str) -> None:
+    def __init__(self, store: Store, service: str, claim_check: ClaimCheck, secret: bytes) -> None:
         self._store = store
+        self._claim_check = claim_check
+        self._secret = secret
         self._service = service
         self._unrecorded_calls: OrderedDict[str, str] = OrderedDict()
         """Maps call ids to the called service, for accepted calls that are not yet written to the store."""
@@ -112,6 +132,10 @@ class RequestsApi:
             response = Problem(Code.UNAVAILABLE, detail).as_response()
         except DecodeError as error:
             response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
+        if response.stream is not None and not exchange.accepts_stream:
+            response.stream.cancel()
+            detail = "the result exceeds MESHQ_MAX_BODY, and this client cannot receive a stream: upgrade the SDK"
+            response = Problem(Code.TOO_LARGE, detail).as_response()
         response.headers.append((b"Meshq-Message-Id", call_id.encode()))
         exchange.respond(response)
 
@@ -126,8 +150,8 @@ class RequestsApi:
         async with self._read_semaphore:
             return await self._store.get_request(self._service, call_id)
 
-    async def get_outcome(self, call_id: str) -> HttpResponse:
-        """Return the response to `GET /v1/requests/<call_id>`.
+    async def get_outcome(self, call_id: str, *, with_stored_body: bool = True) -> HttpResponse:
+        """Return the response to `GET /v1/requests/<call_id>`. A body from the object store is its `stream`.
 
         Raises:
             StoreUnavailableError: The store is unavailable, and this sidecar did not accept the call itself.
@@ -160,7 +184,22 @@ class RequestsApi:
         if record.status is not None:
             return _not_stored_response(record.status)
         assert record.result is not None
-        return _result_response(record.result)
+        message = _decode_result(record.result)
+        if with_stored_body and (blob := get_result_blob(message)) is not None:
+            return await self._open_stored_result(message, blob, record.callee)
+        return _result_response(message)
+
+    async def _open_stored_result(self, message: Response | ErrorReply, blob: BlobRef, callee: str) -> HttpResponse:
+        try:
+            stream = await self._claim_check.open_result(blob, callee, message.id)
+        except BlobMissingError:
+            detail = "the call's result is missing from the object store: check MESHQ_BLOB_URL of both services"
+            return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)
+        except BlobError as error:
+            is_temporary = isinstance(error, BlobUnavailableError)
+            code = Code.UNAVAILABLE if is_temporary else Code.BAD_GATEWAY
+            return Problem(code, f"cannot read the call's result: {error}").as_response()
+        return _result_response(message)._replace(stream=stream)
 
     async def _cancel(self, call_id: str) -> HttpResponse:
         record = await self._look_up_record(call_id)
@@ -182,6 +221,8 @@ class RequestsApi:
             failure_reason=CANCELLED_REASON,
         )
         await self._store.put_result(self._service, call_id, callee, encode_error_reply(error_reply), 410)
+        if self._claim_check.is_enabled:  # the call may have a stored body
+            self._claim_check.delete_soon(str(make_call_key(self._service, self._secret, callee, call_id)))
         return HttpResponse(204, [])
 
     async def _flush_loop(self) -> None:
@@ -229,8 +270,7 @@ def _decode_result(result: bytes) -> Response | ErrorReply:
     return message
 
 
-def _result_response(result: bytes) -> HttpResponse:
-    message = _decode_result(result)
+def _result_response(message: Response | ErrorReply) -> HttpResponse:
     if message.failure_reason == CANCELLED_REASON:
         response = problem_response(410, "Gone", "the call was cancelled before it started")
         response.headers.append((b"Meshq-Request-Status", b"failed"))

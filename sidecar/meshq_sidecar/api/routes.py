@@ -42,7 +42,8 @@ class ApiRouter:
     """Dispatches requests under `/v1/` to their handlers.
 
     It applies CSRF protection to state-changing requests, and checks the method for `/v1/self`, `/v1/services` and
-    `/v1/link`. It also rejects streamed request bodies, and turns a WebSocket handshake into an ordinary GET.
+    `/v1/link`. Except for publishing, it rejects streamed request bodies, and turns a WebSocket handshake into an
+    ordinary GET.
     """
 
     has_api_token: bool
@@ -78,7 +79,7 @@ class ApiRouter:
         path = target.partition(b"?")[0]
         if exchange.request.method not in READ_METHODS and path.startswith(_CSRF_PROTECTED_PATHS):
             check_csrf_header(parsed_headers, self.has_api_token)
-        if (stream := exchange.request.stream) is not None:
+        if (stream := exchange.request.stream) is not None and not path.startswith(PUBLISH_PREFIX):
             stream.cancel()
             if not stream.is_tunnel:
                 raise problem_error(

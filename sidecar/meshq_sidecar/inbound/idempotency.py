@@ -184,7 +184,7 @@ class IdempotencyGuard:
             self.release(token, on_done, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
             return
         encoded_response = b""
-        if isinstance(outcome, HttpResponse):
+        if isinstance(outcome, HttpResponse) and outcome.stream is None:
             encoded_response = encode_stored_response(
                 token.credentials_hash, token.message_id, outcome, self._owner, token.attempt
             )

@@ -203,6 +203,9 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         request = job.request
         if self._tracer is not None:
             request = self._tracer.start_attempt(job, request, job.source.topic, job.received_at)
+        self._send_request(job, request)
+
+    def _send_request(self, job: JobT, request: Request) -> None:
         job.cancel_request = self._app_client.send(
             request,
             job.source,

@@ -100,6 +100,8 @@ class Harness:
         """Limits of the embedded broker, such as `max_messages` or `max_message_bytes`. Set them before the first pod."""
         self.control_options: dict[str, Any] = {}
         """Keyword arguments of `ControlServer`, such as `access` or `tokens`. Set them before the first control request."""
+        self.blob_url = ""
+        """MESHQ_BLOB_URL of all later pods and of the control API. Set it before the first control request."""
         self.sdk_cleanup = AsyncExitStack()
         """SDK clients and services, which are closed before the pods stop."""
         self._cleanup = AsyncExitStack()
@@ -142,6 +144,7 @@ class Harness:
             "MESHQ_REGISTRY_URL": "embedded:",
             **{f"MESHQ_{name}": str(self.network.new_port()) for name in ("PORT", "ADMIN_PORT", "DNS_PORT")},
             **({"MESHQ_APP_PORT": str(application.port)} if application else {}),
+            **({"MESHQ_BLOB_URL": self.blob_url} if self.blob_url else {}),
             **settings,
         }
         self.pods.append(Pod(self, environment, user or service, application))
@@ -209,7 +212,8 @@ class Harness:
     async def control_port(self) -> int:
         """Return the port of the control API, which starts when it is first used."""
         if self._control_port is None:
-            mesh = build_mesh(self.connect_broker(CONTROL_USER), self.connect_registry(), self.list_queues, self.clock)
+            broker, blob_store = self.connect_broker(CONTROL_USER), factory.create_blob_store(self.blob_url, "default")
+            mesh = build_mesh(broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store)
             control = ControlServer(mesh, dict, **self.control_options)
             self._cleanup.push_async_callback(control.close)
             self._control_port = await control.start(0)

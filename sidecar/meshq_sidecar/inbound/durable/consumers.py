@@ -13,7 +13,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
 
+from meshq.core.blobs import BlobRef
 from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
+from meshq.core.delivery.decisions import Completion, RetryAfterDelay, SendToDeadLetters
 from meshq.core.delivery.key_queues import KeyQueues
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.interop.celery import wants_result
@@ -27,6 +29,9 @@ from meshq_sidecar.inbound.message_parser import hash_content
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
+
+DEFERRED_RETRY_DELAY_SECONDS = 5
+"""Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
 
 
 class QueueConsumer:
@@ -66,6 +71,12 @@ class DurableJob(Job):
     """Number of in-flight requests when this job started, including this one."""
     decode_error: str = ""
     """Why this native AMQP message could not be decoded. If set, the job is dead-lettered."""
+    body_decision: Completion | RetryAfterDelay | SendToDeadLetters | None = None
+    """How to settle the current attempt, if its stored body could not be delivered."""
+    result_blob: BlobRef | None = None
+    """The body of the app's response, if it was stored."""
+    is_finished: bool = False
+    """Whether the message has completed or was cancelled, so that it no longer needs its stored body."""
 
     @property
     def expects_result(self) -> bool:

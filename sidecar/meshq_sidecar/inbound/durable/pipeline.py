@@ -43,9 +43,15 @@ from meshq.tasks import BackgroundTasks, TimerGroup
 from meshq_sidecar.inbound.app_client import CRASH_WINDOW_SECONDS, AppCrash
 from meshq_sidecar.inbound.batch_delivery import is_unbatched
 from meshq_sidecar.inbound.durable.attempts import AttemptRecorder
-from meshq_sidecar.inbound.durable.consumers import DurableConsumers, DurableJob, QueueConsumer
+from meshq_sidecar.inbound.durable.consumers import (
+    DEFERRED_RETRY_DELAY_SECONDS,
+    DurableConsumers,
+    DurableJob,
+    QueueConsumer,
+)
 from meshq_sidecar.inbound.durable.decoder import DeliveryDecoder
 from meshq_sidecar.inbound.durable.native_replies import build_native_failure_replies, build_native_reply
+from meshq_sidecar.inbound.durable.stored_bodies import StoredBodies
 from meshq_sidecar.inbound.message_parser import get_stable_message_id, unwrap_celery_task
 from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
@@ -53,8 +59,6 @@ from meshq_sidecar.inbound.settlement import PendingSettlement, attempt_key_from
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown to write received call results to the store. The unwritten ones are then requeued."""
-DEFERRED_RETRY_DELAY_SECONDS = 5
-"""Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Delivery count at or above which a message is republished instead of requeued.
 
@@ -79,6 +83,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         request_reply_pipeline: Handles request-reply calls that have an ordering key, which arrive on durable queues.
         store: Holds cancellations and attempt counts.
         store_result: Stores the result of one of this service's own calls.
+        stored_bodies: Sends requests to the app, with any bodies that are in the object store.
         concurrency_limit: Adaptive limit on concurrent durable messages.
         prefetch: Initial prefetch of each queue.
         rng: Returns a random number between 0 and 1, for retry jitter.
@@ -90,6 +95,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         request_reply_pipeline: RequestReplyPipeline,
         store: Store,
         store_result: StoreResultFunction,
+        stored_bodies: StoredBodies,
         concurrency_limit: AdaptiveConcurrencyLimit,
         prefetch: int,
         rng: Callable[[], float],
@@ -102,6 +108,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._request_reply_pipeline = request_reply_pipeline
         self._store = store
         self._store_result = store_result
+        self._stored_bodies = stored_bodies
         self._concurrency_limit = concurrency_limit
         self._rng = rng
         self._jobs_awaiting_cancel_check: list[DurableJob] = []
@@ -129,6 +136,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._settler.close()
         self._timers.close()
         await self._tasks.close()
+        await self._stored_bodies.close()
 
     @property
     def learned_concurrency_limit(self) -> int | None:
@@ -294,6 +302,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
                 self._enqueue(job)
             else:
                 self._metrics.count("cancelled")
+                job.is_finished = True
                 self._settler.ack(self._begin_settlement(job))
 
     # --- waiting for capacity -----------------------------------------------------------------------------------------
@@ -376,6 +385,9 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         job.concurrency_at_start = self._app_client.limiter.in_flight + 1
         super()._send_to_app(job)
 
+    def _send_request(self, job: DurableJob, request: Request) -> None:
+        self._stored_bodies.send(job, request, partial(self._on_outcome, job))
+
     def _on_outcome(self, job: DurableJob, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, HttpResponse):
             self._concurrency_limit.on_finish(job.concurrency_at_start, self._clock.monotonic() - job.started_at)
@@ -405,6 +417,9 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     def _decide_settlement(
         self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, caused_by_app_crash: bool = False
     ) -> SettlementDecision:
+        if (decision := job.body_decision) is not None:
+            job.body_decision = None
+            return decision
         # Skip the retry policy on success, and for external AMQP clients, which receive error responses too.
         if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.native_reply_to):
             return Completion(outcome)
@@ -447,6 +462,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
                 self.requeue(job)
 
     def _respond(self, job: DurableJob, response: HttpResponse | Problem, served_by: str = "") -> None:
+        job.is_finished = True
         if job.native_reply_to:
             settlement = self._begin_settlement(job)
             if isinstance(response, HttpResponse):
@@ -460,7 +476,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         if not job.expects_result:
             self._settler.ack(self._begin_settlement(job))
             return
-        encoded_result = results.encode_result(job.request, response, served_by or self._served_by)
+        encoded_result = results.encode_result(job.request, response, served_by or self._served_by, "", job.result_blob)
         self._settler.publish_result(self._begin_settlement(job), job.reply_to, encoded_result)
         self._reply_to_waiting_caller(job, encoded_result)
 
@@ -624,6 +640,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         """Release a job's resources after it was settled or returned to the broker."""
         job.mark_inactive()
         self._release_idempotency_claim(job)
+        if job.request.blob is not None and job.is_finished:
+            self._stored_bodies.release(job)
         if job.key_queues is not None:
             self._advance_key_queue(job, job.key_queues)
 

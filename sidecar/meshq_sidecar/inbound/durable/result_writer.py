@@ -9,10 +9,17 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
-from meshq.core.delivery.results import as_callback_request, as_result_response, get_serving_service, verify_call_id
+from meshq.core.delivery.results import (
+    as_callback_request,
+    as_result_response,
+    get_result_blob,
+    get_serving_service,
+    verify_call_id,
+)
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Clock, Metrics, Store, StoreUnavailableError
+from meshq.messaging.claim_check import ClaimCheck
 from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -33,6 +40,7 @@ class ResultWriter:
 
     Args:
         store: The store to write to.
+        claim_check: Deletes the stored bodies of expired results.
         clock: Provides the mesh time for callback requests.
         metrics: Counts forged results.
         service: Name of this service.
@@ -41,9 +49,18 @@ class ResultWriter:
     """
 
     def __init__(
-        self, store: Store, clock: Clock, metrics: Metrics, service: str, secret: bytes, *, verifies_callers: bool
+        self,
+        store: Store,
+        claim_check: ClaimCheck,
+        clock: Clock,
+        metrics: Metrics,
+        service: str,
+        secret: bytes,
+        *,
+        verifies_callers: bool,
     ) -> None:
         self._store = store
+        self._claim_check = claim_check
         self._clock = clock
         self._metrics = metrics
         self._service = service
@@ -98,6 +115,8 @@ class ResultWriter:
             else:
                 self._store_unavailable = False
                 break
+        if (blob := get_result_blob(message)) is not None and not (message.callback and is_authentic):
+            self._claim_check.expire_result(blob, callee, message.id)  # otherwise the callback needs it first
         if not message.callback:
             return None
         if not is_authentic:

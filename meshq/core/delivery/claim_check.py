@@ -1,0 +1,54 @@
+"""The keys of stored bodies, and the rule for who may use one (docs/internals/claim-check.md)."""
+
+from enum import StrEnum
+from hashlib import blake2b
+from typing import NamedTuple
+
+from meshq.core.names import OPERATOR_NAME
+
+MIRRORED_SUFFIX = "-mirrored"
+"""Ends the token of an object that a mirrored copy of the call needs too."""
+
+
+class BlobKind(StrEnum):
+    """The kind of message that a stored body belongs to."""
+
+    CALL = "calls"
+    RESULT = "results"
+    EVENT = "events"
+
+
+class BlobKey(NamedTuple):
+    """The parts of an object's key. `recipient` is a service or, for an event, the event's topic."""
+
+    writer: str
+    kind: str
+    recipient: str
+    message_id: str
+    token: str
+
+    def __str__(self) -> str:
+        return f"{self.writer}/{self.kind}/{self.recipient}/{self.message_id.lower()}.{self.token}"
+
+    @classmethod
+    def parse(cls, key: str) -> "BlobKey":
+        """Split a key. If it has another layout, all parts are empty."""
+        *directories, name = key.split("/")
+        message_id, _, token = name.partition(".")
+        if len(directories) != 3 or not token:
+            return cls("", "", "", "", "")
+        return cls(directories[0], directories[1], directories[2], message_id, token)
+
+    def belongs_to(self, sender: str, kind: BlobKind, recipient: str, message_id: str) -> bool:
+        """Return whether this is the key of the message `message_id` from the trusted `sender` to `recipient`.
+
+        The operator writes the copies for dead-letter replays, whose senders cannot be authenticated.
+        """
+        is_addressed = (self.kind, self.recipient, self.message_id) == (kind, recipient, message_id.lower())
+        return is_addressed and self.writer in (sender, OPERATOR_NAME)
+
+
+def make_call_key(caller: str, secret: bytes, callee: str, call_id: str) -> BlobKey:
+    """Return the key of a call's body. Every instance of the caller can compute it, to delete a cancelled call's body."""
+    token = blake2b(b"blob " + call_id.encode(), digest_size=16, key=secret).hexdigest()
+    return BlobKey(caller, BlobKind.CALL, callee, call_id, token)

@@ -1,0 +1,240 @@
+"""Moves the bodies of large durable messages to and from the object store (docs/internals/claim-check.md)."""
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Coroutine
+from contextlib import aclosing
+from typing import Any
+
+from meshq.core.blobs import BlobRef
+from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.errors import Code, Problem
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import fits_broker_limit
+from meshq.interfaces import BlobError, BlobStore, BlobUnavailableError
+from meshq.messaging.durable_publisher import MAX_PENDING_BYTES, MAX_PENDING_MESSAGES, DurablePublishOutcome
+from meshq.stream_io import StreamAbortedError, fill_stream, iterate_stream
+from meshq.tasks import BackgroundTasks, TimerGroup
+
+logger = logging.getLogger(__name__)
+
+CLOSE_TIMEOUT_SECONDS = 1.0
+"""Time allowed at shutdown for the deletions that have begun. The sweep deletes the rest."""
+
+NO_STORE_PROBLEM = Problem(
+    Code.TOO_LARGE,
+    "the body of a durable call or an event exceeds MESHQ_MAX_BODY: "
+    "set MESHQ_BLOB_URL, so that larger bodies go to an object store",
+)
+EXTERNAL_DESTINATION_PROBLEM = Problem(
+    Code.TOO_LARGE,
+    "the body exceeds MESHQ_MAX_BODY, and its destination is an external AMQP client, which cannot read the object "
+    "store: send a smaller body",
+)
+WEBSOCKET_PROBLEM = Problem(
+    Code.BAD_HEADER, "Upgrade: a WebSocket cannot be durable: omit Prefer: respond-async and Meshq-Async"
+)
+
+
+class BlobDeniedError(BlobError):
+    """A reference names an object that does not belong to its message."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the message refers to a stored body that its authenticated sender did not store for it: "
+            "the reference is forged, or the sender needs a broker user named after its service"
+        )
+
+
+class ClaimCheck:
+    """Stores, opens and deletes bodies on behalf of one service.
+
+    Args:
+        service: Name of this service.
+        store: The object store, which `close` closes; None if MESHQ_BLOB_URL is not set.
+        idle_timeout: Seconds without data after which an upload fails (MESHQ_STREAM_IDLE_TIMEOUT).
+    """
+
+    def __init__(self, service: str = "", store: BlobStore | None = None, idle_timeout: float = 300.0) -> None:
+        self._service = service
+        self._store = store
+        self.is_enabled = store is not None
+        self._idle_timeout = idle_timeout
+        self.last_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """By topic and ordering key: the last message that is being uploaded, or waits behind one that is."""
+        self._pending_count = self._pending_bytes = 0
+        self._cleanups: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
+        self._timers = TimerGroup()
+
+    @property
+    def store(self) -> BlobStore:
+        """The object store. Raises `BlobUnavailableError` if there is none."""
+        if self._store is None:
+            raise BlobUnavailableError(
+                f"the body is in an object store, but {self._service} has no MESHQ_BLOB_URL: set it as for the sender"
+            )
+        return self._store
+
+    async def close(self) -> None:
+        self._timers.close()
+        if self._cleanups:
+            await asyncio.wait(self._cleanups, timeout=CLOSE_TIMEOUT_SECONDS)
+        await self._tasks.close()
+        if self._store is not None:
+            await self._store.close()
+
+    def make_key(self, kind: BlobKind, recipient: str, message_id: str) -> BlobKey:
+        """Return a new key with a random token."""
+        return BlobKey(self._service, kind, recipient, message_id, os.urandom(16).hex())
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def check_stream(self, stream: BodyStream, *, is_external: bool) -> Problem | None:
+        """Return the error for a durable message whose streamed body cannot be stored, or None."""
+        if stream.is_tunnel:
+            return WEBSOCKET_PROBLEM
+        if is_external:
+            return EXTERNAL_DESTINATION_PROBLEM
+        return None if self.is_enabled else NO_STORE_PROBLEM
+
+    def should_store(self, body: bytes | None, max_message_bytes: int | None) -> bool:
+        """Return whether a body within MESHQ_MAX_BODY must be stored, because the broker's limit is lower."""
+        return self.is_enabled and not fits_broker_limit(len(body or b""), max_message_bytes)
+
+    def upload_in_order(
+        self,
+        scope: tuple[str, str],
+        key: BlobKey,
+        body: BodyStream | bytes | None,
+        publish: Callable[[BlobRef | None], None],
+        reject: Callable[[Problem], None],
+    ) -> None:
+        """Wait for earlier messages with the same ordering key, store a streamed body, and have the message published.
+
+        Every message whose `scope` is in `last_tasks` must take this path, or it would overtake an upload.
+
+        Args:
+            scope: The message's topic and ordering key.
+            key: The key for a streamed body.
+            body: A stream to store, or the body that stays in the message.
+            publish: Receives the reference, or None if `body` is not a stream.
+            reject: Called instead of `publish` after a failure.
+        """
+        size = len(body) if isinstance(body, bytes) else 0 if body is None else body.buffered_bytes
+        if self._pending_count >= MAX_PENDING_MESSAGES or self._pending_bytes + size > MAX_PENDING_BYTES:
+            reject(Problem(Code.OVERLOADED, f"{self._pending_count} durable messages are waiting for the object store"))
+            return
+        previous_task = self.last_tasks.get(scope)
+
+        async def run() -> None:
+            try:
+                if previous_task is not None:
+                    await asyncio.wait([previous_task])
+                result = await self._upload(key, body) if isinstance(body, BodyStream) else None
+            finally:
+                self._pending_count -= 1
+                self._pending_bytes -= size
+                if self.last_tasks.get(scope) is asyncio.current_task():
+                    del self.last_tasks[scope]
+            if isinstance(result, Problem):
+                reject(result)
+            else:
+                publish(result)
+
+        self._pending_count += 1
+        self._pending_bytes += size
+        task = self._tasks.start(run(), "store a body")
+        if scope[1]:
+            self.last_tasks[scope] = task
+
+    async def _upload(self, key: BlobKey, stream: BodyStream) -> BlobRef | Problem:
+        try:
+            async with aclosing(read_paced(stream, self._idle_timeout)) as chunks:
+                return await self.put(key, chunks, stream.length)
+        except StreamAbortedError as error:
+            return Problem(Code.BAD_REQUEST, f"the request body is incomplete: {error}")
+        except TimeoutError:
+            detail = f"no part of the request body arrived for {self._idle_timeout:g} s (MESHQ_STREAM_IDLE_TIMEOUT)"
+            return Problem(Code.DEADLINE, detail, retryable=True)
+        except BlobError as error:
+            logger.warning("cannot store the body of message %s: %s", key.message_id, error)
+            return Problem(Code.UNAVAILABLE, f"cannot store the body: {error}")
+
+    async def put(self, key: BlobKey, chunks: AsyncIterable[bytes], length: int | None) -> BlobRef:
+        """Store `chunks`. Raises `BlobError`, or the error of `chunks`."""
+        stream = BodyStream(length)
+        storing = asyncio.ensure_future(self.store.put(str(key), stream))
+        try:
+            await fill_stream(stream, chunks)
+            return await storing
+        finally:
+            storing.cancel()
+            await asyncio.gather(storing, return_exceptions=True)
+
+    def on_published(self, ref: BlobRef, outcome: DurablePublishOutcome | Problem) -> None:
+        """Delete the body of a message that has definitely reached no queue."""
+        if outcome is DurablePublishOutcome.UNROUTABLE or (
+            isinstance(outcome, Problem) and not outcome.may_be_delivered
+        ):
+            self.delete_soon(ref.key)
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    async def open_result(self, ref: BlobRef, callee: str, call_id: str) -> BodyStream:
+        """Open the stored result that `callee` sent for one of this service's calls. Raises `BlobError`."""
+        if not self._is_own_result(ref, callee, call_id):
+            raise BlobDeniedError
+        return await self.store.open(ref)
+
+    def expire_result(self, ref: BlobRef, callee: str, call_id: str) -> None:
+        """Delete a stored result when it has expired, unless the reference is forged."""
+        if self._is_own_result(ref, callee, call_id):
+            self.delete_later(ref.key)
+
+    def _is_own_result(self, ref: BlobRef, callee: str, call_id: str) -> bool:
+        return BlobKey.parse(ref.key).belongs_to(callee, BlobKind.RESULT, self._service, call_id)
+
+    # --- deleting -----------------------------------------------------------------------------------------------------
+
+    async def delete(self, key: str) -> None:
+        """Delete an object, if there is a store. After a failure, the object remains for the sweep."""
+        try:
+            if self._store is not None:
+                await self._store.delete(key)
+        except BlobError as error:
+            logger.warning("cannot delete a stored body: %s; it remains until MESHQ_BLOB_RETENTION has passed", error)
+
+    def delete_soon(self, key: str) -> None:
+        self.start_cleanup(self.delete(key))
+
+    def delete_later(self, key: str) -> None:
+        """Delete an object after the lifetime of a result."""
+        self._timers.call_later(RetentionLimits().result_ttl, self.delete_soon, key)
+
+    def start_cleanup(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        """Run `cleanup` in the background. `close` waits briefly for it."""
+        task = self._tasks.start(cleanup, "delete a stored body")
+        self._cleanups.add(task)
+        task.add_done_callback(self._cleanups.discard)
+
+
+async def read_paced(stream: BodyStream, timeout: float, step_bytes: int = 1) -> AsyncGenerator[bytes, None]:
+    """Like `iterate_stream`, but raise TimeoutError after waiting `timeout` seconds for the next `step_bytes` bytes.
+
+    The time that the consumer takes does not count.
+    """
+    get_time, remaining_seconds, next_step_at = asyncio.get_running_loop().time, timeout, step_bytes
+    async with aclosing(iterate_stream(stream)) as chunks:
+        while True:
+            started_at = get_time()
+            async with asyncio.timeout(remaining_seconds):
+                chunk = await anext(chunks, b"")
+            if not chunk:
+                return
+            remaining_seconds -= get_time() - started_at
+            if stream.read_bytes >= next_step_at:
+                remaining_seconds, next_step_at = timeout, stream.read_bytes + step_bytes
+            yield chunk
