@@ -50,6 +50,10 @@ class ObjectStore:
         self._backend = _Bucket(location, mesh) if location.bucket else _Directory(Path(location.path, mesh))
         self._tasks = BackgroundTasks()
 
+    @property
+    def error(self) -> str:
+        return self._backend.error
+
     async def put(self, key: str, stream: BodyStream) -> BlobRef:
         digest = hashlib.sha256()
 
@@ -143,6 +147,7 @@ class _Directory:
 
     def __init__(self, root: Path) -> None:
         self._root = root
+        self.error = ""
 
     async def write(self, key: str, chunks: AsyncIterator[bytes], length: int | None) -> None:
         path = self._root / key
@@ -222,7 +227,9 @@ class _Directory:
                 fix = "free up space, or enlarge the volume"
             else:
                 fix = f"set MESHQ_BLOB_URL to a directory that user {os.getuid()} can read and write"
-            raise BlobUnavailableError(f"cannot use the directory {self._root} ({error.strerror}): {fix}") from error
+            self.error = f"cannot use the directory {self._root} ({error.strerror}): {fix}"
+            raise BlobUnavailableError(self.error) from error
+        self.error = ""
 
 
 def _sync_directory(path: Path) -> None:
@@ -261,6 +268,7 @@ class _Bucket:
 
     def __init__(self, location: BlobLocation, mesh: str) -> None:
         self._location = location
+        self.error = ""
         self._prefix = f"{location.path}/{mesh}".lstrip("/")
         self._name = f"s3://{location.bucket}/{self._prefix}"
         self._client: S3Store | None = None
@@ -331,4 +339,6 @@ class _Bucket:
             if cause is None:
                 details = dict.fromkeys(re.findall(r"(?<=status code: )\d{3}|(?<=<Code>)\w+", text))
                 cause = f"the request failed ({' '.join(details) or type(error).__name__}): see the server's log"
-            raise BlobUnavailableError(f"cannot use {self._name}, because {cause}") from None
+            self.error = f"cannot use {self._name}, because {cause}"
+            raise BlobUnavailableError(self.error) from None
+        self.error = ""

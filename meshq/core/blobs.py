@@ -4,6 +4,8 @@ import re
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+DEFAULT_RETENTION_SECONDS = 21 * 86400.0
+"""Covers the longest delay (12 days), the retention of an event log (7 days), and the retries."""
 MAX_BLOB_KEY_LENGTH = 512
 """Half of S3's limit, which leaves room for the prefix in the URL."""
 _SEGMENT = r"[a-z0-9_-][a-z0-9._-]{0,199}"  # a file name has at most 255 bytes, including a temporary suffix

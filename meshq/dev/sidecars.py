@@ -30,9 +30,9 @@ from meshq.settings.loader import (
 )
 
 INHERITED_SETTINGS = (
-    "access_log", "app_concurrency", "app_host", "app_max_open", "app_timeout", "blob_url", "drain_timeout",
-    "log_events", "log_format", "log_level", "max_body", "max_header", "max_memory", "max_stream_body", "ordered",
-    "origins", "passthrough", "retry", "stream_idle_timeout", *TLS_FIELDS,
+    "access_log", "app_concurrency", "app_host", "app_max_open", "app_timeout", "blob_retention", "blob_url",
+    "drain_timeout", "log_events", "log_format", "log_level", "max_body", "max_header", "max_memory",
+    "max_stream_body", "ordered", "origins", "passthrough", "retry", "stream_idle_timeout", *TLS_FIELDS,
 )  # fmt: skip
 """The settings that every sidecar inherits from the environment of `meshq dev`.
 

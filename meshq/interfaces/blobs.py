@@ -38,6 +38,10 @@ class BlobStore(Protocol):
     key.
     """
 
+    @property
+    def error(self) -> str:
+        """The message of the latest `BlobUnavailableError`, or "" if an operation has succeeded since."""
+
     async def put(self, key: str, stream: BodyStream) -> BlobRef:
         """Read `stream` to its end, and store it. The object is durable when this method returns.
 

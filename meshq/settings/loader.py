@@ -199,6 +199,13 @@ def _parse_blob_url(value: Any) -> str:
     return url
 
 
+def _parse_blob_retention(value: Any) -> float:
+    seconds: float = _duration_rule().parse(value)
+    if seconds < 86400:
+        raise ValueError("expected at least 1d, because a message that is being handled or retried needs its body")
+    return seconds
+
+
 def _parse_host(text: str) -> str:
     """Return the host in lower case and without brackets, for comparison with the hosts of URLs."""
     ipv6_pattern = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
@@ -243,6 +250,7 @@ SETTING_RULES = {
     "max_body": _size_rule(maximum="15 MiB"),
     "max_stream_body": _size_rule(),
     "blob_url": SettingRule("text", _parse_blob_url),
+    "blob_retention": SettingRule("duration", _parse_blob_retention),
     "stream_idle_timeout": _duration_rule(),
     "max_header": _size_rule(maximum="120 KiB"),
     "max_memory": _size_rule(minimum="16 MiB"),

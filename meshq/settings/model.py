@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
 from meshq.core.names import EventAddress, Version
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Address
@@ -160,6 +161,10 @@ class Settings:
     `file:///path`. All services of a mesh need the same store. S3 credentials come from the `AWS_*` variables, and so
     do the endpoint and region unless the URL has `?endpoint=` or `?region=`. Without a store, such messages are
     rejected.
+    """
+    blob_retention: float = DEFAULT_RETENTION_SECONDS
+    """The age, at least `1d`, after which this service deletes the objects that it stored at `MESHQ_BLOB_URL`, unless a
+    queued or dead-lettered message may need them. Most objects of calls and results are deleted much earlier.
     """
     stream_idle_timeout: float = 300.0
     """The time after which a stream or WebSocket is aborted if no data has moved. Both sidecars of a call apply their

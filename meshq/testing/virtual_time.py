@@ -43,6 +43,7 @@ PERIODIC_TASK_NAMES = frozenset(
         "clean up orphaned subscriptions",
         "move messages from stopped versions",
         "serve the app's links",
+        "delete expired objects",
     }
 )
 """The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""

@@ -309,7 +309,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"{store_key_prefix}:{{room}}:*",  # storage quota usage
         *(
             f"{store_key_prefix}:{kind}:meshq.{service_name}.*"
-            for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay")
+            for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "lead:{sweep", "offset:{sweep")
         ),
         f"{store_key_prefix}:offset:{{attempts:meshq.{service_name}.*",
     )

@@ -1,0 +1,129 @@
+"""Deletes the stored bodies that no message needs any more (docs/internals/claim-check.md, "The sweep")."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from meshq.core import names
+from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
+from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.subscriptions.routing import matches_binding_pattern
+from meshq.interfaces import BlobError, BlobStore, Broker, Clock, Store, StoreUnavailableError
+
+logger = logging.getLogger(__name__)
+
+FIRST_SWEEP_SECONDS = 60.0
+"""The time from startup to the first sweep. It is short, because a service that scales to zero may not run for long."""
+SWEEP_INTERVAL_SECONDS = 3600.0
+QUIET_SECONDS = 0.9 * SWEEP_INTERVAL_SECONDS
+"""Queues must be empty in two sweeps this far apart, because a message in flight or between retries is in neither."""
+QUIET_RECORD_TTL_SECONDS = 7 * 86400.0
+
+
+@dataclass(eq=False, kw_only=True)
+class BlobSweeper:
+    """Periodically deletes the expired objects that `service` has written.
+
+    Attributes:
+        store: Holds the lease that selects one instance, and the results of earlier sweeps.
+        retention: The age below which an object is always kept, in seconds (MESHQ_BLOB_RETENTION).
+        has_spooled_messages: Returns whether this instance holds messages that are not in any queue yet.
+    """
+
+    service: str
+    blob_store: BlobStore
+    broker: Broker
+    store: Store
+    clock: Clock
+    get_snapshot: Callable[[], Snapshot]
+    retention: float
+    has_spooled_messages: Callable[[], bool] = bool
+
+    async def run(self) -> None:
+        owner = os.urandom(8).hex()
+        await asyncio.sleep(FIRST_SWEEP_SECONDS)
+        while True:
+            try:
+                if await self.store.acquire_lease(f"sweep:meshq.{self.service}.blobs", owner, SWEEP_INTERVAL_SECONDS):
+                    await self._sweep()
+            except (BlobError, StoreUnavailableError) as error:
+                logger.warning("cannot delete expired objects: %s; retrying in an hour", error)
+            await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
+
+    async def _sweep(self) -> None:
+        is_unused: dict[tuple[str, str, bool], bool] = {}
+        deleted_count = kept_count = 0
+        async for info in self.blob_store.list(self.service):
+            key, age = BlobKey.parse(info.key), self.clock.mesh_ms() / 1000 - info.modified_at
+            if age < self.retention or key.kind not in tuple(BlobKind):
+                continue
+            group = key.kind, key.recipient, age < DEFAULT_RETENTION_SECONDS
+            if group not in is_unused:
+                is_unused[group] = await self._has_been_quiet(*group)
+            if is_unused[group]:
+                await self.blob_store.delete(info.key)
+                deleted_count += 1
+            else:
+                kept_count += 1
+        if deleted_count or kept_count:
+            logger.info("deleted %d expired objects, and kept %d that a message may need", deleted_count, kept_count)
+
+    async def _has_been_quiet(self, kind: str, recipient: str, may_be_delayed: bool) -> bool:
+        """Return whether the queues that could hold such a message are empty, and were in the previous sweep."""
+        name = f"sweep:meshq.{self.service}.{kind}.{recipient}.{may_be_delayed:d}"
+        now = self.clock.mesh_ms() // 1000
+        is_empty = await self._are_queues_empty(kind, recipient, may_be_delayed)
+        empty_since = (await self.store.get_offset(name) or now) if is_empty else 0
+        await self.store.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
+        return is_empty and now - empty_since >= QUIET_SECONDS
+
+    async def _are_queues_empty(self, kind: str, recipient: str, may_be_delayed: bool) -> bool:
+        snapshot = self.get_snapshot()
+        if snapshot is EMPTY_SNAPSHOT or snapshot.stale or self.has_spooled_messages():
+            return False
+        if kind == BlobKind.CALL and recipient not in snapshot.services:
+            return False
+        queues = {*_list_queues(snapshot, kind, recipient), *_list_dead_letter_queues(snapshot, self.service)}
+        if may_be_delayed:
+            queues.update(topology.DELAY_QUEUES, [topology.log_queue(recipient)] if kind == BlobKind.EVENT else ())
+        all_stats = await self.broker.stats([*queues, topology.LOST_QUEUE])
+        # A queue is also omitted if the broker is disconnected or denies the query. This one always exists.
+        if not any(stats.queue == topology.LOST_QUEUE for stats in all_stats):
+            logger.warning(
+                "keeping expired objects, because the broker does not report the length of %s", topology.LOST_QUEUE
+            )
+            return False
+        return all(stats.ready == 0 for stats in all_stats)
+
+
+def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]:
+    """Yield the queues in which a message of this kind can wait for its recipient."""
+    if kind == BlobKind.EVENT:
+        for name, service in snapshot.services.items():
+            for subscription in service.subscriptions:
+                if not subscription.is_external and matches_binding_pattern(subscription.source, recipient):
+                    yield from subscription.queues(name)
+                    yield from subscription.version_queues(name, service.majors)
+                    yield from _list_dead_letter_queues(snapshot, name)
+        return
+    yield from _list_dead_letter_queues(snapshot, recipient)
+    if kind == BlobKind.RESULT:
+        yield topology.results_queue(recipient)
+        return
+    for topic in _list_topics(snapshot, recipient):
+        yield topology.work_queue(topic)
+        yield from (topology.key_queue(topic, partition) for partition in range(topology.PARTITION_COUNT))
+
+
+def _list_dead_letter_queues(snapshot: Snapshot, service: str) -> list[str]:
+    return [topology.dead_letter_queue(topic) for topic in _list_topics(snapshot, service)]
+
+
+def _list_topics(snapshot: Snapshot, service: str) -> list[str]:
+    record = snapshot.services.get(service)
+    majors = () if record is None else {*record.majors, *(instance.version.major for instance in record.instances)}
+    return [names.topic_name(service, major) for major in majors]
