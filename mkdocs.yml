@@ -96,6 +96,7 @@ nav:
           - Manage services with MeshService: how-to/manage-services.md
           - Assign and release service names: how-to/assign-service-names.md
           - Restrict access: how-to/restrict-access.md
+          - Send large durable messages: how-to/send-large-messages.md
           - Production checklist: how-to/production-checklist.md
       - Expose:
           - Run the gateway: how-to/run-the-gateway.md

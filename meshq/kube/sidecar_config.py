@@ -266,7 +266,7 @@ def _validate_settings(values: dict[str, str]) -> Settings:
 
     TLS files and server URLs are not checked, because they are available only inside the pod.
     """
-    placeholders = {"broker_url": "embedded:", "registry_url": "embedded:"}
+    placeholders = {"broker_url": "embedded:", "registry_url": "embedded:", "blob_url": "s3://bucket"}
     checkable_values = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:
         return load_settings({env_var_name(name): value for name, value in (placeholders | checkable_values).items()})

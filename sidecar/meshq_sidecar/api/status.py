@@ -13,7 +13,7 @@ from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
 from meshq.core.registry.instances import InstanceLoad
-from meshq.interfaces import Broker, HttpExchange, Spool
+from meshq.interfaces import BlobStore, Broker, HttpExchange, Spool
 from meshq.messaging.durable_publisher import DurablePublisher
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.settings import Settings
@@ -56,6 +56,7 @@ class SidecarStatus:
     get_load: Callable[[], InstanceLoad]
     get_learned_capacity: Callable[[], int | None]
     subscription_manager: SubscriptionManager
+    blob_store: BlobStore | None
     spool: Spool | None
     spool_forwarder: SpoolForwarder | None
     get_dns_status: Callable[[], dict[str, Any]]
@@ -104,6 +105,7 @@ class SidecarStatus:
                 "bytes": spool.size_bytes,
                 "error": spool.error or forwarder.error or "ok",
             },
+            "blobStore": self.blob_store and {"url": self.settings.blob_url, "error": self.blob_store.error or "ok"},
             "meshq": __version__,
         }
 

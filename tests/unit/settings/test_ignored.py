@@ -23,10 +23,11 @@ REQUIRED = {"service": "a", "service_version": "1.0.0", "broker_url": "amqp://h"
     [
         ("MESHQ_ACK", "spool", {}, {"MESHQ_SPOOL_DIR": "/spool"}),
         ("MESHQ_SPOOL_LIMIT", "1GiB", {}, {"MESHQ_SPOOL_DIR": "/spool"}),
+        ("MESHQ_BLOB_RETENTION", "2d", {}, {"MESHQ_BLOB_URL": "s3://bodies"}),
         ("MESHQ_RETRY", "2:1s", {"MESHQ_DURABLE": "0"}, {}),
         ("MESHQ_TLS_CA", __file__, {}, {"MESHQ_REGISTRY_URL": "rediss://h"}),
     ],
-    ids=["ack", "spool limit", "retry", "tls"],
+    ids=["ack", "spool limit", "blob retention", "retry", "tls"],
 )
 def test_setting_without_its_prerequisite_is_reported(
     variable: str, value: str, without_effect: dict[str, str], with_effect: dict[str, str]

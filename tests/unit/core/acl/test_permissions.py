@@ -235,6 +235,7 @@ def redis_access(rules: Sequence[str], key: str) -> str:
             (f"meshq:MESH:{kind}:meshq.SERVICE.on.paid.0123abcd}}", "")
             for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "offset:{attempts")
         ),
+        *((f"meshq:MESH:{kind}:{{sweep:meshq.SERVICE.blobs}}", "") for kind in ("lead", "offset")),
     ],
 )
 def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(
