@@ -33,8 +33,9 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.selectors import Address
-from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Tracer
+from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
+from meshq.messaging.blob_sweeper import BlobSweeper
 from meshq.messaging.caller import Caller
 from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher, OutcomeCallback
@@ -150,6 +151,19 @@ class ControlledMesh:
     async def open(self) -> None:
         if self._broker is not None:
             await self._broker.open()
+
+    def start_sweeping(self, store: Store) -> None:
+        """Delete the operator's expired objects periodically. `store` keeps the results of earlier sweeps."""
+        if self._broker is not None and self._claim_check.is_enabled:
+            sweeper = BlobSweeper(
+                service=SERVICE,
+                blob_store=self._claim_check.store,
+                broker=self._broker,
+                store=store,
+                clock=self.clock,
+                get_snapshot=lambda: self.registry_cache.snapshot,
+            )
+            self._tasks.start(sweeper.run(), "delete expired objects")
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -40,7 +40,7 @@ class BlobSweeper:
     store: Store
     clock: Clock
     get_snapshot: Callable[[], Snapshot]
-    retention: float
+    retention: float = DEFAULT_RETENTION_SECONDS
     has_spooled_messages: Callable[[], bool] = bool
 
     async def run(self) -> None:

@@ -29,6 +29,7 @@ from meshq.core.protocol.message import ErrorReply, Request, Response, StreamedB
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.routing import (
     NoInstanceProblem,
     Route,

@@ -29,6 +29,7 @@ from meshq.dns.server import DnsServer, read_system_resolv_conf
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.backlog_limiter import BacklogLimiter
+from meshq.messaging.blob_sweeper import BlobSweeper
 from meshq.messaging.caller import Caller
 from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher
@@ -177,7 +178,7 @@ class Sidecar:
     def _init_outbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
         self._backlog_limiter = BacklogLimiter(broker, self.watcher)
-        blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
+        self._blob_store = blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
         self._claim_check = ClaimCheck(settings.service, blob_store, settings.stream_idle_timeout)
         self.requests_api = RequestsApi(self._store, settings.service, self._claim_check, broker.secret)
         self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
@@ -384,6 +385,7 @@ class Sidecar:
             get_load=self._get_load,
             get_learned_capacity=self._get_learned_capacity,
             subscription_manager=self._subscription_manager,
+            blob_store=self._blob_store,
             spool=self.spool,
             spool_forwarder=self._spool_forwarder,
             get_dns_status=self._get_dns_status,
@@ -505,6 +507,18 @@ class Sidecar:
         if not (settings.durable and settings.ordered):
             self._tasks.start(self._adopt_existing_queues(), "adopt queues from an earlier run")
         self._tasks.start(self._orphan_cleaner.run(), "clean up orphaned subscriptions")
+        if self._blob_store is not None:
+            sweeper = BlobSweeper(
+                service=settings.service,
+                blob_store=self._blob_store,
+                broker=self._broker,
+                store=self._store,
+                clock=self._clock,
+                get_snapshot=lambda: self.watcher.snapshot,
+                retention=settings.blob_retention,
+                has_spooled_messages=lambda: self.spool is not None and self.spool.message_count > 0,
+            )
+            self._tasks.start(sweeper.run(), "delete expired objects")
         if settings.app_port is None:
             self._tasks.start(self._serve_over_links(), "serve the app's links")
         else:

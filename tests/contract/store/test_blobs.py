@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 import os
 import random
 import resource
@@ -9,10 +10,13 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from meshq.adapters.blobs import PART_BYTES, READ_BYTES
 from meshq.adapters.factory import create_blob_store
+from meshq.cli.main import app
 from meshq.core.blobs import BlobRef
+from meshq.core.diagnostics.findings import CheckStatus
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import BlobCorruptError, BlobMissingError, BlobStore, BlobUnavailableError
 from meshq.stream_io import StreamAbortedError, iterate_stream, wait_writable
@@ -141,6 +145,18 @@ async def test_failed_write_names_the_directory_and_leaves_no_file(tmp_path: Pat
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert not any(files for _, _, files in os.walk(tmp_path))
+
+
+@pytest.mark.long
+def test_meshq_check_probes_the_store_and_leaves_nothing(url: str, blobs: BlobStore) -> None:
+    def check(url: str) -> list[str]:
+        servers = {"MESHQ_BROKER_URL": "amqp://127.0.0.1:1", "MESHQ_REGISTRY_URL": "redis://127.0.0.1:1"}
+        environment = servers | {"MESHQ_BLOB_URL": url, "KUBECONFIG": os.devnull}
+        rows = json.loads(CliRunner(env=environment).invoke(app, ["check", "--pre", "-o", "json"]).stdout)
+        return [row["status"] for row in rows if row["group"] == "Object store"]
+
+    assert (check(url), check("file:///dev/null")) == ([CheckStatus.OK.label], [CheckStatus.FAILED.label])
+    assert asyncio.run(list_keys(blobs)) == []
 
 
 @pytest.mark.long

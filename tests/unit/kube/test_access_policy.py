@@ -89,6 +89,17 @@ def test_control_api_secret_contains_all_its_settings() -> None:
     assert len(settings.server.api_token) == 64
 
 
+def test_object_store_is_in_every_secret_and_must_be_reachable() -> None:
+    url, peers = "s3://bodies?region=eu-west-1", [{"ipBlock": {"cidr": "10.0.0.2/32"}}]
+    with pytest.raises(InvalidSettingsError, match=r"network\.blobs"):
+        build_policy(blobs=url)
+    policy = build_policy(blobs=url, network=POLICY["network"] | {"blobs": peers})
+    store, _, control, network_policy, _ = build_cluster_resources(policy, PASSWORDS, "meshq")
+    assert yaml.safe_load(store["stringData"]["sidecar.yaml"])["blobUrl"] == url
+    assert load_settings(control["stringData"]).server.blob_url == url
+    assert {"to": peers} in network_policy["spec"]["egress"]
+
+
 def test_network_policy_allows_egress_only_to_broker_registry_and_dns() -> None:
     policies = [
         each for each in build_cluster_resources(build_policy(), PASSWORDS, "meshq") if each["kind"] == "NetworkPolicy"

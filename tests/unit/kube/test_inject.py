@@ -9,8 +9,11 @@ from typer.testing import CliRunner
 
 from meshq import __version__
 from meshq.cli.main import app
+from meshq.kube.detect import Workload
 from meshq.kube.inject import InjectionResult, inject, uninject
 from meshq.kube.pod import SidecarDefaults
+from meshq.kube.pod import inject as inject_pod
+from meshq.kube.sidecar_config import InjectionError
 from meshq.settings import load_settings
 from tests.data.corpus.manifests import MANIFESTS, Case
 from tests.support.kube_schema import schema_errors
@@ -226,6 +229,20 @@ def test_inject_adds_sysctl_for_privileged_ports_and_volume_for_spool() -> None:
     assert pod["securityContext"] == {"sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "80"}]}
     assert {"name": "meshq-spool-of-pod", "emptyDir": {}} in pod["volumes"]
     assert {"name": "meshq-spool-of-pod", "mountPath": "/spool"} in pod["initContainers"][0]["volumeMounts"]
+
+
+def test_inject_gives_sidecar_the_credentials_or_the_volume_of_the_object_store() -> None:
+    pod = get_pod_spec(inject(with_annotations(blob_secret="s3", blob_retention="2d"), SidecarDefaults()))
+    assert pod["initContainers"][0]["envFrom"] == [{"secretRef": {"name": "s3"}}]
+    template = {
+        "metadata": {"annotations": {"meshq.io/service": "orders", "meshq.io/blob-url": "file:///blobs"}},
+        "spec": {"containers": [{"name": "app", "image": "app"}]},
+    }
+    with pytest.raises(InjectionError, match="volume named meshq-blobs"):
+        inject_pod(template, Workload("Pod", "orders"), SidecarDefaults())
+    template["spec"]["volumes"] = [{"name": "meshq-blobs"}]
+    pod = inject_pod(template, Workload("Pod", "orders"), SidecarDefaults()).template["spec"]
+    assert {"name": "meshq-blobs", "mountPath": "/blobs"} in pod["initContainers"][0]["volumeMounts"]
 
 
 def test_inject_warns_when_two_workloads_share_service_name() -> None:

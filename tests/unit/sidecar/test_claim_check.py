@@ -76,7 +76,7 @@ async def test_bodies_that_cannot_be_stored_are_rejected(harness: Harness, store
 
     assert (await shop.publish("order.placed@1", headers=batch, body=BODY)).error == "too-large"
     assert (await shop.call("orders", headers=websocket)).error == "bad-header"
-    store.touch()
+    await asyncio.to_thread(store.touch)
     assert (await shop.call("orders", "POST /", headers=ASYNC, body=BODY)).error == "unavailable"
 
 
@@ -161,8 +161,8 @@ async def test_body_survives_retries_and_replay_and_is_deleted_at_the_end(harnes
         (await orders.app.next_request()).respond(status)
 
     shown = await harness.cli("dead", "show", "orders.v1", call_id)
-    assert "97.7 KiB" in shown.stdout
-    assert "object store" in shown.stdout
+    assert "97.7 KiB" in shown.out
+    assert "object store" in shown.out
     await harness.cli("dead", "replay", "orders.v1", call_id)
     (await orders.app.next_request()).respond(201)
 
@@ -194,7 +194,7 @@ async def test_dropping_and_cancelling_delete_the_body(harness: Harness, store: 
     delayed = await shop.send("orders", headers={"Meshq-Delay": "10s"}, body=BODY)
 
     assert (await shop.api(f"DELETE /v1/requests/{delayed}")).status == 204
-    await harness.cli("dead", "drop", "orders.v1", rejected, "--yes")
+    await harness.cli("dead", "drop", "orders.v1", rejected)
 
     assert not objects(store)
     await asyncio.sleep(11)
@@ -296,14 +296,14 @@ async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Pat
 
     ticket = await shop.sdk().send("orders", "POST /reverse", BODY, returns=bytes)
 
-    assert await ticket.result() == BODY[::-1]
+    assert (await shop.result(ticket.id)).body == BODY[::-1]
 
 
 @pytest.mark.parametrize(
     ("response", "status", "reason"),
     [
         (b"Content-Length: 100001\r\n\r\n" + BODY, 502, "attempts"),
-        (b"Connection: close\r\n\r\n" + BODY * 3, 502, None),
+        (b"Transfer-Encoding: chunked\r\n\r\n493e0\r\n" + BODY * 3 + b"\r\n0\r\n\r\n", 502, None),
     ],
     ids=["truncated", "above the limit"],
 )
@@ -315,6 +315,7 @@ async def test_incomplete_response_is_not_stored(
 
     (await orders.app.next_request()).respond_raw(b"HTTP/1.1 200 OK\r\n" + response)
 
+    await asyncio.sleep(1)
     result = await shop.result(call_id)
     assert (result.status, result.headers.get("Meshq-Request-Reason")) == (status, reason)
     assert not objects(store)
@@ -361,10 +362,10 @@ async def test_forged_request_cannot_read_or_delete_another_messages_body(harnes
         await harness.publish_raw(Publication(*destination, encode_request(request), request.id, "call"), user)
 
     assert await reasons(harness) + await reasons(harness, "mailer.v1") == ["body-denied"] * 6
-    await harness.cli("dead", "replay", "orders.v1", "--to", "mailer", "--yes")
-    await harness.cli("dead", "replay", "mailer.v1", "--yes")
+    await harness.cli("dead", "replay", "orders.v1", "--to", "mailer", "--all")
+    await harness.cli("dead", "replay", "mailer.v1", "--all")
     for topic in ("orders.v1", "mailer.v1"):
-        await harness.cli("dead", "drop", topic, "--yes")
+        await harness.cli("dead", "drop", topic, "--all")
         assert not await reasons(harness, topic)
     assert not orders.app.requests
     assert not mailer.app.requests

@@ -20,7 +20,8 @@ KIB, MIB = 2**10, 2**20
 
 
 def test_every_setting_has_a_test_named_after_it() -> None:
-    files = Path(__file__), ROOT / "tests" / "e2e" / "sidecar" / "test_settings.py"
+    here = Path(__file__)
+    files = here, here.with_name("test_blob_sweeper.py"), ROOT / "tests" / "e2e" / "sidecar" / "test_settings.py"
     names = [name for file in files for name in re.findall(r"def test_(\w+)", file.read_text())]
     settings = sorted((field.name for field in dataclasses.fields(Settings)), key=len, reverse=True)
     tested = {next((item for item in settings if name.startswith(f"{item}_")), None) for name in names}
@@ -371,6 +372,17 @@ async def test_spool_dir_keeps_durable_calls_across_a_restart(harness: Harness, 
     await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
     await harness.until(lambda: orders.app.requests)
     assert [request.id for request in orders.app.requests] == [call_id]
+
+
+async def test_blob_url_is_shown_with_its_latest_error(harness: Harness, tmp_path: Path) -> None:
+    (tmp_path / "default").touch()  # in place of the mesh's directory
+    _, checkout = await start_pair(harness, MESHQ_BLOB_URL=tmp_path.as_uri(), MESHQ_MAX_BODY="64KiB")
+    response = await checkout.call("orders", "POST /", headers={"Meshq-Async": "1"}, body=bytes(65 * KIB))
+    assert response.error == "unavailable"
+    assert "set MESHQ_BLOB_URL to a directory" in (await checkout.status())["blobStore"]["error"]
+    (tmp_path / "default").unlink()
+    await checkout.send("orders", body=bytes(65 * KIB))
+    assert (await checkout.status())["blobStore"] == {"url": tmp_path.as_uri(), "error": "ok"}
 
 
 async def test_spool_limit_rejects_calls_that_do_not_fit(harness: Harness, tmp_path: Path) -> None:

@@ -1,0 +1,86 @@
+"""The sweep, which deletes the stored bodies that no message needs."""
+
+import asyncio
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from meshq.messaging import blob_sweeper
+from tests.support.harness import Harness
+
+INTERVAL, DAY = 10, 86400
+AddObject = Callable[..., Path]
+
+
+@pytest.fixture
+def add_object(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AddObject:
+    """Give the mesh a store and frequent sweeps. Return a function that adds an object of a given age."""
+    harness.blob_url = tmp_path.as_uri()
+    for name in ("FIRST_SWEEP_SECONDS", "SWEEP_INTERVAL_SECONDS"):
+        monkeypatch.setattr(blob_sweeper, name, INTERVAL)
+    monkeypatch.setattr(blob_sweeper, "QUIET_SECONDS", 0.9 * INTERVAL)
+
+    def add(directory: str, days: float = 22) -> Path:
+        path = tmp_path / "default" / directory / f"id{days}.token"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        os.utime(path, (0, harness.now_ms / 1000 - days * DAY))
+        return path
+
+    return add
+
+
+async def test_expired_objects_are_deleted_by_their_writer_in_the_second_sweep(
+    harness: Harness, add_object: AddObject
+) -> None:
+    directories = "shop/calls/shop", "shop/results/gone", "shop/events/paid.v1", "meshq-control/calls/shop"
+    expired = [add_object(directory) for directory in directories]
+    kept = [add_object("shop/calls/shop", 20), *map(add_object, ("shop/calls/unknown", "other/calls/shop", "shop/a"))]
+    await harness.start("shop")
+    await harness.control_port()
+    await asyncio.sleep(1.5 * INTERVAL)
+    assert all(path.exists() for path in expired)
+    await asyncio.sleep(INTERVAL)
+    assert [path for path in expired + kept if path.exists()] == kept
+
+
+@pytest.mark.parametrize("directory", ["shop/calls/orders", "shop/events/paid.v1"])
+@pytest.mark.parametrize("is_dead_letter", [False, True])
+async def test_queued_message_or_dead_letter_keeps_the_objects_for_its_service(
+    harness: Harness, add_object: AddObject, directory: str, is_dead_letter: bool
+) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="all:#=/events", MESHQ_RETRY="1:1s")
+    shop = await harness.start("shop")
+    orders.app.respond_with(500)
+    if not is_dead_letter:
+        await orders.terminate()
+    await (shop.send("orders") if "calls" in directory else shop.publish("paid@1"))
+    needed, unrelated = add_object(directory), add_object("shop/calls/shop")
+    await asyncio.sleep(3 * INTERVAL)
+    assert (needed.exists(), unrelated.exists()) == (True, False)
+
+
+@pytest.mark.parametrize("dependency", ["broker", "registry", "store"])
+async def test_nothing_is_deleted_during_an_outage(harness: Harness, add_object: AddObject, dependency: str) -> None:
+    await harness.start("shop")
+    expired = add_object("shop/calls/shop")
+    outage = harness.faults.outage(dependency)
+    await asyncio.sleep(4 * INTERVAL)
+    assert expired.exists()
+    outage.end()
+    await harness.until(lambda: not expired.exists())
+
+
+async def test_blob_retention_shortens_the_life_of_objects_unless_a_message_is_delayed(
+    harness: Harness, add_object: AddObject
+) -> None:
+    shop = await harness.start("shop", MESHQ_BLOB_RETENTION="2d")
+    shop.app.respond_with(200)
+    young, expired = add_object("shop/calls/shop", 1), add_object("shop/calls/shop", 3)
+    await shop.send("shop", headers={"Meshq-Delay": f"{3 * INTERVAL}s"})
+    await asyncio.sleep(3 * INTERVAL)
+    assert expired.exists()
+    await asyncio.sleep(3 * INTERVAL)
+    assert (young.exists(), expired.exists()) == (True, False)
