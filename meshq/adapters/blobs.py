@@ -318,7 +318,7 @@ class _Bucket:
             bucket,
             prefix=self._prefix,
             # Not every S3-compatible server has the bulk API.
-            config={"disable_bulk_delete": True, **{name: value for name, value in options.items() if value}},  # type: ignore[typeddict-item]
+            config={"disable_bulk_delete": True, **{name: value for name, value in options.items() if value}},  # type: ignore[arg-type]
             # Plain HTTP is used only if the endpoint asks for it. The timeout allows for one part at 45 KB/s.
             client_options={"allow_http": True, "timeout": timedelta(minutes=2)},
             # By default, a caller would wait three minutes for its error. Messages have their own retries.

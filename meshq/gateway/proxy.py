@@ -323,8 +323,6 @@ def _admit_upload(upload: BodyStream, rule: CompiledRule, max_body_bytes: int) -
         return 0
     if (upload.length or upload.written_bytes) > max_body_bytes:
         raise ProblemError(_too_large_problem(max_body_bytes))
-    if rule.is_durable:
-        raise problem_error(Code.TOO_LARGE, "the body of a `mode: async` request exceeds MESHQ_MAX_BODY: raise it")
     upload.max_bytes = max_body_bytes
     return upload.written_bytes + HIGH_WATER_BYTES
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from meshq.core.blobs import BlobRef
 from meshq.core.http import get_header
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Response
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.core.protocol.topology import delayed_event_topic
 from meshq.core.registry.views import format_unix_ms
@@ -200,9 +200,10 @@ def _get_path(dead_letter: DeadLetterEntry) -> str | None:
 
 def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
     """Return the body that the sender sent, or the raw AMQP body if the dead letter is a batch or is undecodable."""
-    if len(dead_letter.records) != 1 or isinstance(record := dead_letter.records[0], PermitRecord):
-        return dead_letter.body
-    return record.detail.encode() if isinstance(record, ErrorReply) else record.body or b""
+    record = dead_letter.records[0] if len(dead_letter.records) == 1 else None
+    if isinstance(record, ErrorReply):
+        return record.detail.encode()
+    return record.body or b"" if isinstance(record, Request | Response | DeadLetter) else dead_letter.body
 
 
 def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[str, Any]:

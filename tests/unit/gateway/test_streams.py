@@ -1,6 +1,7 @@
 """Streamed responses, uploads and WebSockets through a complete gateway."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,7 +14,7 @@ from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import HttpExchange
 from meshq.settings import InvalidSettingsError
 from tests.support.fakes.doubles import until
-from tests.support.gateway import RunningGateway, run
+from tests.support.gateway import RunningGateway, poll_until, run
 from tests.support.http_tools import RawPeer, connected, running_server
 
 ROUTES = """
@@ -109,6 +110,23 @@ def test_body_limits_above_max_body_apply_to_declared_and_chunked_bodies(tmp_pat
                 response = await peer.read_response()
             assert (response.status, b"maxBody" in response.body) == (413, True)
             await until(lambda: app.uploads[2].outcome is StreamOutcome.ABORTED)
+
+    run(scenario())
+
+
+def test_async_rule_passes_a_large_body_and_result_through_the_object_store(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        body = b"body" * 25 * 1024
+        async with serving(tmp_path, blob_url=(tmp_path / "blobs").as_uri()) as (gateway, _):
+            async with requesting(gateway, "PUT /jobs", "Transfer-Encoding: chunked") as peer:
+                peer.send(b"%x\r\n%bx\r\n0\r\n\r\n" % (len(body) + 1, body))
+                assert (await peer.read_response()).status == 413
+            url = json.loads((await gateway.request("PUT /jobs", body)).body)["url"]
+
+            async def has_result() -> bool:
+                return (await gateway.request(f"GET {url}")).body == body
+
+            await poll_until(has_result)
 
     run(scenario())
 

@@ -3,6 +3,8 @@
 import asyncio
 import hashlib
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import fastapi
@@ -36,6 +38,16 @@ def objects(store: Path) -> list[Path]:
 def reference(store: Path, path: Path) -> BlobRef:
     content = path.read_bytes()
     return BlobRef(str(path.relative_to(store / "default")), len(content), hashlib.sha256(content).digest())
+
+
+@contextmanager
+def outage(store: Path) -> Iterator[None]:
+    """Make every access to the store fail with an I/O error."""
+    moved = store.rename(store.with_name("moved"))
+    store.symlink_to(store)
+    yield
+    store.unlink()
+    moved.rename(store)
 
 
 async def start_pair(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
@@ -249,6 +261,25 @@ async def test_message_waits_for_a_receiver_that_has_the_store(harness: Harness,
     assert (request.body, request.attempt) == (BODY, 1)
 
 
+async def test_store_outage_loses_neither_the_body_nor_the_result(harness: Harness, store: Path) -> None:
+    shop, orders = await start_pair(harness, MESHQ_RETRY="2:5s")
+    call_id = await shop.send("orders", headers={"Meshq-Delay": "1s"}, body=BODY)
+    with outage(store):
+        await asyncio.sleep(30)
+    request = await orders.app.next_request()
+    assert (request.body, request.attempt) == (BODY, 1)
+
+    with outage(store):
+        request.respond(200, RESULT)
+        await asyncio.sleep(1)
+    (await orders.app.next_request()).respond(200, RESULT)
+    assert (await shop.result(call_id)).status == 200
+
+    with outage(store):
+        assert (await shop.api(f"GET /v1/requests/{call_id}")).error == "unavailable"
+    assert (await shop.result(call_id)).body == RESULT
+
+
 async def test_duplicate_of_a_finished_call_is_dropped(harness: Harness, store: Path) -> None:
     shop, orders = await start_pair(harness)
     orders.app.respond_with(201)
@@ -296,7 +327,7 @@ async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Pat
 
     ticket = await shop.sdk().send("orders", "POST /reverse", BODY, returns=bytes)
 
-    assert (await shop.result(ticket.id)).body == BODY[::-1]
+    assert await ticket.result() == BODY[::-1]
 
 
 @pytest.mark.parametrize(
