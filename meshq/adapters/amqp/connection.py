@@ -214,6 +214,7 @@ class FastConnection(AsyncioConnection):
 
     def abort(self) -> None:
         """Drop the connection as if the network had failed."""
+        self._write_buffer.clear()  # uvloop closes the transport of a cancelled attempt silently, and a write would raise
         if self._transport is not None:
             self._transport.abort()
 
@@ -245,7 +246,7 @@ class FastConnection(AsyncioConnection):
         data = b"".join(self._write_buffer)
         self._write_buffer.clear()
         was_full, self._write_buffer_bytes = self._write_buffer_bytes >= WRITE_HIGH_WATER_BYTES, 0
-        if self._transport is not None:
+        if data and self._transport is not None:
             self._transport.write(data)
         if was_full and not self._writing_paused:
             call_logging_errors(self.on_writable)

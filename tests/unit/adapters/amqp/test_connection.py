@@ -277,6 +277,24 @@ def test_protocol_version_mismatch_is_reported_by_pika() -> None:
         asyncio.run(test(cut))
 
 
+def test_open_can_be_cancelled_at_any_point_without_an_error_in_the_event_loop() -> None:
+    async def test() -> None:
+        loop, errors = asyncio.get_running_loop(), []
+        loop.set_exception_handler(lambda _, context: errors.append(context))
+        async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0) as server:
+            for iterations in range(20):
+                opening = loop.create_task(
+                    FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname()))
+                )
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+                opening.cancel()
+                await asyncio.wait([opening])
+        assert not errors
+
+    uvloop.run(test())
+
+
 def test_frames_from_meshq_and_from_pika_are_written_in_call_order() -> None:
     async def test() -> None:
         async with open_feeder() as feed:
