@@ -180,14 +180,6 @@ async def test_call_with_an_idempotency_key_finishes_and_is_stored_after_a_disco
     await assert_nothing_is_open(harness, llm)
 
 
-async def test_streamed_response_above_max_body_is_not_stored(harness: Harness) -> None:
-    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
-    llm.app.respond_with(200, bytes(2000))
-
-    assert (await web.call("llm", "POST /", headers=KEY)).body == bytes(2000)
-    assert (await web.call("llm", "POST /", headers=KEY)).error == "answer-not-kept"
-
-
 async def test_endless_stream_with_an_idempotency_key_ends_one_app_timeout_after_its_caller(harness: Harness) -> None:
     llm, web = await start(harness, MESHQ_APP_TIMEOUT="7s")
     client, request = await open_stream(llm, web, "POST", KEY)

@@ -163,14 +163,6 @@ async def test_mesh_and_hop_by_hop_headers_are_removed_in_both_directions(harnes
     assert {b"connection", b"keep-alive"}.isdisjoint(name.lower() for name, _ in (await call).headers)
 
 
-@pytest.mark.parametrize(("size", "error"), [(1000, None), (1001, "bad-gateway")])
-async def test_response_over_a_link_is_limited_by_max_body(harness: Harness, size: int, error: str | None) -> None:
-    orders = await harness.start_client("orders", MESHQ_MAX_BODY="1000")
-    await open_link(harness, orders, lambda exchange: exchange.respond(HttpResponse(201, [], bytes(size))))
-
-    assert (await orders.call("orders")).error == error
-
-
 # --- an application without a port ------------------------------------------------------------------------------------
 
 

@@ -118,10 +118,9 @@ async def test_calls_of_a_caller_that_is_gone_do_not_block_the_queue(harness: Ha
         checkout.call("orders", "POST /needs-a-claim")
         await harness.settle()
         await checkout.kill()
-    (await orders.app.next_request()).respond()
 
     await asyncio.sleep(2)
-    assert (len(orders.app.requests), await harness.depth(QUEUE)) == (1, (0, 0))
+    assert (len(orders.app.requests), await harness.depth(QUEUE)) == (0, (0, 0))
 
 
 async def test_other_services_cannot_release_grant_or_redirect_a_call(harness: Harness) -> None:

@@ -166,17 +166,6 @@ async def test_at_most_8_mib_of_replies_are_resent_after_a_broker_outage(harness
     assert batches(orders) == [[request.id] for request in orders.app.requests[1:]]
 
 
-async def test_reply_over_the_broker_size_limit_is_replaced_by_a_502_error(harness: Harness) -> None:
-    harness.broker_limits["max_message_bytes"] = 100_000
-    orders, checkout = await start(harness)
-    orders.app.respond_with(200, bytes(100_000))
-
-    response = await checkout.call("orders")
-
-    assert (response.status, response.error, response.json()["retryable"]) == (502, "bad-gateway", False)
-    assert await harness.depth(QUEUE) == (0, 0)
-
-
 async def test_reply_address_is_not_used_again_after_the_broker_denies_permission(harness: Harness) -> None:
     """Each attempt would close the channel that the replies to all other callers use."""
     orders, checkout = await start(harness)

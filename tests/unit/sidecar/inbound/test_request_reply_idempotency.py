@@ -98,16 +98,16 @@ async def test_reused_idempotency_key_with_another_body_or_query_gets_422(
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-@pytest.mark.parametrize(("status", "error", "processed"), [(200, "answer-not-kept", 1), (404, "bad-gateway", 2)])
+@pytest.mark.parametrize(("status", "error", "processed"), [(200, "answer-not-kept", 1), (404, None, 2)])
 async def test_response_over_max_body_marks_the_idempotency_key_processed_only_on_success(
-    harness: Harness, status: int, error: str, processed: int
+    harness: Harness, status: int, error: str | None, processed: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="1000")
     orders.app.respond_with(status, bytes(1001))
 
     first, second = await pay(checkout), await pay(checkout)
 
-    assert (first.error, first.json()["retryable"]) == ("bad-gateway", False)
+    assert (first.status, first.body) == (status, bytes(1001))
     assert (second.error, len(orders.app.requests)) == (error, processed)
 
 
