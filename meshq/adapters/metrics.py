@@ -148,7 +148,7 @@ class PrometheusMetrics:
             "outbound",
             ("service", "route", "code"),
             "Completed outbound calls from this app",
-            "Duration of outbound calls, from the app's request to the response",
+            "Duration of outbound calls, from the app's request to the response or the start of its stream",
         )
         self._inbound_requests = _RequestMetrics(
             "inbound",
@@ -171,20 +171,9 @@ class PrometheusMetrics:
         self._inbound_requests.observe((topic, code), seconds)
 
     def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
-        """Register the gauge `meshq_<name>`, which calls `value` on each scrape."""
         self._collectors.append(lambda: GaugeMetricFamily(f"meshq_{name}", help, value=float(value())))
 
     def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
-        """Register the counter `meshq_<name>_total`, whose values are maintained elsewhere.
-
-        Args:
-            name: The metric name, without the prefix and suffix.
-            help: The help text.
-            label: The name of the counter's only label.
-            value: Called on each scrape; returns the count for each label value. Label values must not be
-                caller-controlled.
-        """
-
         def compute() -> Metric:
             counter = CounterMetricFamily(f"meshq_{name}", help, labels=[label])
             for label_value, count in value().items():

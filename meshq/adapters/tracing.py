@@ -8,6 +8,8 @@ A message produces these spans, all in the trace of its sender:
     retry          the delay before the next attempt
     dead, replay, result    instantaneous spans
 
+If the response is streamed, `call` and `handle` get the event `response` at its head, and last until the stream ends.
+
 A message without a valid `traceparent` starts a trace at the first sidecar that has tracing enabled. The trace ID is
 derived from the message ID, so that all attempts share one trace and one sampling decision.
 
@@ -30,7 +32,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, Status,
 from opentelemetry.trace.propagation import set_span_in_context
 
 from meshq import __version__
-from meshq.core.delivery.decisions import RetryAfterDelay, SendToDeadLetters
+from meshq.core.delivery.decisions import CancelRequest, RetryAfterDelay, SendToDeadLetters
 from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.http import (
     TRACE_CONTEXT_HEADERS,
@@ -42,6 +44,7 @@ from meshq.core.http import (
 )
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.message import Request
+from meshq.core.streams import StreamSummary
 from meshq.interfaces import Clock
 
 FLUSH_TIMEOUT_SECONDS = 2.0
@@ -92,6 +95,8 @@ class OtelTracer:
         self._send_spans: dict[str, Span] = {}
         """Open sender-side spans by message ID."""
         self._attempt_spans: dict[Hashable, Span] = {}
+        self._stream_spans: dict[Hashable, Span] = {}
+        """Spans of either side whose response is being streamed."""
 
     async def close(self) -> None:
         shutdown_thread = threading.Thread(target=self._provider.shutdown, daemon=True)
@@ -156,7 +161,7 @@ class OtelTracer:
             return headers
         return _replace_parent(headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), 0))
 
-    def end_send(self, message_id: str, topic: str, code: str) -> None:
+    def end_send(self, message_id: str, topic: str, code: str, *, has_stream: bool = False) -> None:
         span = self._send_spans.pop(message_id, None)
         if span is None:
             return
@@ -164,9 +169,11 @@ class OtelTracer:
             span.set_attribute("messaging.destination.name", topic)
         if code.isdigit():
             span.set_attribute("http.response.status_code", int(code))
-        if code >= "4" and code != "no-subscriber":
+        if code == "client-closed":
+            span.set_attribute("meshq.cancelled", True)
+        elif code >= "4" and code != "no-subscriber":
             _set_error(span, code)
-        span.end(self._to_mesh_ns(self._clock.monotonic()))
+        self._end_span(message_id, span, self._to_mesh_ns(self._clock.monotonic()), has_stream)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -201,9 +208,11 @@ class OtelTracer:
             span.set_attribute("http.response.status_code", outcome.status)
             if outcome.status >= 500 or isinstance(decision, RetryAfterDelay | SendToDeadLetters):
                 _set_error(span, str(outcome.status))
+        elif isinstance(decision, CancelRequest):
+            span.set_attribute("meshq.cancelled", True)
         else:
             _set_error(span, outcome.kind.label, outcome.detail)
-        span.end(now)
+        self._end_span(attempt_key, span, now, isinstance(decision, HttpResponse) and decision.stream is not None)
         if isinstance(decision, RetryAfterDelay):
             parent, attributes = _get_parent(request.headers, request.id), _build_attributes(request, topic)
             retry_span = self._start_span(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
@@ -233,6 +242,25 @@ class OtelTracer:
             span.end(self._to_mesh_ns(self._clock.monotonic()))
 
     # --- spans --------------------------------------------------------------------------------------------------------
+
+    def _end_span(self, key: Hashable, span: Span, now_ns: int, has_stream: bool) -> None:
+        if has_stream:
+            span.add_event("response", timestamp=now_ns)
+            self._stream_spans[key] = span
+        else:
+            span.end(now_ns)
+
+    def end_stream(self, key: Hashable, summary: StreamSummary) -> None:
+        span = self._stream_spans.pop(key, None)
+        if span is None:
+            return
+        span.set_attribute("meshq.stream.outcome", summary.outcome.value)
+        span.set_attribute("http.response.body.size", summary.response_bytes)
+        if summary.request_bytes:
+            span.set_attribute("http.request.body.size", summary.request_bytes)
+        if summary.error:
+            _set_error(span, "stream-aborted", summary.error)
+        span.end(self._to_mesh_ns(self._clock.monotonic()))
 
     def _start_span(
         self, parent: SpanParent, name: str, kind: SpanKind, attributes: SpanAttributes, at_ns: int | None = None

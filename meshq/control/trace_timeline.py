@@ -14,12 +14,12 @@ Step = dict[str, Any]
 Rows = Sequence[Mapping[str, Any]]
 
 
-_HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "dead", "left")
+_HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "streamed", "dead", "left")
 """The kinds of journal steps that record past events. All other kinds describe a message's current state.
 
 Steps with the same timestamp are sorted in this order.
 """
-_STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "unknown", "done")
+_STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "unknown", "cancelled", "done")
 """The states of a traced message, from the one that most needs attention to the one that least does.
 
 An event with several subscribers is reported with the first state that applies to any of them.
@@ -102,7 +102,9 @@ def _step_sort_key(step: Step) -> tuple[bool, int, int]:
 def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
     seconds = step["seconds"] if has_fields(step, {"seconds": (int, float)}) else None
     common_fields: dict[str, Any] = {"at": format_unix_ms(step["at"]), "seconds": seconds, "step": step["step"]}
-    details: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "decision") if name in step}
+    details: dict[str, Any] = {
+        name: step[name] for name in ("topic", "attempt", "code", "decision", "outcome") if name in step
+    }
     return {**common_fields, "by": step["by"] or None, **details, "text": _describe_step(step, message_id)}
 
 
@@ -137,6 +139,7 @@ _NEXT_ACTION_SUFFIXES = {
     "dead": "; no further attempts",
     "requeued": "; requeued without counting against the retry limit",
     "rejected": "; an error was returned to the caller",
+    "cancelled": "; the caller had cancelled the call",
 }
 _NOT_STARTED_TEXTS = {
     "retry": "not started here: the requested version runs on another instance",
@@ -144,6 +147,7 @@ _NOT_STARTED_TEXTS = {
     "dead": "not started",
     "rejected": "not started; an error was returned to the caller",
     "expired": "not started, because its deadline had passed",
+    "cancelled": "not started, because the caller had cancelled it",
 }
 _STEP_TEMPLATES = {
     "spooled": "stored in the sender's spool until the broker accepts it",
@@ -161,11 +165,21 @@ def _describe_step(step: Step, message_id: str) -> str:
         return _describe_send(step)
     if step["step"] == "tried":
         return _describe_attempt(step) if step["id"] == message_id else _describe_callback(step)
+    if step["step"] == "streamed":
+        return _describe_stream(step)
     return _STEP_TEMPLATES[step["step"]].format_map(step)
+
+
+def _describe_stream(step: Step) -> str:
+    sizes = f"{step['requestBytes']:,} request bytes and " if step["requestBytes"] else ""
+    ending = {"cancelled": "cancelled by the caller", "aborted": f"aborted: {step['detail']}"}.get(step["outcome"])
+    return f"streamed {sizes}{step['responseBytes']:,} response bytes; {ending or step['outcome']}"
 
 
 def _describe_send(step: Step) -> str:
     code, subject = step["code"], step["request"] or "the event"
+    if code == "client-closed" and not step["durable"]:
+        return f"{subject} was cancelled: the client disconnected"
     if not step["topic"] or (step["durable"] and not code.isdigit() and code != "no-subscriber"):
         return f"{subject} was rejected: {code}"
     if not step["durable"]:
@@ -178,6 +192,8 @@ def _describe_attempt(step: Step) -> str:
     if code is None:
         return _NOT_STARTED_TEXTS.get(decision, "not started")
     replay_suffix = f" after replay {step['replays']}" if step["replays"] else ""
+    if code == decision == "cancelled":
+        return f"attempt {step['attempt']}: cancelled by the caller"
     result = f"the app returned {code}" if isinstance(code, int) else f"no response from the app ({code})"
     return f"attempt {step['attempt']}{replay_suffix}: {result}{_NEXT_ACTION_SUFFIXES.get(decision, '')}"
 
@@ -194,6 +210,8 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
         if step["step"] in ("tried", "dead", "repeated", "left") and step["id"] == data.id:
             last_steps[step["topic"]] = step
     in_flight_steps = {step["topic"]: step for step in data.steps if step["step"] in ("at-app", "fetched")}
+    if not in_flight_steps and (interruption := _outcome_from_interruption(data)):
+        return [interruption]
     dead_lettered_topics = {dead_letter["topic"] for dead_letter in data.dead_letters}
     outcomes = [_outcome_from_dead_letter(data.id, dead_letter) for dead_letter in data.dead_letters]
     outcomes += [_outcome_from_in_flight_step(step) for step in in_flight_steps.values()]
@@ -203,6 +221,18 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
         if topic not in in_flight_steps and topic not in dead_lettered_topics
     ]
     return outcomes or [_outcome_from_result(data) or _outcome_without_delivery(data)]
+
+
+def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
+    """Return the outcome of a request-reply call that was cancelled or whose stream broke, otherwise None."""
+    sent_step, history = data.sent_step, data.history
+    if aborted_step := next((step for step in history if step.get("outcome") == "aborted"), None):
+        return _Outcome("failed", f"the stream was aborted: {aborted_step['detail']}")
+    if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in history):
+        if sent_step is not None and not (sent_step["code"].isdigit() or sent_step["code"] == "client-closed"):
+            return _Outcome("failed", _describe_send(sent_step))  # a timeout cancels the call too
+        return _Outcome("cancelled", "the caller disconnected before the response was complete")
+    return None
 
 
 def _outcome_from_dead_letter(message_id: str, dead_letter: Mapping[str, Any]) -> _Outcome:
@@ -216,7 +246,8 @@ def _outcome_from_dead_letter(message_id: str, dead_letter: Mapping[str, Any]) -
 
 def _outcome_from_in_flight_step(step: Step) -> _Outcome:
     if step["step"] == "at-app":
-        return _Outcome("running", f"in flight at {step['by']}, attempt {step['attempt']}")
+        activity = "streaming" if step.get("streaming") else "in flight"
+        return _Outcome("running", f"{activity} at {step['by']}, attempt {step['attempt']}")
     return _Outcome("fetched", f"prefetched by {step['by']}, waiting for its app to have capacity")
 
 
@@ -259,6 +290,8 @@ def _outcome_without_delivery(data: _TraceData) -> _Outcome:
         if topic := next((step["topic"] for step in data.steps if step["step"] == "waited-for"), ""):
             return _Outcome("waiting", f"the caller is waiting for a reply from {topic}")
         return _Outcome("unknown", "accepted; no delivery is recorded")
+    if not sent_step["durable"] and sent_step["code"] == "client-closed":
+        return _Outcome("cancelled", _describe_send(sent_step))
     if not sent_step["durable"] or not sent_step["code"].isdigit():
         succeeded = sent_step["code"] < "4" or sent_step["code"] == "no-subscriber"
         return _Outcome("done" if succeeded else "failed", _describe_send(sent_step))

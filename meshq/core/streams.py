@@ -7,6 +7,7 @@ the broker transport and the object store. docs/internals/streaming.md describes
 from collections import deque
 from collections.abc import Callable, Sequence
 from enum import StrEnum
+from typing import NamedTuple
 
 HIGH_WATER_BYTES = 64 * 1024
 """A writer pauses while this much is unread. It is the default of asyncio's transports."""
@@ -23,6 +24,18 @@ class StreamOutcome(StrEnum):
     COMPLETED = "completed"  # the reader has read the whole body
     ABORTED = "aborted"  # the writer failed, so the body is truncated
     CANCELLED = "cancelled"  # the reader stopped reading
+
+
+class StreamSummary(NamedTuple):
+    """A call's finished stream, as one of its two sidecars saw it. Times are monotonic, in seconds."""
+
+    outcome: StreamOutcome
+    error: str
+    """Why the stream was aborted; "" if it was not."""
+    started_at: float
+    ended_at: float
+    request_bytes: int
+    response_bytes: int
 
 
 def _ignore() -> None:

@@ -1,11 +1,12 @@
 """The interfaces for tracing and metrics."""
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Mapping
 from typing import Protocol
 
 from meshq.core.http import Headers, HttpResponse, RequestFailure
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.message import Request
+from meshq.core.streams import StreamSummary
 
 
 class Tracer(Protocol):
@@ -27,13 +28,14 @@ class Tracer(Protocol):
         `end_send` ends the span.
         """
 
-    def end_send(self, message_id: str, topic: str, code: str) -> None:
+    def end_send(self, message_id: str, topic: str, code: str, *, has_stream: bool = False) -> None:
         """End the sender's span, after the response has arrived or the message has been accepted.
 
         Args:
             message_id: The ID that was passed to `start_call` or `start_publish`.
             topic: The destination topic; "" if it is unknown.
             code: An HTTP status, a mesh error code or `client-closed`.
+            has_stream: Whether the response is streamed. The span then lasts until `end_stream`.
         """
 
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
@@ -65,6 +67,15 @@ class Tracer(Protocol):
             topic: The topic to which the request was sent.
             outcome: The app's response, or the reason why there is none.
             decision: The settlement decision (see core/delivery/decisions.py). A retry adds a span for its delay.
+                If it is a streamed response, the span lasts until `end_stream`.
+        """
+
+    def end_stream(self, key: Hashable, summary: StreamSummary) -> None:
+        """End the span of a call with a streamed response. This has no effect for any other call.
+
+        Args:
+            key: The message ID on the sender's side, and the attempt key on the receiver's.
+            summary: How the stream ended.
         """
 
     def record_event(self, headers: Headers, event: str, topic: str, message_id: str, error: str = "") -> None:
@@ -111,3 +122,19 @@ class Metrics(Protocol):
             code: An HTTP status or the label of a `FailureKind`.
             seconds: The app's processing time.
         """
+
+    def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
+        """Register the gauge `meshq_<name>`, which calls `value` on each scrape."""
+
+    def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
+        """Register the counter `meshq_<name>_total`, whose values are maintained elsewhere.
+
+        Args:
+            name: The metric name, without the prefix and suffix.
+            help: The help text.
+            label: The name of the counter's only label.
+            value: Called on each scrape; returns the count for each label value.
+        """
+
+    def register_build_info(self, **labels: str) -> None:
+        """Register the gauge `meshq_build_info`."""

@@ -14,11 +14,10 @@ from meshq.core.protocol.topology import CALLS_EXCHANGE, inbox_routing_key
 from meshq.core.streams import BodyStream
 from meshq.messaging.pending_calls import PendingCall, PendingCalls
 from meshq.messaging.sender import Sender
-from meshq.messaging.streams import Peer, Stream, StreamEndpoint
+from meshq.messaging.streams import CALLER_GONE, Peer, Stream, StreamEndpoint
 
 SWITCHING_PROTOCOLS = 101
 MAX_CALLED_SERVICES = 1000
-CALLER_GONE = "the caller is no longer waiting for the response"
 
 
 class OutboundStreams:
@@ -41,6 +40,7 @@ class OutboundStreams:
         reject: Callable[[str, Problem], None],
     ) -> None:
         self.endpoint = StreamEndpoint(sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=True)
+        self._sender = sender
         self._pending_calls = calls
         self._on_opened = on_opened
         self._on_reply = on_reply
@@ -87,7 +87,8 @@ class OutboundStreams:
         elif frame.type in (FrameType.HEAD, FrameType.UPGRADE) or (frame.type is FrameType.ACK and body is not None):
             self._remember_service(frame.address.service)
             stream = self._streams[frame.id] = self.endpoint.open(frame.id, frame.address, _get_peer(frame.address))
-            stream.on_head, stream.on_close = partial(self._on_head, stream, body), partial(self._on_close, frame.id)
+            stream.on_head = partial(self._on_head, stream, body)
+            stream.on_close = partial(self._on_close, frame.id, pending_call.route.topic)
             self._on_opened(frame.id)
             if body is not None and not body.is_tunnel:
                 stream.send_body(body)
@@ -113,8 +114,11 @@ class OutboundStreams:
         if is_upgrade and tunnel is not None:
             stream.send_body(tunnel)
 
-    def _on_close(self, call_id: str, reason: str) -> None:
-        del self._streams[call_id]
+    def _on_close(self, call_id: str, topic: str, reason: str) -> None:
+        summary = self._streams.pop(call_id).summary
+        self._sender.journal.record_stream(call_id, topic, summary)
+        if self._sender.tracer is not None:
+            self._sender.tracer.end_stream(call_id, summary)
         if self._pending_calls.get(call_id) is not None:
             detail = f"the stream broke before the response, so the outcome of the call is unknown: {reason}"
             self._reject_call(call_id, Problem(Code.BAD_GATEWAY, detail, retryable=False))

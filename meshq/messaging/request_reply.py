@@ -397,8 +397,9 @@ class RequestReplyClient:
         add_deprecation_headers(response.headers, pending_call.route.deprecation_headers)
         response.headers.append((b"Meshq-Message-Id", pending_call.id.encode()))
         code = get_error_code(response) or str(response.status)
+        has_stream = response.stream is not None
         self._sender.record_call_finished(
-            pending_call.call, pending_call.id, pending_call.route.topic, code, pending_call.started_at
+            pending_call.call, pending_call.id, pending_call.route.topic, code, pending_call.started_at, has_stream
         )
         pending_call.on_response(response)
 

@@ -92,10 +92,12 @@ class Sender:
         # Each pending call is resent individually, so back off.
         return max(MIN_RESEND_DELAY_SECONDS, min(elapsed_seconds / 3, RESEND_WINDOW_SECONDS - elapsed_seconds))
 
-    def record_call_finished(self, call: Call, message_id: str, topic: str, code: str, started_at: float) -> None:
+    def record_call_finished(
+        self, call: Call, message_id: str, topic: str, code: str, started_at: float, has_stream: bool = False
+    ) -> None:
         """Record a completed or abandoned call in the metrics, the journal and the trace.
 
-        `topic` is empty if the call was not sent.
+        `topic` is empty if the call was not sent. With `has_stream`, only the response head has arrived.
         """
         now = self.clock.monotonic()
         # Callers can use arbitrary names, so only registered services become metric labels.
@@ -104,7 +106,7 @@ class Sender:
         delay = None if call.durable is None else call.durable.delay_seconds
         self.journal.record_send(message_id, started_at, now, topic, code, call.method, call.target, delay)
         if self.tracer is not None:
-            self.tracer.end_send(message_id, topic, code)
+            self.tracer.end_send(message_id, topic, code, has_stream=has_stream)
 
     def record_spooled(self, message_id: str, topic: str) -> None:
         """Record in the journal that a message was spooled."""

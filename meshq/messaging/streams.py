@@ -14,7 +14,7 @@ from enum import Enum, auto
 from meshq.core.errors import Problem
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
-from meshq.core.streams import BodyStream
+from meshq.core.streams import BodyStream, StreamOutcome, StreamSummary
 from meshq.core.traffic.limits import split_into_batches
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
 from meshq.tasks import call_logging_errors, noop
@@ -47,6 +47,8 @@ PEER_TIMEOUT_TICKS = 20
 BROKER_TIMEOUT_TICKS = 40
 DEFAULT_IDLE_TIMEOUT_SECONDS = 300.0
 BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
+CALLER_GONE = "the caller is no longer waiting for the response"
+"""The reason of a reset that is a cancellation, as opposed to a failure."""
 
 Peer = tuple[str, str]
 """The exchange and routing key that lead to the other sidecar's reply queue."""
@@ -67,14 +69,17 @@ class Stream:
         on_head: On the caller's side, receives the `HEAD` or `UPGRADE` frame.
         on_close: Called once with the reason for a reset, or with "" if the whole response has been transferred.
         last_progress_at: The monotonic time at which data last moved in either direction.
+        summary: How the stream ended. It is set before `on_close` is called.
     """
+
+    summary: StreamSummary
 
     def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: StreamAddress, peer: Peer) -> None:
         self.id, self.address, self.peer = call_id, address, peer
         self.on_head: Callable[[StreamFrame], None] = noop
         self.on_close: Callable[[str], None] = noop
         self.is_closed = self.has_head = False
-        self.last_progress_at = endpoint.clock.monotonic()
+        self.last_progress_at = self._opened_at = endpoint.clock.monotonic()
         self._endpoint = endpoint
         self._ticks_since_received = self._ticks_since_sent = self._ticks_since_acked = 0
 
@@ -170,6 +175,7 @@ class Stream:
         ):
             body.abort(BODY_TOO_LARGE_ERROR)
         else:
+            self._endpoint.byte_counts["received"] += len(frame.payload)
             body.write(frame.payload)
             self._grant_credit()
 
@@ -274,6 +280,7 @@ class Stream:
         if not self._unsent_frames and body is not None and self._peek() is not _NextFrame.NONE:
             if data := body.read(self._get_sendable_bytes(body)):
                 self.last_progress_at = self._endpoint.clock.monotonic()
+                self._endpoint.byte_counts["sent"] += len(data)
                 self._add_frame(FrameType.DATA, payload=data)
             else:
                 self._has_sent_end = True
@@ -334,10 +341,18 @@ class Stream:
         logger.info("aborting the stream of call %s to %s: %s", self.id, self.address.service, reason)
         self.reset(reason)
 
+    def _summarize(self, reason: str) -> StreamSummary:
+        incoming, outgoing = self._incoming_body, self._outgoing_body
+        received, sent = incoming.written_bytes if incoming else 0, outgoing.read_bytes if outgoing else 0
+        response, sizes = (incoming, (sent, received)) if self._endpoint.is_caller else (outgoing, (received, sent))
+        error = (response.error if response else "") or ("" if reason == CALLER_GONE else reason)
+        outcome = StreamOutcome.ABORTED if error else StreamOutcome.CANCELLED if reason else StreamOutcome.COMPLETED
+        return StreamSummary(outcome, error, self._opened_at, self._endpoint.clock.monotonic(), *sizes)
+
     def _close(self, reason: str) -> None:
         if self.is_closed:
             return
-        self.is_closed = True
+        self.is_closed, self.summary = True, self._summarize(reason)
         self._unsent_frames.clear()
         self._release_unacked_frames()
         self._set_window(MIN_WINDOW_BYTES)
@@ -359,7 +374,7 @@ class StreamEndpoint:
     Args:
         broker: The broker to publish to.
         clock: The clock for the idle timeout.
-        metrics: Counts retransmissions.
+        metrics: Exports the number, size and outcome of the streams.
         find_denial: Returns the cached denial of an exchange and routing key. Publishing there would close the channel.
         is_caller: Whether these are the streams of outbound calls.
 
@@ -393,6 +408,26 @@ class StreamEndpoint:
         self._own_address = self._get_own_address()
         self._disconnected_ticks = 0
         broker.on_state_change(self._on_broker_state)
+        self.byte_counts = {"sent": 0, "received": 0}
+        self._outcome_counts = {outcome.value: 0 for outcome in StreamOutcome}
+        self._register_metrics("outbound" if is_caller else "inbound")
+
+    def _register_metrics(self, side: str) -> None:
+        self.metrics.register_gauge(
+            f"{side}_open_streams", f"Open streamed responses, uploads and WebSockets of {side} calls", self.__len__
+        )
+        self.metrics.register_counters(
+            f"{side}_streams",
+            f"Finished streams of {side} calls, by outcome: completed, cancelled (by the caller) or aborted",
+            "outcome",
+            lambda: self._outcome_counts,
+        )
+        self.metrics.register_counters(
+            f"{side}_stream_bytes",
+            f"Body bytes in the streams of {side} calls, by direction: sent or received",
+            "direction",
+            lambda: self.byte_counts,
+        )
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -443,6 +478,7 @@ class StreamEndpoint:
 
     def remove(self, stream: Stream) -> None:
         del self._streams[stream]
+        self._outcome_counts[stream.summary.outcome.value] += 1
         self._woken_streams.pop(stream, None)
 
     # --- publishing ---------------------------------------------------------------------------------------------------

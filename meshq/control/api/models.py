@@ -297,7 +297,7 @@ class DeadLetterChange(_Model):
 class TraceStep(_Model, extra="allow"):
     """One step in a message's history.
 
-    Some kinds of step also have the fields `topic`, `attempt`, `code` and `decision`.
+    Some kinds of step also have the fields `topic`, `attempt`, `code`, `decision` and `outcome`.
     """
 
     at: Timestamp | None

@@ -53,6 +53,10 @@ class DropRequest(NamedTuple):
     """Decision: drop the request, because the caller is no longer waiting for the reply."""
 
 
+class CancelRequest(DropRequest):
+    """Decision: drop the request, because the caller has cancelled it."""
+
+
 class StartAttempt(NamedTuple):
     """Decision: deliver the message to the app."""
 

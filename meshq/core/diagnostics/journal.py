@@ -14,6 +14,7 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from meshq.core.delivery.decisions import (
+    CancelRequest,
     Completion,
     DropRequest,
     Republish,
@@ -24,13 +25,14 @@ from meshq.core.delivery.decisions import (
 from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
+from meshq.core.streams import StreamSummary
 
 MAX_JOURNAL_BYTES = 16 * 2**20
 MAX_ENTRY_BYTES = 800
 """The memory used by one entry with a path of `MAX_PATH_BYTES` and an id of 64 characters."""
 MAX_PATH_BYTES = 200
-MAX_ENTRIES_PER_BUFFER = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 5
-"""The capacity of each of the journal's five ring buffers."""
+MAX_ENTRIES_PER_BUFFER = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 6
+"""The capacity of each of the journal's six ring buffers."""
 MIN_ID_PREFIX_LENGTH = 12
 """The shortest message id prefix accepted in a search. Shorter prefixes would let users guess others' ids."""
 _GENERATED_ID_REGEX = re.compile(r"[0-9a-f]{32}")
@@ -46,6 +48,7 @@ DECISION_NAMES = {
     Republish: "requeued",
     Problem: "rejected",
     DropRequest: "expired",
+    CancelRequest: "cancelled",
 }
 """Maps a decision type to its name in the `decision` field of trace and tap output."""
 
@@ -146,6 +149,7 @@ class Journal:
         """Durable messages, and request-reply calls that failed."""
         self._successful_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._streams: deque[tuple[str, str, StreamSummary]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         self.listeners: list[JournalListener] = []
         """The callbacks that receive each new entry: the access log, if enabled, and every open tap."""
@@ -214,6 +218,11 @@ class Journal:
         for listener in tuple(self.listeners):  # a listener may remove itself
             listener(entry, request, outcome)
 
+    def record_stream(self, message_id: str, topic: str, summary: StreamSummary) -> None:
+        # The error may come from the other sidecar, so its size in memory must be limited here.
+        error = summary.error.encode("ascii", "replace")[:MAX_PATH_BYTES].decode()
+        self._streams.append((message_id, topic, summary._replace(error=error)))
+
     def record_event(self, message_id: str, at: float, kind: str, topic: str, detail: str) -> None:
         self._events.append(EventEntry(message_id, at, kind, topic, detail))
 
@@ -237,6 +246,7 @@ class Journal:
             (self._durable_or_failed_sends, _send_as_json),
             (self._successful_attempts, _attempt_as_json),
             (self._failed_attempts, _attempt_as_json),
+            (self._streams, _stream_as_json),
             (self._events, _event_as_json),
         )
         for entries, to_json in buffers_and_converters:
@@ -280,6 +290,21 @@ def _attempt_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> d
         "retryAt": to_mesh_ms(attempt.ended_at + attempt.delay) if attempt.decision is RetryAfterDelay else None,
         "sentAt": attempt.sent_ms,
         "fetchedAt": to_mesh_ms(attempt.fetched_at),
+    }
+
+
+def _stream_as_json(entry: tuple[str, str, StreamSummary], to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+    message_id, topic, summary = entry
+    return {
+        "id": message_id,
+        "step": "streamed",
+        "at": to_mesh_ms(summary.started_at),
+        "seconds": round(summary.ended_at - summary.started_at, 6),
+        "topic": topic,
+        "outcome": summary.outcome.value,
+        "detail": summary.error,
+        "requestBytes": summary.request_bytes,
+        "responseBytes": summary.response_bytes,
     }
 
 

@@ -123,6 +123,7 @@ class TraceApi:
                     "at": to_mesh_time(job.started_at if is_in_flight else job.received_at),
                     "topic": job.source.topic,
                     "attempt": job.request.attempt,
+                    "streaming": job.stream is not None,
                 }
 
     async def _get_stored_steps(self, message_id: str) -> list[dict[str, Any]]:

@@ -5,7 +5,7 @@ The app also uses `/v1/self` to change its metadata and capacity, and to pause i
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from meshq import __version__
 from meshq.core.delivery.circuit_breaker import CircuitState
@@ -13,7 +13,7 @@ from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
 from meshq.core.registry.instances import InstanceLoad
-from meshq.interfaces import BlobStore, Broker, HttpExchange, Spool
+from meshq.interfaces import BlobStore, Broker, HttpExchange, Metrics, Spool
 from meshq.messaging.durable_publisher import DurablePublisher
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.settings import Settings
@@ -26,14 +26,6 @@ from meshq_sidecar.membership.pause import PauseState
 from meshq_sidecar.membership.registration import Registration
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
-
-
-class GaugeRegistry(Protocol):
-    """Registry of metrics that are computed at scrape time, implemented by `PrometheusMetrics`."""
-
-    def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None: ...
-    def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None: ...
-    def register_build_info(self, **labels: str) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +76,8 @@ class SidecarStatus:
             **self.membership.as_json(),
             "topics": list(self.topics) if self.is_serving() else [],
             "inFlight": self.drain_controller.in_flight,
+            "openStreams": len(self.drain_controller.request_reply_pipeline.stream_endpoint),
+            "maxOpen": self.settings.app_max_open if self.is_serving() else 0,
             "capacity": self.get_load().capacity,
             "maxCapacity": self.settings.app_concurrency if self.is_serving() else 0,
             "capacityLearned": self.get_learned_capacity(),
@@ -109,7 +103,7 @@ class SidecarStatus:
             "meshq": __version__,
         }
 
-    def register_gauges(self, gauges: GaugeRegistry) -> None:
+    def register_gauges(self, gauges: Metrics) -> None:
         broker, membership, register_gauge = self.broker, self.membership, gauges.register_gauge
         watcher, state_machine, durable_consumers = (
             membership.watcher,
@@ -125,7 +119,9 @@ class SidecarStatus:
             lambda: len(self.durable_publisher),
         )
         register_gauge(
-            "inbound_in_flight", "Messages that the app is processing", lambda: self.drain_controller.in_flight
+            "inbound_in_flight",
+            "Messages that the app is processing, including open streams",
+            lambda: self.drain_controller.in_flight,
         )
         register_gauge(
             "app_ready",

@@ -1,5 +1,6 @@
 """Records the outcome and latency of each attempt for the golden metrics (`meshq stat`)."""
 
+from functools import partial
 from http import HTTPStatus
 
 from meshq.core.delivery.decisions import (
@@ -15,6 +16,7 @@ from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.registry.request_stats import StatsRecorder, add_sample
+from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import Clock
 from meshq_sidecar.inbound.job import Job
 
@@ -26,8 +28,8 @@ def record_request(
 ) -> None:
     """Count one attempt.
 
-    A request-reply call fails if it gets no response or a 5xx status. A durable message fails if it is retried or
-    dead-lettered.
+    A request-reply call fails if it gets no response, a 5xx status or a truncated stream. A durable message fails if it
+    is retried or dead-lettered. A call that its caller cancels before the response is not counted.
 
     Args:
         recorder: The instance's request statistics.
@@ -37,14 +39,18 @@ def record_request(
         decision: How the message is settled (see `meshq.core.delivery.decisions`).
     """
     result = decision.response if isinstance(decision, Completion) else decision
+    stream = None
     if isinstance(result, HttpResponse):
         failure = str(result.status) if result.status >= _SERVER_ERROR else ""
+        if result.stream is not None and not (failure or job.request.durable):
+            stream = result.stream  # whether the call succeeds is known only when its stream ends
     elif (
         isinstance(result, Requeue | DropRequest)
         or (isinstance(result, Republish) and result.reason is not RepublishReason.RETRY)
         or (isinstance(result, RetryAfterDelay) and outcome is None)  # its selector excludes this version
+        or _has_broken_upload(job)
     ):
-        return  # the app did not get the message: another instance will, or the caller counts a timeout
+        return  # the app is not to blame: another instance will get the message, or the caller has left
     else:
         failure = _describe_failure(outcome, result)
     if job.source.holds_results:
@@ -57,7 +63,10 @@ def record_request(
         add_sample(stats.processing, processing_seconds)
     if request.accepted_ms is None and not request.mirrored and now_ms >= (request.deadline_ms or now_ms + 1):
         return  # the caller has already counted this call as a timeout
-    stats.requests += 1
+    if stream is None:
+        stats.requests += 1
+    else:
+        stream.add_done_callback(partial(_record_stream_end, recorder, clock, job))
     if failure:
         stats.failures += 1
         stats.last_failure = failure
@@ -70,6 +79,18 @@ def record_request(
         latency_seconds = max((now_ms - sent_ms) / 1000 - request.delay_seconds, now - job.received_at)
         add_sample(stats.latency, latency_seconds)
         add_sample(stats.queue_wait, latency_seconds - processing_seconds)
+
+
+def _record_stream_end(recorder: StatsRecorder, clock: Clock, job: Job, body: BodyStream) -> None:
+    stats = recorder.get_series((job.source.topic, job.sender.name, job.request.event, False), clock.monotonic())
+    stats.requests += 1
+    if body.outcome is StreamOutcome.ABORTED and not _has_broken_upload(job):
+        stats.failures += 1
+        stats.last_failure = "stream-aborted"
+
+
+def _has_broken_upload(job: Job) -> bool:
+    return job.accepts_stream and job.request_body is not None and job.request_body.error != ""
 
 
 def _describe_failure(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:

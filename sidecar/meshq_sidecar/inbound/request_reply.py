@@ -21,6 +21,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from meshq.core.delivery.decisions import (
+    CancelRequest,
     DropRequest,
     Republish,
     RepublishReason,
@@ -417,7 +418,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self, job: Job, selector: Selector | None
     ) -> StartAttempt | DropRequest | Problem | Republish:
         if job.is_cancelled:
-            return DropRequest()
+            return CancelRequest()
         may_have_started = job.lost_delivery_count > 0 and job.request.permit is None
         return decide_before_call(
             job.request, may_have_started, selector, self._identity.version, self._get_remaining_ms(job)
@@ -439,6 +440,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if job in self._waiting_jobs:
             self._waiting_jobs.remove(job)
             self._metrics.count("call_cancelled")
+            self._record_attempt(job, None, CancelRequest())
             self._on_claim_dropped(job)
 
     # --- waiting for a start permit -----------------------------------------------------------------------------------
@@ -488,7 +490,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def _decide_settlement(self, job: Job, outcome: HttpResponse | RequestFailure) -> SettlementDecision:
         if isinstance(outcome, RequestFailure):
             if job.is_cancelled:
-                return DropRequest()
+                return CancelRequest()
             if job.request_body is not None and (error := job.request_body.error):  # the app is not to blame
                 is_too_large = error == BODY_TOO_LARGE_ERROR
                 return self._streams.body_too_large if is_too_large else Problem(Code.BAD_REQUEST, error)
@@ -558,6 +560,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             app_body, job.app_body = job.app_body, None
             app_body.add_done_callback(lambda _: self._on_stream_closed(job))
             return
+        assert job.stream is not None
+        self._journal.record_stream(job.request.id, job.source.topic, job.stream.summary)
+        if self._tracer is not None:
+            self._tracer.end_stream(job, job.stream.summary)
         self._running_jobs.discard(job)
         self._recently_replied_calls.put(job.attempt_key)
         self._streams.finish(job)

@@ -144,6 +144,7 @@ def test_metrics_endpoint_exports_gauges_per_topic(signals: FakeSignals) -> None
         "meshq_scale_replicas": 2.0,
         "meshq_scale_ready_messages": 7.0,
         "meshq_scale_in_flight_messages": 3.0,
+        "meshq_scale_open_streams": 0.0,
         "meshq_scale_arrival_rate": 12.5,
         "meshq_scale_service_seconds": 0.05,
         "meshq_scale_oldest_age_seconds": 1.5,
@@ -171,6 +172,7 @@ def test_gauge_with_an_unknown_value_is_omitted(signals: FakeSignals) -> None:
     assert topic_gauges(parse_metrics(response.content)) == {
         "meshq_scale_replicas": 2.0,
         "meshq_scale_in_flight_messages": 3.0,
+        "meshq_scale_open_streams": 0.0,
         "meshq_scale_signal_stale": 0.0,
     }
 

@@ -3,13 +3,19 @@
 import asyncio
 import random
 from collections.abc import Mapping
+from functools import partial
+from typing import Any
 
 import pytest
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from meshq.adapters.tracing import OtelTracer
 from meshq.core.protocol.message import FrameType, StreamFrame
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from meshq.messaging.streams import MAX_BULK_IN_TRANSIT_BYTES, MAX_FRAME_BYTES, MAX_WINDOW_BYTES
+from meshq_sidecar.app import Sidecar
 from tests.support.harness import AppRequest, Harness, Pod
 from tests.support.harness.faults import InjectedFault
 
@@ -411,3 +417,85 @@ async def test_third_service_cannot_inject_into_redirect_or_cancel_a_stream(harn
     request.respond_raw(chunk(b"second") + LAST_CHUNK)
     assert await client.reader.readuntil(LAST_CHUNK) == b"\r\n" + chunk(b"second") + LAST_CHUNK
     assert await llm.metric("meshq_forged_replies_total") == await web.metric("meshq_forged_replies_total") == 16
+
+
+# --- observability ----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
+    """The spans of all sidecars that start afterwards."""
+    exporter = InMemorySpanExporter()
+    monkeypatch.setattr("meshq.adapters.tracing.OTLPSpanExporter", lambda: exporter)
+    monkeypatch.setattr("meshq.adapters.tracing.BatchSpanProcessor", SimpleSpanProcessor)
+    tracer = OtelTracer({}, harness.clock, "")
+    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, tracer=tracer))
+    return exporter
+
+
+async def get_trace(harness: Harness, request: AppRequest) -> Any:
+    return (await harness.control(f"GET /v1/trace/{request.headers['Meshq-Message-Id']}")).json()
+
+
+async def get_requests_and_success_rate(harness: Harness) -> tuple[int, float | None]:
+    await asyncio.sleep(11)  # until the next load report
+    (row,) = (row for row in (await harness.control("GET /v1/stats")).json() if row["service"] == "llm")
+    return row["requests"], row["successRate"]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state"), [("completed", "done"), ("cancelled", "cancelled"), ("aborted", "failed")]
+)
+async def test_stream_is_reported_while_it_is_open_and_with_its_outcome(
+    harness: Harness, spans: InMemorySpanExporter, outcome: str, state: str
+) -> None:
+    llm, web = await start(harness)
+    client, request = await open_stream(llm, web)
+    await asyncio.sleep(30)
+    assert (await llm.api("GET /v1/self")).json()["openStreams"] == 1
+    assert (await harness.control("GET /v1/scale/llm")).json()[0]["terms"]["openStreams"] == 1
+    assert await llm.metric("meshq_inbound_open_streams") == await web.metric("meshq_outbound_open_streams") == 1
+    assert (await get_trace(harness, request))["summary"].startswith("streaming at llm")
+
+    if outcome == "completed":
+        request.transport.write(LAST_CHUNK)
+    else:
+        (client.writer if outcome == "cancelled" else request).transport.abort()
+    await harness.settle()
+
+    for pod, side, direction in ((llm, "inbound", "sent"), (web, "outbound", "received")):
+        assert await pod.metric(f"meshq_{side}_open_streams") == 0
+        assert await pod.metric(f"meshq_{side}_streams_total", outcome=outcome) == 1
+        assert await pod.metric(f"meshq_{side}_stream_bytes_total", direction=direction) == len(b"first")
+    trace = await get_trace(harness, request)
+    steps = [(step["outcome"], step["seconds"] > 29) for step in trace["steps"] if step["step"] == "streamed"]
+    assert (trace["state"], steps) == (state, [(outcome, True)] * 2)
+    _, handle_span, call_span = sorted(spans.get_finished_spans(), key=lambda span: span.name, reverse=True)
+    for span in (handle_span, call_span):
+        attributes = span.attributes or {}
+        assert (attributes["meshq.stream.outcome"], attributes["http.response.body.size"]) == (outcome, len(b"first"))
+        assert span.status.is_ok == (outcome != "aborted")
+        assert (span.end_time or 0) - (span.start_time or 0) > 29e9
+    assert await get_requests_and_success_rate(harness) == (1, 0.0 if outcome == "aborted" else 1.0)
+
+
+@pytest.mark.parametrize("is_upload", [False, True])
+async def test_cancelled_call_is_reported_as_cancelled_and_not_as_a_failure(
+    harness: Harness, spans: InMemorySpanExporter, is_upload: bool
+) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="2KiB")
+    client = await Client.call(web, "POST", {"Content-Length": "9999" if is_upload else "1"})
+    client.writer.write(b"x")
+    await asyncio.sleep(1)
+
+    client.disconnect()
+    await asyncio.sleep(1)
+
+    finished_spans = spans.get_finished_spans()
+    assert [span.status.is_ok for span in finished_spans] == [True] * 3
+    call_id = (finished_spans[0].attributes or {})["messaging.message.id"]
+    trace = (await harness.control(f"GET /v1/trace/{call_id}")).json()
+    assert trace["state"] == "cancelled"
+    assert "attempt 1: cancelled by the caller" in [step["text"] for step in trace["steps"]]
+    assert await llm.metric("meshq_cancelled_calls_total") == 1
+    assert await get_requests_and_success_rate(harness) == (0, None)
