@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 
 LINK_SCOPE_KEY = "meshq.link"
 """The ASGI scope key that marks a request as having arrived over the link, and therefore from the sidecar."""
+UPLOAD_SCOPE_KEY = "meshq.upload"
+"""The ASGI scope key that marks a request whose body is streamed. The caller sends it once the app starts to read."""
 THREAD_POLL_SECONDS = 0.1
 """How often to check whether a streaming handler whose caller has disconnected has left its thread."""
 MAX_COLLECTION_SHARE = 0.01
@@ -126,7 +128,9 @@ def build_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
         scope.update(
             type="websocket", scheme="ws", subprotocols=subprotocols, extensions={"websocket.http.response": {}}
         )
-    elif stream.length is None:
+        return scope
+    scope[UPLOAD_SCOPE_KEY] = True
+    if stream.length is None:
         headers.append((b"transfer-encoding", b"chunked"))
     else:
         headers.append((b"content-length", b"%d" % stream.length))

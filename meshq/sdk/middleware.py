@@ -36,7 +36,7 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
     context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh)
-    is_from_mesh, is_durable = (name in context.headers for name in ("meshq-message-id", "meshq-durable"))
+    is_from_mesh, is_durable = "meshq-message-id" in context.headers, "meshq-durable" in context.headers
     buffered_messages: list[Message] = []
     status = body_size = 0
     response_started = False
@@ -54,19 +54,22 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
             await context.nested.check_all_awaited()
 
     async def checked_send(message: Message) -> None:
-        nonlocal status, body_size
+        nonlocal status, body_size, response_started
         if message["type"] == "http.response.start":
             await check_handler_outcome(message["status"])
             status, body_size = message["status"], 0
             buffered_messages.clear()  # middleware may respond to an exception that was raised after the first response
-        context.has_responded = not is_durable
+        if not is_durable:
+            context.has_responded = response_started = True
+            await send(message)
+            if message["type"] == "http.response.body" and not message.get("more_body"):
+                context.finished = True  # background tasks must not inherit the caller's deadline
+            return
         buffered_messages.append(message)
         body_size += len(message.get("body", b""))
         # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
-        if not is_durable or status >= 400 or (body_size > MAX_BODY_BYTES and message.get("more_body")):
+        if status >= 400 or (body_size > MAX_BODY_BYTES and message.get("more_body")):
             await flush()
-        if not is_durable and message["type"] == "http.response.body" and not message.get("more_body"):
-            context.finished = True  # background tasks must not inherit the caller's deadline
 
     try:
         with use_context(context), _extra_thread() if is_from_mesh else nullcontext():

@@ -20,7 +20,7 @@ from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, validate_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk import context, server
-from meshq.sdk.asgi import LINK_SCOPE_KEY
+from meshq.sdk.asgi import LINK_SCOPE_KEY, UPLOAD_SCOPE_KEY
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
@@ -285,11 +285,13 @@ class Service(FastAPI):
             else:  # a catch-all route must not acknowledge the event
                 problem = Problem("not-found", f"subscription {name} has no handler", status=404)
                 return await problem_response(problem)(scope, receive, send)
-        if message_context.message_id and message_context.headers.get("content-type", _FORM_CONTENT_TYPE).startswith(
-            _FORM_CONTENT_TYPE
-        ):
+        is_durable = "meshq-durable" in message_context.headers
+        # A streamed file (`curl -T`) has no content type either. It stays unread, so that the handler can reject it.
+        default_type = "" if UPLOAD_SCOPE_KEY in scope and not is_durable else _FORM_CONTENT_TYPE
+        content_type = message_context.headers.get("content-type", default_type)
+        if message_context.message_id and content_type.startswith(_FORM_CONTENT_TYPE):
             receive = await _infer_json_content_type(scope, receive)
-        if "meshq-durable" in message_context.headers:
+        if is_durable:
             send = partial(_reject_redirect, scope, send, is_event)
         return await super().__call__(scope, receive, send)
 

@@ -10,7 +10,7 @@ from functools import wraps
 from typing import Any
 
 import pytest
-from fastapi import Depends, Request, WebSocket
+from fastapi import Depends, Request, Response, WebSocket
 from fastapi.responses import StreamingResponse
 from fastapi.sse import EventSourceResponse
 from wsproto.connection import Connection, ConnectionType
@@ -178,6 +178,13 @@ async def test_dependencies_stay_open_while_a_synchronous_generator_runs(service
     may_yield.set()
     await closed.wait()
     assert events == ["used", "closed"]
+
+
+@in_real_time
+async def test_an_upload_is_rejected_without_being_read(service: Service) -> None:
+    service.get("/")(lambda: Response(status_code=401))
+    response = await Sidecar(service).get("/", upload := BodyStream(), [(b"Meshq-Message-Id", b"7f")])
+    assert (response.status, upload.is_started) == (401, False)
 
 
 @pytest.mark.parametrize("is_tunnel", [False, True])
