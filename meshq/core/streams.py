@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 HIGH_WATER_BYTES = 64 * 1024
 """A writer pauses while this much is unread. It is the default of asyncio's transports."""
+SMALL_CHUNK_BYTES = 256
+"""Unread writes are joined up to this size. Each costs about 40 bytes more than the flow control counts."""
 STREAM_DELAY_SECONDS = 0.1
 """A response whose body is incomplete this long after its headers is streamed.
 
@@ -146,7 +148,10 @@ class BodyStream:
             self.is_too_large = True
             self.abort(f"the body exceeds the limit of {self.max_bytes} bytes")
             return
-        self._chunks.append(data)
+        if self._chunks and len(self._chunks[-1]) + len(data) <= SMALL_CHUNK_BYTES:
+            self._chunks[-1] = b"".join((self._chunks[-1], data))
+        else:
+            self._chunks.append(data)
         self.written_bytes += len(data)
         self._notify_reader()
 

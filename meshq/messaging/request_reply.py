@@ -341,6 +341,9 @@ class RequestReplyClient:
             self._expected_replies.pop(message.id)
             on_reply(message)
             return
+        if self.streams.get(message.id) is not None:  # it is about a copy: the instance that has the stream uses that
+            self._metrics.count("late_reply")
+            return
         self._pop_call(message.id)
         if self._load_shedders is not None:
             self._load_shedders[service].record_reply(pending_call.started_at, self._clock.monotonic())

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from meshq.core.errors import Problem
+from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
 from meshq.core.streams import BodyStream, StreamOutcome, StreamSummary
@@ -33,6 +34,8 @@ MIN_WINDOW_BYTES, MAX_WINDOW_BYTES = 64 * 1024, 2**20
 """The bounds of a stream's window: how much may be sent beyond what the reader has read."""
 WINDOW_GROWTH_BUDGET_BYTES = 16 * 2**20
 """How much the windows of all streams together may exceed their minimum."""
+RETRANSMIT_BUDGET_BYTES = 16 * 2**20
+"""While all streams together keep this much for retransmission, each may keep only `MIN_WINDOW_BYTES`."""
 FAST_READER_SECONDS = 0.25
 """A window doubles if its reader consumes half of it within this time, and is halved otherwise."""
 
@@ -85,7 +88,7 @@ class Stream:
 
         self._outgoing_body: BodyStream | None = None
         self._credit = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
-        self._next_sequence = self._acked_count = self._unacked_bytes = self._bulk_in_transit = 0
+        self._next_sequence = self._acked_count = self._retained_bytes = self._bulk_in_transit = 0
         self._unacked_frames: deque[bytes] = deque()
         self._unsent_frames: deque[bytes] = deque()
         """The encoded frames that follow `_unacked_frames`."""
@@ -126,7 +129,7 @@ class Stream:
 
     def set_peer(self, peer: Peer) -> None:
         """Continue at the new address of a caller that has reconnected."""
-        if peer != self.peer:
+        if peer != self.peer and not self.is_closed:
             self._retransmit()
             self.peer = peer
 
@@ -138,6 +141,8 @@ class Stream:
 
     def on_frame(self, frame: StreamFrame) -> None:
         """Handle a frame whose sender has been authenticated as the peer."""
+        if self.is_closed:
+            return
         self._ticks_since_received = 0
         if frame.type is FrameType.ACK:
             self._on_ack(frame.sequence, frame.size or 0)
@@ -163,8 +168,10 @@ class Stream:
         elif frame.type is FrameType.END:
             if frame.error:
                 body.abort(frame.error)
-            else:
-                body.end(frame.trailers)
+            elif self._endpoint.is_caller:
+                body.end(filter_response_headers(list(frame.trailers), keep_content_length=False))
+            else:  # a request's trailers would bypass the header filters, and no sidecar sends any
+                body.end()
             if self._endpoint.is_caller and not self.is_closed:
                 self._send_ack()
                 self._close("")
@@ -223,9 +230,10 @@ class Stream:
         for _ in range(self._acked_count, received_count):
             self._acked_count, self._ticks_since_acked = self._acked_count + 1, 0
             if self._unacked_frames:
-                self._count_in_transit(self._unacked_frames.popleft(), -1)
+                self._count_in_transit(encoded_frame := self._unacked_frames.popleft(), -1)
             else:  # it was about to be retransmitted
-                self._unsent_frames.popleft()
+                encoded_frame = self._unsent_frames.popleft()
+            self._add_retained(-len(encoded_frame))
         if self._has_sent_end and self._acked_count == self._next_sequence and not self._endpoint.is_caller:
             self._close("")
             return
@@ -243,9 +251,15 @@ class Stream:
         frame = self._build_frame(frame_type, self._next_sequence, size, payload, error[:MAX_FRAME_ERROR_LENGTH])
         if frame_type is FrameType.END and self._outgoing_body is not None:
             frame = frame._replace(trailers=self._outgoing_body.trailers)
-        self._unsent_frames.append(encode_frame(frame))
-        self._next_sequence += 1
-        self._wake()
+        if not self.is_closed:
+            self._unsent_frames.append(encoded_frame := encode_frame(frame))
+            self._add_retained(len(encoded_frame))
+            self._next_sequence += 1
+            self._wake()
+
+    def _add_retained(self, size: int) -> None:
+        self._retained_bytes += size
+        self._endpoint.retained_bytes += size
 
     def send_small_frames(self) -> bool:
         """Send frames until a bulk frame is next, and return whether that is the case."""
@@ -270,10 +284,11 @@ class Stream:
         return _NextFrame.BULK if size >= BULK_FRAME_BYTES else _NextFrame.SMALL
 
     def _get_sendable_bytes(self, body: BodyStream) -> int:
-        # A peer cannot make this side keep an unlimited amount for retransmission by granting too much.
-        if self._unacked_bytes >= 2 * MAX_WINDOW_BYTES:
-            return 0
-        return min(body.buffered_bytes, self._credit - body.read_bytes, self._endpoint.max_frame_bytes)
+        # The credit alone is no limit on memory, because a peer can grant any amount and acknowledge nothing.
+        endpoint = self._endpoint
+        limit = 2 * MAX_WINDOW_BYTES if endpoint.retained_bytes < RETRANSMIT_BUDGET_BYTES else MIN_WINDOW_BYTES
+        room = max(0, limit - self._retained_bytes)
+        return min(body.buffered_bytes, self._credit - body.read_bytes, room, endpoint.max_frame_bytes)
 
     def send_next_frame(self) -> None:
         body = self._outgoing_body
@@ -285,9 +300,7 @@ class Stream:
             else:
                 self._has_sent_end = True
                 self._add_frame(FrameType.END, error=body.error)
-        if self.is_closed:
-            self._unsent_frames.clear()
-        elif self._unsent_frames:
+        if self._unsent_frames:
             encoded_frame = self._unsent_frames.popleft()
             if len(encoded_frame) > (self._endpoint.broker.max_message_bytes or len(encoded_frame)):
                 self.reset("a frame exceeds the broker's max_message_size")
@@ -297,7 +310,6 @@ class Stream:
             self._endpoint.send_encoded(self.peer, encoded_frame)
 
     def _count_in_transit(self, encoded_frame: bytes, sign: int) -> None:
-        self._unacked_bytes += sign * len(encoded_frame)
         if len(encoded_frame) >= BULK_FRAME_BYTES:
             self._bulk_in_transit += sign * len(encoded_frame)
             self._endpoint.add_bulk_in_transit(self.peer, sign * len(encoded_frame))
@@ -317,7 +329,7 @@ class Stream:
         self._unacked_frames.clear()
         self._endpoint.add_bulk_in_transit(self.peer, -self._bulk_in_transit)
         self._endpoint.remove_from_bulk_queue(self)
-        self._unacked_bytes = self._bulk_in_transit = 0
+        self._bulk_in_transit = 0
 
     # --- timeouts and closing -----------------------------------------------------------------------------------------
 
@@ -355,6 +367,7 @@ class Stream:
         self.is_closed, self.summary = True, self._summarize(reason)
         self._unsent_frames.clear()
         self._release_unacked_frames()
+        self._add_retained(-self._retained_bytes)
         self._set_window(MIN_WINDOW_BYTES)
         self._endpoint.remove(self)
         on_close, self.on_head, self.on_close = self.on_close, noop, noop
@@ -393,7 +406,7 @@ class StreamEndpoint:
     ) -> None:
         self.broker, self.clock, self.metrics, self.is_caller = broker, clock, metrics, is_caller
         self.idle_timeout = DEFAULT_IDLE_TIMEOUT_SECONDS
-        self.window_growth_bytes = 0
+        self.window_growth_bytes = self.retained_bytes = 0
         self._find_denial = find_denial
         self._streams: dict[Stream, None] = {}
         self._woken_streams: dict[Stream, None] = {}

@@ -90,7 +90,7 @@ class ReplyQueue:
             ChannelClosedError: The channel or connection was closed.
             TimeoutError: The broker did not respond.
         """
-        epoch = secrets.token_hex(4)
+        epoch = topology.reply_epoch(secrets.token_hex(4), is_authenticated=declarer.user == self._service)
         reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._inbox)
         errors = await declarer.declare_all(reply_topology)
         if errors:

@@ -60,7 +60,7 @@ class TopologyDeclarer:
 
     def __init__(self, connection: FastConnection, user: str) -> None:
         self._connection = connection
-        self._user = user
+        self.user = user
         self._channel: Channel | None = None
 
     async def declare_all(self, desired_topology: Topology) -> list[str]:
@@ -189,7 +189,7 @@ class TopologyDeclarer:
         except ChannelClosedError as error:
             if error.code == 0:
                 raise
-            return [describe_channel_error(subject, error, self._user, permissions)]
+            return [describe_channel_error(subject, error, self.user, permissions)]
         return []
 
 

@@ -34,7 +34,7 @@ from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.scheduler import QueueScheduler
 from meshq.adapters.embedded.storage import DiskStreamStorage, MessageStore
 from meshq.core.protocol.declarations import DesiredTopology, QueueSpec, Topology, reply_queue_topology, shared_topology
-from meshq.core.protocol.topology import reply_routing_key
+from meshq.core.protocol.topology import reply_epoch, reply_routing_key
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
     BrokerState,
@@ -232,7 +232,7 @@ class EmbeddedBroker:
         if self._reply_config is None:
             return
         service, instance, handler, inbox = self._reply_config
-        epoch = secrets.token_hex(4)
+        epoch = reply_epoch(secrets.token_hex(4), is_authenticated=self.user == service)
         reply_topology = reply_queue_topology(service, instance, epoch, inbox)
         self._hub.declare(reply_topology, self)
         self._reply_consumer = ConsumerState(UNLIMITED_PREFETCH, self._wrap_consumer(partial(_dispatch_reply, handler)))

@@ -36,7 +36,7 @@ from meshq.core.http import (
     is_valid_method,
     is_valid_target,
 )
-from meshq.core.streams import STREAM_DELAY_SECONDS
+from meshq.core.streams import HIGH_WATER_BYTES, STREAM_DELAY_SECONDS, BodyStream
 from meshq.tasks import BackgroundTasks, noop
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
@@ -53,6 +53,8 @@ SHORT_KEEPALIVE_MODE_SECONDS = 60.0
 """How long the client shortens keep-alive after it finds a connection stuck in the app's listen backlog."""
 MIN_LIMIT_INCREASE_DELAY_SECONDS, MAX_LIMIT_INCREASE_DELAY_SECONDS = 0.2, 5.0
 """Bounds of the backoff between attempts to raise `Client.app_connection_limit`."""
+MAX_STREAM_BACKLOG_BYTES = 16 * 2**20
+"""The unread data that was buffered before its response became a stream, above which responses are streamed early."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
 """Bodies up to this size are concatenated with the head, which is cheaper than writing two buffers."""
 _LARGE_BODY_BYTES = 64 * 1024
@@ -202,7 +204,7 @@ class _ClientConnection(asyncio.Protocol):
         pending_request.send_count += 1
         method, _, _, body, stream, accepts_stream = pending_request.request
         self.reader.start_response(method, accepts_stream, stream is not None and stream.is_tunnel and accepts_stream)
-        if not body:
+        if not body or stream is not None:  # the head declares only the stream
             self._transport.write(pending_request.encoded_head)
         elif len(body) <= _MAX_COALESCED_BODY_BYTES:
             self._transport.write(pending_request.encoded_head + body)
@@ -236,7 +238,9 @@ class _ClientConnection(asyncio.Protocol):
             self._finish_request()
             return
         send_quick_ack(self._transport)
-        if reader.stream is not None:
+        if reader.stream is not None or (
+            reader.buffered_bytes > HIGH_WATER_BYTES and self._client.must_stream_early(pending_request.request)
+        ):
             self.start_streaming()
         elif reader.headers_complete and not had_head and pending_request.request.accepts_stream:
             if reader.is_event_stream:
@@ -264,6 +268,7 @@ class _ClientConnection(asyncio.Protocol):
             if (idle_timeout := self._client.stream_idle_timeout) is not None:
                 pending_request.timeout = idle_timeout
                 pending_request.on_timeout()  # sets the timer, because progress was just recorded
+            self._client.add_stream_backlog(response.stream)
             response.stream.on_writable = self._resume_reading
             response.stream.on_cancel = lambda: self.abort("the response was cancelled")
             on_done(response)
@@ -446,6 +451,21 @@ class Client:
         self._idle_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._all_closed_event = asyncio.Event()
+        self._stream_backlogs: dict[BodyStream, int] = {}
+        """The open streams that began with a large buffer, and its size. It is freed only once it is fully read."""
+
+    def add_stream_backlog(self, stream: BodyStream) -> None:
+        if stream.buffered_bytes > HIGH_WATER_BYTES:
+            self._stream_backlogs[stream] = stream.buffered_bytes
+            stream.add_done_callback(self._stream_backlogs.pop)
+
+    def must_stream_early(self, request: HttpRequest) -> bool:
+        """Return whether to stream an incomplete response now, because slow readers could pin too much memory."""
+        return request.accepts_stream and (
+            request.stream is not None  # the response to an upload waits for its reader even if it is buffered
+            or sum(size for stream, size in self._stream_backlogs.items() if stream.read_bytes < size)
+            >= MAX_STREAM_BACKLOG_BYTES
+        )
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""

@@ -88,6 +88,10 @@ class ResponseReader:
         self._body = bytearray()
 
     @property
+    def buffered_bytes(self) -> int:
+        return len(self._body)
+
+    @property
     def is_event_stream(self) -> bool:
         content_type = get_header(self._headers, b"content-type") or b""
         return content_type.partition(b";")[0].strip().lower() == b"text/event-stream"

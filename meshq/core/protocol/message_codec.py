@@ -418,7 +418,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_uint(fields["dl"], "dl") or 0 if accepted_ms is not None and "dl" in fields else 0,
         permit,
         _decode_uint(fields["sm"], "sm") if accepted_ms is None and "sm" in fields else None,
-        _decode_streamed_body(fields) if "sb" in fields else None,
+        _decode_streamed_body(fields, payload) if "sb" in fields else None,
         _decode_blob(fields["bl"], accepted_ms is not None and not (payload or native_message))
         if "bl" in fields
         else None,
@@ -434,11 +434,16 @@ def _decode_blob(value: Any, is_allowed: bool) -> BlobRef:
     raise DecodeError("record field bl is not a reference to a stored body")
 
 
-def _decode_streamed_body(fields: dict[str, Any]) -> StreamedBody:
+def _decode_streamed_body(fields: dict[str, Any], payload: bytes) -> StreamedBody:
     value = fields["sb"]
     if not isinstance(value, list) or len(value) < 3 or fields.get("sm") is None or "a" in fields:
         raise DecodeError("record field sb does not describe the streamed body of a request-reply call")
-    return StreamedBody(_decode_uint(value[0], "sb"), _decode_flag(value[1], "sb"), _decode_flag(value[2], "sb"))
+    if payload or "am" in fields:  # the app would read a second body as the next request
+        raise DecodeError("record field sb is allowed only in a request that has no payload")
+    body = StreamedBody(_decode_uint(value[0], "sb"), _decode_flag(value[1], "sb"), _decode_flag(value[2], "sb"))
+    if body.is_tunnel and fields["m"] != "GET":
+        raise DecodeError("record field sb describes a WebSocket tunnel, but the method is not GET")
+    return body
 
 
 def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:

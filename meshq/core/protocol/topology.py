@@ -34,6 +34,7 @@ Each partition has one active consumer, so at most this many instances handle su
 
 
 NAME_PREFIX = "meshq."
+_AUTHENTICATED_EPOCH_SUFFIX = "-auth"
 
 
 def call_queue(topic: str) -> str:
@@ -46,6 +47,20 @@ def dead_letter_queue(topic: str) -> str:
 
 def reply_queue(service: str, instance: str, epoch: str) -> str:
     return f"meshq.{service}.reply.{instance}.{epoch}"
+
+
+def reply_epoch(token: str, *, is_authenticated: bool) -> str:
+    """Return the epoch of a new reply queue, given a random hexadecimal `token`.
+
+    The epoch shows whether the instance has its service's own broker user. The mark is part of the routing key, so a
+    sender that claims the service's name cannot remove it.
+    """
+    return token + _AUTHENTICATED_EPOCH_SUFFIX if is_authenticated else token
+
+
+def requires_authentication(reply_to: str) -> bool:
+    """Return whether a reply address belongs to an instance whose calls the broker always authenticates."""
+    return reply_to.endswith(_AUTHENTICATED_EPOCH_SUFFIX)
 
 
 def reply_routing_key(service: str, instance: str, epoch: str) -> str:

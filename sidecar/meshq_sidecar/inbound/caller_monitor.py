@@ -84,7 +84,7 @@ class CallerMonitor:
     def on_frame(self, frame: StreamFrame, delivery: Delivery) -> None:
         """Handle a frame that claims to come from a caller."""
         job, user = self._jobs_by_number.get(frame.address.number, (None, None))
-        if job is None or job.request.id != frame.id or frame.address.inbox != self._context.inbox:
+        if job is None or job.request.id != frame.id or frame.address != self.get_address(job):
             return
         if user is not None and delivery.user_id != user:
             self._context.metrics.count("forged_reply")

@@ -6,7 +6,7 @@ from meshq.core.names import OPERATOR_NAME, Version
 from meshq.core.protocol.message import (
     Request,
 )
-from meshq.core.protocol.topology import parse_reply_service
+from meshq.core.protocol.topology import parse_reply_service, requires_authentication
 
 
 class InstanceIdentity(NamedTuple):
@@ -50,7 +50,7 @@ class SenderIdentity(NamedTuple):
         This prevents a sender from using this service's broker permissions to publish elsewhere.
         """
         reaches_sender = reply_to and self.accepts_replies and self.name and parse_reply_service(reply_to) == self.name
-        return reply_to if reaches_sender else ""
+        return reply_to if reaches_sender and (self.verified or not requires_authentication(reply_to)) else ""
 
 
 def identify_sender(request: Request, broker_user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:

@@ -2,7 +2,9 @@
 
 import asyncio
 import random
-from collections.abc import Mapping
+import tracemalloc
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -11,10 +13,19 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from meshq.adapters.tracing import OtelTracer
-from meshq.core.protocol.message import FrameType, StreamFrame
+from meshq.core.errors import Code
+from meshq.core.protocol.message import ErrorReply, FrameType, Request, StreamedBody, StreamFrame
 from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, inbox_routing_key
+from meshq.core.streams import BodyStream
 from meshq.interfaces import Publication
-from meshq.messaging.streams import MAX_BULK_IN_TRANSIT_BYTES, MAX_FRAME_BYTES, MAX_WINDOW_BYTES
+from meshq.messaging.streams import (
+    MAX_BULK_IN_TRANSIT_BYTES,
+    MAX_FRAME_BYTES,
+    MAX_WINDOW_BYTES,
+    RETRANSMIT_BUDGET_BYTES,
+)
+from meshq.testing.memory_transport import InMemoryTransport
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import AppRequest, Harness, Pod
 from tests.support.harness.faults import InjectedFault
@@ -499,3 +510,134 @@ async def test_cancelled_call_is_reported_as_cancelled_and_not_as_a_failure(
     assert "attempt 1: cancelled by the caller" in [step["text"] for step in trace["steps"]]
     assert await llm.metric("meshq_cancelled_calls_total") == 1
     assert await get_requests_and_success_rate(harness) == (0, None)
+
+
+async def send_forged_call(harness: Harness, call_id: str, reply_to: str, **fields: Any) -> None:
+    """Call llm as the broker user `intruder`, under the name in `reply_to`."""
+    request = Request(call_id, "POST", b"/", [(b"Host", b"llm")], None, reply_to.partition(".")[0], sent_ms=2**50)
+    body = encode(request._replace(**fields))
+    await harness.publish_raw(Publication(CALLS_EXCHANGE, "llm.v1.call", body, call_id, "call", reply_to), "intruder")
+
+
+async def send_forged_frame(harness: Harness, llm: Pod, call_id: str, frame_type: FrameType, **fields: Any) -> None:
+    """Send a frame as the caller of a call from `send_forged_call`."""
+    await harness.settle()
+    publication, frame = next(sent for sent in sent_frames(llm) if sent[1].id == call_id)
+    body = encode(StreamFrame(call_id, frame_type, frame.address, True, **fields))
+    key = inbox_routing_key("llm", frame.address.inbox)
+    await harness.publish_raw(Publication(CALLS_EXCHANGE, key, body, "", "reply", publication.routing_key), "intruder")
+
+
+@contextmanager
+def allocates_less_than(max_bytes: int) -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[0] < max_bytes
+    finally:
+        tracemalloc.stop()
+
+
+async def test_third_service_cannot_have_its_response_sent_to_another_caller(harness: Harness) -> None:
+    llm, web = await start(harness)
+    call = web.call("llm")
+    request = await llm.app.next_request()
+
+    await send_forged_call(harness, request.id, web.broker.reply_to)
+    (await llm.app.next_request()).respond_raw(SSE_HEAD + chunk(b"forged") + LAST_CHUNK)
+    await harness.settle()
+    request.respond(200, b"genuine")
+
+    assert (await call).body == b"genuine"
+
+
+async def test_reply_about_a_copy_of_a_call_does_not_end_its_upload(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    llm.app.respond_with(200)
+    client = await Client.call(web, "PUT", UPLOAD)
+    assert await client.read_status() == 100
+    call_id = sent_frames(llm)[0][1].id
+
+    reply = encode(ErrorReply(call_id, Code.UNAVAILABLE, "no capacity for a redelivered copy", True, ""))
+    await harness.publish_raw(Publication(REPLIES_EXCHANGE, web.broker.reply_to, reply, call_id, "reply"), "llm")
+    client.writer.write(bytes(100_000))
+
+    assert await client.read_status() == 200
+
+
+async def test_request_cannot_be_smuggled_in_the_payload_of_an_upload(harness: Harness) -> None:
+    llm = await harness.start("llm")
+    smuggled = b"GET /admin HTTP/1.1\r\nHost: llm\r\nMeshq-Caller: web\r\n\r\n"
+    record = encode(Request("m1", "GET", b"/", [], None, "intruder", sent_ms=1, streamed_body=StreamedBody(0)))
+    record = record[:5] + len(smuggled).to_bytes(4) + record[9:] + smuggled
+
+    publication = Publication(CALLS_EXCHANGE, "llm.v1.call", record, "m1", "call", "intruder.a.1")
+    await harness.publish_raw(publication, "intruder")
+    await asyncio.sleep(1)
+
+    assert not llm.app.requests
+    assert await llm.metric("meshq_dead_lettered_total") == 1
+
+
+async def test_peer_cannot_send_reserved_trailers(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    llm, web = await start(harness)
+    client, request = await open_stream(llm, web)
+    request.respond_raw(b"0\r\nMeshq-Error: denied\r\nChecksum: 1\r\n\r\n")
+    assert await client.reader.readuntil(b"\r\n\r\n") == b"\r\n0\r\nChecksum: 1\r\n\r\n"
+
+    sent_to_app, write = list[bytes](), InMemoryTransport.write
+    monkeypatch.setattr(InMemoryTransport, "write", lambda self, data: sent_to_app.append(data) or write(self, data))
+    await send_forged_call(harness, "m1", "intruder.a.1", streamed_body=StreamedBody(None))
+    await send_forged_frame(harness, llm, "m1", FrameType.END, trailers=[(b"Meshq-Caller", b"web")])
+    await llm.app.next_request()
+    assert LAST_CHUNK in sent_to_app
+
+
+async def test_frames_for_a_closed_stream_are_ignored(harness: Harness) -> None:
+    llm = await harness.start("llm")
+    await send_forged_call(harness, "m1", "intruder.a.1", headers=[(b"Host", b"llm"), (b"Idempotency-Key", b"k1")])
+    request = await llm.app.next_request()
+    request.transport.write(SSE_HEAD)
+
+    await send_forged_frame(harness, llm, "m1", FrameType.RESET)
+    await send_forged_frame(harness, llm, "m1", FrameType.ACK, sequence=1)
+
+    await harness.settle()
+    request.respond_raw(LAST_CHUNK)
+    await assert_nothing_is_open(harness, llm)
+
+
+async def test_caller_that_grants_credit_but_acknowledges_nothing_pins_little_memory(harness: Harness) -> None:
+    llm = await harness.start("llm", MESHQ_MAX_BODY="1KiB")
+    llm.app.respond_with(200, bytes(MIB))
+
+    for number in range(30):  # each address is a peer with its own limit on the data in transit
+        await send_forged_call(harness, f"m{number}", f"intruder.a.{number}")
+        await send_forged_frame(harness, llm, f"m{number}", FrameType.ACK, size=2**50)
+
+    await harness.settle()
+    assert RETRANSMIT_BUDGET_BYTES < sent_data_bytes(llm) < RETRANSMIT_BUDGET_BYTES + 2 * MIB
+
+
+async def test_slow_readers_of_chunked_responses_do_not_each_pin_max_body(harness: Harness) -> None:
+    llm = await harness.start("llm")
+    data = chunk(bytes(100_000))
+
+    with allocates_less_than(40 * MIB):
+        for number in range(20):
+            await send_forged_call(harness, f"m{number}", "intruder.a.1")
+            transport = (await llm.app.next_request()).transport
+            transport.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+            for _ in range(50):
+                transport.write(b"" if transport.get_write_buffer_size() > MIB // 4 else data)
+                await asyncio.sleep(0.001)
+
+
+def test_unread_tiny_frames_take_little_more_memory_than_their_credit() -> None:
+    body = BodyStream()
+
+    with allocates_less_than(2 * 20_000):
+        for number in range(10_000):
+            body.write(number.to_bytes(2))
+
+    assert body.read() == b"".join(number.to_bytes(2) for number in range(10_000))
