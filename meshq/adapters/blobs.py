@@ -59,12 +59,16 @@ class ObjectStore:
 
         async def read_chunks() -> AsyncGenerator[bytes, None]:
             buffer = bytearray()
-            async for chunk in iterate_stream(stream):
-                digest.update(chunk)
-                buffer += chunk
-                if len(buffer) >= WRITE_BYTES:
-                    yield bytes(buffer)
-                    buffer.clear()
+            try:
+                async for chunk in iterate_stream(stream):
+                    digest.update(chunk)
+                    buffer += chunk
+                    if len(buffer) >= WRITE_BYTES:
+                        yield bytes(buffer)
+                        buffer.clear()
+            except StreamAbortedError:
+                yield b""  # obstore then waits for the part in flight, which S3 would keep if it arrived after the abort
+                raise
             yield bytes(buffer)
 
         async def write() -> Exception | None:

@@ -57,9 +57,9 @@ def test_sdk_import_time_is_comparable_to_asyncio() -> None:
     assert own < MAX_IMPORT_TIME_RATIO * base, f"{own * 1000:.0f} ms beside {base * 1000:.0f} ms"
 
 
-def test_sidecar_import_loads_neither_sdk_nor_dnspython() -> None:
+def test_sidecar_import_loads_neither_sdk_nor_dnspython_nor_obstore() -> None:
     loaded_modules = run_script("import json, sys, meshq, meshq_sidecar.app; print(json.dumps(sorted(sys.modules)))")
-    assert not [name for name in loaded_modules if name == "dns" or name.startswith(("dns.", "meshq.sdk"))]
+    assert not [name for name in loaded_modules if name == "dns" or name.startswith(("dns.", "meshq.sdk", "obstore"))]
 
 
 def test_sidecar_imports_only_packages_in_its_image() -> None:
