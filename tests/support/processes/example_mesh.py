@@ -25,7 +25,7 @@ class RunningExample(NamedTuple):
     sidecar_urls: dict[str, str]
     """The URL of each service's first sidecar."""
     app_urls: dict[str, str]
-    """The URL of each app that names its port."""
+    """The URL of each app that names its port, and of the gateway."""
 
 
 @contextmanager
@@ -43,7 +43,7 @@ def running_example(
     change(folder / name)
     sidecar_urls, app_urls, replicas = reassign_ports(folder / name / "mesh.yaml", free_port_block())
     with running_dev(folder / name, "--control-port", "0", *arguments, PATH=PATH) as dev:
-        dev.wait_for(f"all {replicas} apps are ready")
+        dev.wait_for(f"(all {replicas} apps are|the app is) ready")
         yield RunningExample(dev, sidecar_urls, app_urls)
 
 
@@ -60,6 +60,10 @@ def reassign_ports(file: Path, first_port: int) -> tuple[dict[str, str], dict[st
         if app.get("port"):
             app["port"] = first_port + APP_PORT_OFFSET + len(app_urls)
             app_urls[app["service"]] = f"http://127.0.0.1:{app['port']}"
+    if "gateway" in mesh:
+        port, gateway_file = first_port + APP_PORT_OFFSET + len(app_urls), file.with_name(mesh["gateway"])
+        gateway_file.write_text(gateway_file.read_text().replace("port: 8080", f"port: {port}"))
+        app_urls["gateway"] = f"http://127.0.0.1:{port}"
     with file.open("w") as target:
         YAML().dump(mesh, target)
     return sidecar_urls, app_urls, replicas
