@@ -87,8 +87,8 @@ class MeshClient(Protocol):
             upload: The body, if `request` has none because it must be streamed.
         """
 
-    def publish(self, request: HttpRequest) -> HttpResponse:
-        """Publish one event or a batch. `request.target` is `/v1/publish/<event>`."""
+    def publish(self, request: HttpRequest, upload: StreamedBody | None = None) -> HttpResponse:
+        """Publish one event or a batch. `request.target` is `/v1/publish/<event>`, and `upload` is as for `call`."""
 
     def sleep(self, seconds: float) -> None: ...
     def close(self) -> None: ...
@@ -159,8 +159,8 @@ class ControlApiClient:
                 chunks = iter([body])
             yield head, chunks
 
-    def publish(self, request: HttpRequest) -> HttpResponse:
-        return self._send(request, PUBLISH_TIMEOUT_SECONDS)
+    def publish(self, request: HttpRequest, upload: StreamedBody | None = None) -> HttpResponse:
+        return self._send(request, PUBLISH_TIMEOUT_SECONDS, upload)
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -193,8 +193,8 @@ class ControlApiClient:
                 elif field == "data":
                     yield event_type, json.loads(value)
 
-    def _send(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        with self.open_response(request, timeout) as response:
+    def _send(self, request: HttpRequest, timeout: float, upload: StreamedBody | None = None) -> HttpResponse:
+        with self.open_response(request, timeout, upload) as response:
             result = _get_head(response)._replace(body=response.read())
         self._check_token(result)
         return result
@@ -271,6 +271,7 @@ def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -
     """
     import http.client
     import socket
+    import struct
 
     errors: list[Exception] = []
 
@@ -311,6 +312,8 @@ def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -
     connection.endheaders()
     sock = connection.sock
     sock.settimeout(None)
+    # Close with a reset, because a FIN would wait behind the data that a slow app has not read yet.
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     try:
         yield
     finally:

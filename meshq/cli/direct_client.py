@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -111,10 +111,7 @@ class DirectClient:
         thread, run = threading.Thread(target=loop.run_forever, daemon=True), LoopThread(loop).run
         thread.start()
         try:
-            request = request._replace(accepts_stream=True)
-            response = run(
-                lambda: send(request) if upload is None else Upload(upload.chunks, upload.length).send(send, request, 0)
-            )
+            response = run(lambda: _send(send, request._replace(accepts_stream=True), upload))
             stream = response.stream
             yield (
                 response._replace(body=b"", stream=None),
@@ -126,8 +123,8 @@ class DirectClient:
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
 
-    def publish(self, request: HttpRequest) -> HttpResponse:
-        return self._run(self._mesh.publish(request))
+    def publish(self, request: HttpRequest, upload: StreamedBody | None = None) -> HttpResponse:
+        return self._run(_send(self._mesh.publish, request, upload))
 
     def serve(self, port: int, token: str, on_listening: Callable[[int], None]) -> None:
         """Serve the control API and the dashboard on a loopback port until interrupted. Changes require `token`.
@@ -172,3 +169,9 @@ class DirectClient:
             return self._runner.run(coroutine)
         except UnavailableError as error:
             raise MeshUnreachableError(str(error)) from error
+
+
+async def _send(
+    send: Callable[[HttpRequest], Awaitable[HttpResponse]], request: HttpRequest, upload: StreamedBody | None
+) -> HttpResponse:
+    return await (send(request) if upload is None else Upload(upload.chunks, upload.length).send(send, request, 0))

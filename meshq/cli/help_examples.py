@@ -9,7 +9,11 @@ EXAMPLES = {
     "": ("init my-project", "dev", "check", "call orders /orders/7"),
     "init": ("init my-project",),
     "dev": ("dev", "dev --reload", "dev --restart orders@2", "dev shop/mesh.yaml --for 20s"),
-    "call": ("call orders /orders/7", 'call orders@^2 /orders -d \'{"item": "tea"}\' --async'),
+    "call": (
+        "call orders /orders/7",
+        'call orders@^2 /orders -d \'{"item": "tea"}\' --async',
+        "call documents /convert -d @scan.pdf > scan.txt",
+    ),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),
     "check": ("check", "check --pre"),
     "dashboard": ("dashboard", "dashboard --port 8084 --no-open"),

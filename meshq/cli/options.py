@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshq.formats.yaml_file import YamlDocument
 
 MAX_BUFFERED_DATA_BYTES = 4 * 2**20
-"""The size above which `meshq call` streams a file. It is the default of MESHQ_MAX_BODY."""
+"""The size above which `meshq call` and `meshq publish` stream a file. It is the default of MESHQ_MAX_BODY."""
 
 DataOption = Annotated[
     str | None,

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_HOST = "127.0.0.1"
 MAX_CALL_BODY_BYTES = 10 * 2**30
-"""The limit for the streamed body of an operator's call. It is the default of MESHQ_MAX_STREAM_BODY."""
+"""The limit for the streamed body of an operator's call or event. It is the default of MESHQ_MAX_STREAM_BODY."""
 
 
 def build_mesh_from_urls(

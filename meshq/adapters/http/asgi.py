@@ -28,6 +28,7 @@ from meshq.adapters.http.connection import (
 from meshq.adapters.http.request import CHUNKED, Limits, MalformedRequestError, parse_head
 from meshq.adapters.http.response import encode_response, rejection_response
 from meshq.adapters.http.server import Server
+from meshq.adapters.http.sockets import is_peer_closed
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
@@ -317,7 +318,9 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             self._last_progress_marker, self._last_progress_at = progress_marker, now
         stalled_seconds, response_budget = now - self._last_progress_at, self._server.response_budget
         self._write_buffer_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
-        if unsent_bytes:
+        if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), False):
+            self.abort()  # a paused transport does not notice a disconnect
+        elif unsent_bytes:
             if stalled_seconds >= self._limits.idle_timeout or (
                 stalled_seconds and response_budget.reserved_bytes > response_budget.max_bytes
             ):

@@ -172,11 +172,11 @@ def publish(
     For a batch (-H 'Content-Type: application/cloudevents-batch+json'), prints the outcome of each event, and exits
     with 1 if any were rejected.
     """
-    request_headers, body = parse_headers_and_body(headers, data, b"text/plain")
+    body = open_data(data)
+    target = f"/v1/publish/{parse_event(event)}".encode()
+    request = HttpRequest(b"POST", target, *parse_headers_and_body(headers, body, b"text/plain"))
     with open_client(control) as client:
-        response = client.publish(
-            HttpRequest(b"POST", f"/v1/publish/{parse_event(event)}".encode(), request_headers, body)
-        )
+        response = client.publish(request, body if isinstance(body, StreamedBody) else None)
     _print_publish_response(response, output)
 
 

@@ -174,8 +174,8 @@ class ControlApplication:
 
         try:
             self._context.access_rules.check_host(request)
-            if request.stream is not None and not request.target.startswith(b"/v1/call/"):
-                detail = "the request body is too large: only a call may have a streamed body"
+            if request.stream is not None and not request.target.startswith((b"/v1/call/", b"/v1/publish/")):
+                detail = "the request body is too large: only a call or an event may have a streamed body"
                 raise problem_error(Code.TOO_LARGE, detail)
         except ProblemError as error:
             await to_response(error.problem.as_response())(scope, receive, send)

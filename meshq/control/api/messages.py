@@ -25,7 +25,10 @@ def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
 
 
 async def call(request: Request, mesh: Mesh) -> Response:
-    """Call a service with the operator's identity, in the same way as through a sidecar. Any method is allowed."""
+    """Call a service with the operator's identity, in the same way as through a sidecar. Any method is allowed.
+
+    Large request bodies and streamed responses pass through. A client that disconnects cancels its call.
+    """
     # An HTTP/1.0 client could not tell a truncated stream from a complete one.
     raw_request = get_raw_request(request)._replace(accepts_stream=request.scope.get("http_version") == "1.1")
     response = asyncio.get_running_loop().create_task(mesh.call(raw_request, *split_path(raw_request.target)))
