@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 from a2wsgi import WSGIMiddleware
@@ -83,6 +85,8 @@ class SharedInfrastructure:
         self.hub = EmbeddedHub(None, clock)
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(clock)
+        self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")
+        """The default object store, for large durable messages."""
         self.recorder = MessageRecorder(lambda: time.elapsed)
         self.injected_failures: defaultdict[str, list[InjectedFailure]] = defaultdict(list)
         """The injected faults by service name. The first fault that matches a request applies."""
@@ -151,6 +155,7 @@ class RunningInstance:
         _check_setting_names(settings)
         self._settings = load_settings(
             {
+                "MESHQ_BLOB_URL": Path(infrastructure.blob_directory.name).as_uri(),
                 **settings,
                 "MESHQ_SERVICE": name,
                 "MESHQ_SERVICE_VERSION": version,

@@ -48,6 +48,8 @@ class TestMesh:
     `stop_service` and `start_service` may advance the clock by a few seconds. Synchronous handlers run in threads, and
     the clock does not advance until they finish.
 
+    Large durable messages are stored in a temporary directory, unless a service's settings contain MESHQ_BLOB_URL.
+
     While it is open, the mesh replaces the clock of the event loop. This requires asyncio's built-in loop; uvloop is
     not supported.
 
@@ -98,6 +100,7 @@ class TestMesh:
             raise RuntimeError("a TestMesh can be opened only once: create a new one for the next test")
         time = self._virtual_time = VirtualTime(self._stall_timeout, SIDECAR_HOST_SUFFIX, self._connect)
         self._shared_infrastructure = SharedInfrastructure(time, self.keep_running)
+        self._sidecar_stack.enter_context(self._shared_infrastructure.blob_directory)
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.hub.close)
         self._patch_context_clock()
         return self

@@ -46,7 +46,7 @@ class Message:
     """The method and path, such as `POST /create`. Empty for an event."""
     body: Any
     """The body, decoded by content type: JSON and msgpack are parsed, text is str, and anything else is bytes. None if
-    there is no body, if it exceeds 64 MiB, or if its upload is incomplete.
+    there is no body, if it is in the object store or exceeds 64 MiB, or if its upload is incomplete.
     """
     key: str
     """The ordering key. Empty if there is none."""

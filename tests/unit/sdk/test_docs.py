@@ -14,7 +14,7 @@ import meshq.sdk.context
 MODULES = sorted(found.name for found in pkgutil.walk_packages(meshq.sdk.__path__, "meshq.sdk."))
 EXPORTS = {name: getattr(meshq, name) for name in meshq.__all__} | {"Context": meshq.sdk.context.Context}
 CLASSES = sorted(name for name, value in EXPORTS.items() if inspect.isclass(value))
-CALLS = ("call", "send", "publish", "publish_many", "watch")
+CALLS = ("call", "stream", "send", "publish", "publish_many", "watch")
 """The methods of `Mesh` whose docstrings must have an example."""
 
 
