@@ -12,7 +12,7 @@ EXAMPLES = {
     "call": (
         "call orders /orders/7",
         'call orders@^2 /orders -d \'{"item": "tea"}\' --async',
-        "call documents /convert -d @scan.pdf > scan.txt",
+        "call documents /convert -d @scan.pdf",
     ),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),
     "check": ("check", "check --pre"),

@@ -36,7 +36,7 @@ class _BlockingSocket(io.RawIOBase):
 
     def __init__(self, wait: RunOnLoop, address: tuple[str, int], timeout: float) -> None:
         self._wait = wait
-        self._timeout = timeout
+        self._timeout: float | None = timeout
         self._reader, self._writer = wait(lambda: asyncio.open_connection(*address))
 
     def sendall(self, data: bytes) -> None:
@@ -55,6 +55,9 @@ class _BlockingSocket(io.RawIOBase):
 
     def readable(self) -> bool:
         return True
+
+    def settimeout(self, timeout: float | None) -> None:
+        self._timeout = timeout
 
     def setsockopt(self, *_: object) -> None: ...
 
