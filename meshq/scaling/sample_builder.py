@@ -150,6 +150,9 @@ class SampleBuilder:
         has_only_calls_waiting = counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting
         calls = callers.values() if has_only_calls_waiting else ()
         reports = (instance_reports or {}).values()
+        inbound_stats = [
+            report.inbound_stats.get(name, InboundStats()) for report in reports for name in workload.served_topics
+        ]
         queues_changed = totals.queues_changed
         if dequeued_count is not None and None not in (counts.waiting, counts.in_flight):
             totals.queues_changed = False
@@ -179,11 +182,8 @@ class SampleBuilder:
             oldest_call_seconds=max((item.oldest_pending_seconds for item in calls), default=None),
             queues_changed=queues_changed,
             starting={item.state for item in workload.instances} == {InstanceState.STARTING},
-            open_streams=sum(
-                report.inbound_stats.get(name, InboundStats()).open_streams
-                for report in reports
-                for name in workload.served_topics
-            ),
+            open_streams=sum(stats.open_streams for stats in inbound_stats),
+            unacked_streams=sum(stats.unacked_streams for stats in inbound_stats),
             stream_seconds=None if instance_reports is None else totals.stream_seconds.total,
             max_open=_mean([report.max_open for report in reports]),
         )

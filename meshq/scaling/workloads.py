@@ -190,6 +190,7 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         queues_changed=any(sample.queues_changed for sample in version_samples),
         starting=any(sample.starting for sample in version_samples),
         open_streams=sum(sample.open_streams for sample in version_samples),
+        unacked_streams=sum(sample.unacked_streams for sample in version_samples),
         max_open=min((sample.max_open for sample in version_samples if sample.max_open), default=None),
     )
 

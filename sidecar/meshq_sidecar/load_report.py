@@ -22,8 +22,12 @@ class LoadReporter:
     def build_report(self) -> LoadReport:
         status = self.status
         slots = min(status.get_load().capacity, status.settings.app_max_open)
+        count_unacked_streams = status.drain_controller.request_reply_pipeline.count_unacked_streams
         report = LoadReport(
-            inbound_stats=self.inbound_counters.get_stats_by_topic(self.clock.monotonic()),
+            inbound_stats={
+                topic: stats._replace(unacked_streams=min(stats.open_streams, count_unacked_streams(topic)))
+                for topic, stats in self.inbound_counters.get_stats_by_topic(self.clock.monotonic()).items()
+            },
             outbound_stats=status.request_reply_client.get_stats_by_topic(),
             spooled_counts={}
             if status.spool_forwarder is None

@@ -58,6 +58,8 @@ class InboundStats(NamedTuple):
     """The total time for which streamed responses have been open, in seconds. It is not part of `busy_seconds`."""
     open_streams: int = 0
     """The number of streamed responses that are open now."""
+    unacked_streams: int = 0
+    """The number of those whose call is not acknowledged yet, so that the broker still counts it as in flight."""
 
 
 class OutboundStats(NamedTuple):
@@ -202,6 +204,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
                     _decode_text,
                     _decode_count,
                     _decode_seconds,
+                    _decode_count,
                     _decode_count,
                 )
             ),

@@ -114,11 +114,17 @@ class Sample:
     starting: bool = False
     """Whether instances exist but none has become ready yet."""
     open_streams: int = 0
-    """Streamed responses that are open. Their calls are acknowledged, so they are not part of `in_flight`."""
+    """Streamed responses that are open."""
+    unacked_streams: int = 0
+    """The open streams that are also part of `in_flight`, because their instance is near its limit of open requests."""
     stream_seconds: float | None = None
     """Cumulative time for which streamed responses have been open, including those that still are."""
     max_open: float | None = None
     """Number of requests and streams that one instance can have open."""
+
+    @property
+    def in_flight_without_streams(self) -> int:
+        return max(0, (self.in_flight or 0) - self.unacked_streams)
 
     @property
     def replicas_for_open_streams(self) -> int:

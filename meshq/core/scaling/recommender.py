@@ -193,8 +193,8 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
     slots = max(1.0, sample.slots or 1.0)
     ready_replicas = float(sample.ready or 0)
     current_replicas = _get_current_replicas(history, sample) or 0
-    in_flight = min(float(sample.in_flight or 0), slots * max(1.0, ready_replicas))
-    waiting_count = float(sample.waiting or 0) + (sample.in_flight or 0) - in_flight + sample.spooled
+    in_flight = min(float(sample.in_flight_without_streams), slots * max(1.0, ready_replicas))
+    waiting_count = float(sample.waiting or 0) + sample.in_flight_without_streams - in_flight + sample.spooled
     age = _estimate_age(history, sample)
     return ConsumerGroupLoad(
         rate,

@@ -57,7 +57,7 @@ def record_throughput(service_times: ServiceTimes, sample: Sample) -> ServiceTim
     """
     if sample.dequeued is None or not sample.waiting:
         return replace(service_times, recent_samples=())
-    in_flight = min(float(sample.in_flight or 0), (sample.slots or 1.0) * (sample.ready or 0))
+    in_flight = min(float(sample.in_flight_without_streams), (sample.slots or 1.0) * (sample.ready or 0))
     retained_samples = [
         entry for entry in service_times.recent_samples if entry[0] >= sample.at - 2 * SLOWDOWN_WINDOW_SECONDS
     ]

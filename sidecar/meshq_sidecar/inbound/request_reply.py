@@ -131,6 +131,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def consumer_count(self) -> int:
         return len(self._subscriptions)
 
+    def count_unacked_streams(self, topic: str) -> int:
+        return self._streams.count_unacked(topic)
+
     # --- consumer lifecycle -------------------------------------------------------------------------------------------
 
     def resume(self) -> None:

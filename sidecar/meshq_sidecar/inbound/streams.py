@@ -53,6 +53,10 @@ class InboundStreams:
         self._max_acked_jobs = max_calls
         self._ack_responding_jobs()
 
+    def count_unacked(self, topic: str) -> int:
+        """Return how many of the topic's calls are left unacknowledged although their response has started."""
+        return sum(job.source.topic == topic for job in self._unacked_responding_jobs)
+
     def check_request(self, job: Job) -> Problem | None:
         """Return the reason why the call's streamed body cannot be received, or None."""
         streamed_body = job.request.streamed_body

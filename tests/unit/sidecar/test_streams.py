@@ -641,3 +641,15 @@ def test_unread_tiny_frames_take_little_more_memory_than_their_credit() -> None:
             body.write(number.to_bytes(2))
 
     assert body.read() == b"".join(number.to_bytes(2) for number in range(10_000))
+
+
+async def test_autoscaler_counts_a_stream_once_although_its_call_is_unacknowledged(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_APP_MAX_OPEN="4")
+    for _ in range(4):
+        await open_stream(llm, web)
+
+    for _ in range(6):
+        await asyncio.sleep(10)
+        (status,) = (await harness.control("GET /v1/scale/llm")).json()
+
+    assert (status["inFlight"], status["desired"], status["reason"]) == (4, 1, "4 open streams keep 1 replica busy")

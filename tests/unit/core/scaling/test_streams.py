@@ -1,4 +1,4 @@
-"""The recommender with streamed responses, whose calls have left the queue but still occupy a replica."""
+"""The recommender with streamed responses, which occupy a replica after their response head."""
 
 import math
 
@@ -25,16 +25,21 @@ class StreamingService:
         """Return the desired replica count of each sample."""
         counts = []
         for _ in range(round(seconds / SAMPLE_INTERVAL_SECONDS)):
-            ready, dequeued = self._desired_counts.pop(0), 0
+            ready, handled = self._desired_counts.pop(0), 0
             for now in range(int(self.group.sample.at), int(self.group.sample.at + SAMPLE_INTERVAL_SECONDS)):
                 self.stream_ends = [end for end in self.stream_ends if end > now]
                 started = max(0, min(self.waiting + calls_per_second, ready * self._max_open - len(self.stream_ends)))
                 self.waiting += calls_per_second - started
                 self.stream_ends += [now + self._stream_seconds] * started
                 self._total_stream_seconds += len(self.stream_ends)
-                dequeued += started + small_calls_per_second
+                handled += started + small_calls_per_second
+            # A sidecar whose prefetch is as large as its limit of open requests acknowledges a call when its stream ends.
+            unacked = len(self.stream_ends) if self._max_open <= 16 else 0
             decision = self.group.take_sample(
-                dequeued,
+                handled,
+                lacks={"dequeued": (self.group.sample.dequeued or 0) + handled - unacked},
+                in_flight=unacked,
+                unacked_streams=unacked,
                 waiting=self.waiting,
                 replicas=self.group.desired,
                 ready=ready,
