@@ -217,6 +217,9 @@ def decide_before_durable(
     return START_ATTEMPT
 
 
+RESULT_LIMITS_HINT = "a result must end within MESHQ_APP_TIMEOUT, and needs MESHQ_BLOB_URL to exceed MESHQ_MAX_BODY"
+
+
 def decide_after_durable(
     request: Request,
     outcome: HttpResponse | RequestFailure,
@@ -244,7 +247,7 @@ def decide_after_durable(
         return Requeue()
     if outcome.status is not None:  # the response is too large to deliver, but its status is known
         decision = _decide_after_response(request, HttpResponse(outcome.status, []), retry_policy, jitter, now_ms)
-        too_large_problem = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
+        too_large_problem = Problem(Code.TOO_LARGE, f"{outcome.detail}; {RESULT_LIMITS_HINT}")
         return Completion(too_large_problem) if isinstance(decision, Completion) else decision
     if shared_failure and not request.crash_count and retry_policy.attempts > 1:
         return RetryAfterDelay(request._replace(crash_count=1), _backoff_seconds(request, retry_policy, jitter))

@@ -71,9 +71,11 @@ async def start_upload(pod: Pod, target: str, header: str) -> tuple[asyncio.Stre
 
 
 async def test_large_body_without_a_store_is_too_large(harness: Harness) -> None:
-    shop, _ = await start_pair(harness)
+    shop, orders = await start_pair(harness)
+    orders.app.respond_with(200, RESULT)
 
     for response in (
+        await shop.result(await shop.send("orders")),
         await shop.call("orders", "POST /", headers=ASYNC, body=BODY),
         await shop.publish("order.placed@1", body=BODY),
     ):
@@ -315,6 +317,19 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     assert not objects(store)
 
 
+async def test_result_survives_the_retry_and_replay_of_its_callback(harness: Harness, store: Path) -> None:
+    shop, orders = await start_pair(harness)
+    orders.app.respond_with(200, RESULT)
+    call_id = await shop.send("orders", headers={"Meshq-Callback": "/done"})
+    for status in (503, 400):
+        (await shop.app.next_request()).respond(status)
+    await harness.settle()
+
+    await harness.cli("dead", "replay", "shop.v1", "--all", "--to", "shop")
+
+    assert (await shop.app.next_request()).body == (await shop.result(call_id)).body == RESULT
+
+
 async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Path) -> None:
     shop, orders = await harness.start_client("shop", **SMALL), await harness.start_client("orders", **SMALL)
     service = Service("orders", mesh=orders.sdk())
@@ -334,7 +349,7 @@ async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Pat
     ("response", "status", "reason"),
     [
         (b"Content-Length: 100001\r\n\r\n" + BODY, 502, "attempts"),
-        (b"Transfer-Encoding: chunked\r\n\r\n493e0\r\n" + BODY * 3 + b"\r\n0\r\n\r\n", 502, None),
+        (b"Transfer-Encoding: chunked\r\n\r\n493e0\r\n" + BODY * 3 + b"\r\n0\r\n\r\n", 413, None),
     ],
     ids=["truncated", "above the limit"],
 )
@@ -353,19 +368,20 @@ async def test_incomplete_response_is_not_stored(
 
 
 async def test_slow_small_response_is_buffered_within_the_timeout(harness: Harness, store: Path) -> None:
-    shop, orders = await start_pair(harness, MESHQ_RETRY="2:1s", MESHQ_APP_TIMEOUT="3s")
-    call_id = await shop.send("orders")
+    shop, orders = await start_pair(harness, MESHQ_APP_TIMEOUT="3s")
+    results = []
 
     for length in (9, 2):  # the first body would take too long
+        call_id = await shop.send("orders")
         transport = (await orders.app.next_request())._connection.transport
         transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length)
         for _ in range(length):
             await asyncio.sleep(0.5)
             if not transport.is_closing():
                 transport.write(b"x")
+        results.append(await shop.result(call_id))
 
-    result = await shop.result(call_id)
-    assert (result.body, result.headers["Meshq-Attempt"]) == (b"xx", "2")
+    assert (results[0].error, results[1].body) == ("too-large", b"xx")
     assert not objects(store)
 
 

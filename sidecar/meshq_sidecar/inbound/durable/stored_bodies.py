@@ -227,9 +227,8 @@ class StoredBodies:
         except _ResponseTooLargeError:
             detail = f"the response exceeds the limit of {self._max_stream_body} bytes (MESHQ_MAX_STREAM_BODY)"
             return RequestFailure(FailureKind.TOO_LARGE, detail, response.status)
-        except TimeoutError:
-            detail = f"the response body was not complete within {timeout:g} s (MESHQ_APP_TIMEOUT)"
-            return RequestFailure(FailureKind.TIMEOUT, detail)
+        except TimeoutError:  # as without a store, the status decides about a retry
+            return RequestFailure(FailureKind.TOO_LARGE, "the app did not finish its response in time", response.status)
         except StreamAbortedError as error:
             return RequestFailure(FailureKind.CONNECTION_BROKEN, f"the response is incomplete: {error}")
         except (BlobError, ValueError) as error:  # ValueError: the sender's name is not valid in a key

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from meshq.core.delivery.decisions import (
     MAX_RETRY_AFTER_SECONDS,
+    RESULT_LIMITS_HINT,
     Completion,
     DropRequest,
     Republish,
@@ -272,7 +273,7 @@ def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_at
 @pytest.mark.parametrize(
     ("status", "attempt", "expected"),
     [
-        (200, 1, Completion(Problem(Code.BAD_GATEWAY, "4 MiB", retryable=False))),
+        (200, 1, Completion(Problem(Code.TOO_LARGE, f"4 MiB; {RESULT_LIMITS_HINT}"))),
         (500, 1, RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2), 1)),
         (
             500,

@@ -185,7 +185,7 @@ async def test_stored_response_is_returned_only_for_identical_credentials(harnes
 
 @pytest.mark.parametrize(
     ("size", "first_error", "second_error"),
-    [(128 * 1024, None, None), (128 * 1024 + 1, "bad-gateway", "answer-not-kept")],
+    [(128 * 1024, None, None), (128 * 1024 + 1, "too-large", "answer-not-kept")],
     ids=["stored", "over MESHQ_MAX_BODY"],
 )
 async def test_idempotency_key_is_marked_processed_even_if_the_response_is_too_large_to_store(
