@@ -26,7 +26,9 @@ def test_large_durable_call_and_result_pass_through_s3_in_bounded_memory(
     body = random.Random(0).randbytes(128 * MIB)
 
     async def list_kinds() -> list[str]:
-        return [info.key.split("/")[1] async for info in create_blob_store(url, "default").list("")]
+        blobs = create_blob_store(url, "default")
+        assert blobs is not None
+        return [info.key.split("/")[1] async for info in blobs.list("")]
 
     with running_process_mesh(rabbitmq.url(vhost), redis_server.new_database(), tmp_path) as mesh:
         orders, shop = mesh.pod("orders", blob_url=url).sidecar, mesh.sidecar("shop", blob_url=url)

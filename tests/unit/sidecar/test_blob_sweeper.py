@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
@@ -63,7 +64,9 @@ async def test_queued_message_or_dead_letter_keeps_the_objects_for_its_service(
 
 
 @pytest.mark.parametrize("dependency", ["broker", "registry", "store"])
-async def test_nothing_is_deleted_during_an_outage(harness: Harness, add_object: AddObject, dependency: str) -> None:
+async def test_nothing_is_deleted_during_an_outage(
+    harness: Harness, add_object: AddObject, dependency: Literal["broker", "registry", "store"]
+) -> None:
     await harness.start("shop")
     expired = add_object("shop/calls/shop")
     outage = harness.faults.outage(dependency)

@@ -177,7 +177,7 @@ class StoredBodies:
         self._report(on_done, outcome)
 
     async def _on_body_aborted(self, job: DurableJob, reason: str) -> None:
-        """Decide about a job whose body broke off. Only reading the object again shows whether it is damaged."""
+        """Decide about a job whose body was aborted. Only reading the object again shows whether it is damaged."""
         assert job.request.blob is not None
         if job.result_blob is not None:
             self._claim_check.delete_soon(job.result_blob.key)
