@@ -191,6 +191,7 @@ lock: $(ready)  ## Update the dependency lock files
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
 	@$(compile) --constraint requirements.lock --extra signals --extra webhook --extra gateway --extra tracing pyproject.toml -o sidecar/meshq.lock
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
+	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
 	@printf 'hatchling\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
@@ -224,7 +225,7 @@ need-servers: $(ready)
 need-test-tools: $(ready)
 	@$(prepare) servers $(test-tools)
 
-need-all-test-tools: $(ready) need-h2spec
+need-all-test-tools: $(ready) need-h2spec .venv/mcp
 	@$(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
 
 need-h2spec:
@@ -291,7 +292,7 @@ need-browser: .venv/browser
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || command -v google-chrome >/dev/null || \
 		{ $(call debian-package,chromium fonts-dejavu-core,the dashboard tests need Chromium); }
 
-.venv/browser: tests/support/browser.lock $(ready)
+.venv/browser .venv/mcp: .venv/%: tests/support/%.lock $(ready)
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
 	@touch $@
 

@@ -310,14 +310,14 @@ class ProcessMesh:
         self._sidecars.append(sidecar)
         return sidecar.start()
 
-    def gateway(self, text: str, **settings: str) -> SidecarProcess:
-        """Start a gateway without waiting. `text` is its configuration file, without listeners."""
+    def gateway(self, text: str, extra_listener: str = "", /, **settings: str) -> SidecarProcess:
+        """Start a gateway without waiting. `text` is its configuration file, without listeners. Both are YAML."""
         env = {f"MESHQ_{name.upper()}": value for name, value in settings.items()}
         name = f"gateway-{len(self._sidecars)}"
         file = self.folder / f"{name}.yaml"
         module_args = ("meshq", "gateway", "--config", str(file), "--listen", LOOPBACK)
         gateway = SidecarProcess("gateway", self._common_env | env, self.folder / f"{name}.log", module_args)
-        file.write_text(f"listeners: [{{port: {gateway.port}}}]\n{text}")
+        file.write_text(f"listeners: [{{port: {gateway.port}}}, {extra_listener}]\n{text}")
         self._sidecars.append(gateway)
         return gateway.start()
 
