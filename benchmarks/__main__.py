@@ -12,6 +12,7 @@ Case groups:
 - `batch`: accepting batches of events
 - `drain`: delivering a backlog of events to an app
 - `results`: delivering a backlog of durable calls, each of which produces a result
+- `streams`: server-sent events, 1 GiB transfers and a slow reader
 - `spool`: spool writes, compared with raw file writes
 
 `--only durable,drain/mesh` selects cases by substrings of `group/case`. The baseline of each selected group always
@@ -35,7 +36,9 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks import durable, mesh, page, peers, report, routes, spool
+import uvloop
+
+from benchmarks import durable, mesh, page, peers, report, routes, spool, stream_peers, streams
 from benchmarks.measure import Host, Sample, expect_line, run_client
 from benchmarks.rounds import BenchEnvironment, Case, run_rounds, select_cases
 from benchmarks.vhosts import new_vhost, set_client_local_leaders
@@ -61,8 +64,8 @@ def main() -> int:
     # Exit normally, to stop child processes and remove temporary directories.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     spool_samples = _measure_spool(arguments)
-    samples = _measure(arguments)
-    if not samples and not spool_samples:
+    samples, stream_rows = _measure(arguments)
+    if not (samples or stream_rows or spool_samples):
         print(f"no case matches --only {arguments.only!r}", file=sys.stderr)
         return 2
     RESULTS_DIR.mkdir(exist_ok=True)
@@ -70,10 +73,13 @@ def main() -> int:
     rows = [sample.as_json() for sample in samples] + [
         {"group": SPOOL_GROUP, **asdict(sample)} for sample in spool_samples
     ]
+    rows += [{"group": streams.GROUP, **row._asdict()} for row in stream_rows]
     file.write_text(json.dumps(rows, indent=1))
     print(report.format_tables(samples))
+    if stream_rows:
+        print(f"\n### Streaming\n\n{streams.DESCRIPTION}\n\n{streams.format_table(stream_rows)}")
     if arguments.publish:
-        page.publish(samples, arguments.seconds, arguments.count)
+        page.publish(samples, stream_rows, arguments.seconds, arguments.count)
     if any(sample.group == "gateway" for sample in samples):
         print(f"\n{routes.format_result()}")
     if spool_samples:
@@ -91,6 +97,9 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=5.0, help="measurement time, after a one-second warm-up")
     parser.add_argument("--count", type=int, default=20_000, help="number of messages to drain; a multiple of 100")
+    parser.add_argument("--streams", type=int, default=1000, help="number of concurrent event streams")
+    parser.add_argument("--transfer-mib", type=int, default=1024, help="size of the upload and the download")
+    parser.add_argument("--slow-seconds", type=float, default=20.0, help="duration of the slow download")
     parser.add_argument("--peers", type=Path, help="directory of the harness that measures other frameworks")
     parser.add_argument("--no-peers", action="store_true", help="skip other frameworks even if --peers is given")
     parser.add_argument(
@@ -107,20 +116,27 @@ def _parse_arguments() -> argparse.Namespace:
     return arguments
 
 
+def _is_selected(group: str, arguments: argparse.Namespace) -> bool:
+    """Return whether `--only` selects a group that has its own table, and therefore no `Case`."""
+    return bool(select_cases([Case(group, report.MESH_CASE, lambda bench: iter(()))], arguments.only))
+
+
 def _measure_spool(arguments: argparse.Namespace) -> list[spool.Sample]:
     """Run the spool benchmark. Call this before starting the servers, which write to the same disk."""
-    if not select_cases([Case(SPOOL_GROUP, report.MESH_CASE, lambda bench: iter(()))], arguments.only):
+    if not _is_selected(SPOOL_GROUP, arguments):
         return []
     return spool.run_rounds(arguments.rounds, min(arguments.seconds, 1.0), arguments.spool_folder, arguments.seed)
 
 
-def _measure(arguments: argparse.Namespace) -> list[Sample]:
+def _measure(arguments: argparse.Namespace) -> tuple[list[Sample], list[streams.Row]]:
     peer_cases = [] if arguments.no_peers or arguments.peers is None else _build_peer_cases()
     cases = select_cases([*CALL_CASES, *durable.CASES, *peer_cases], arguments.only)
-    if not cases:
-        return []
+    stream_rounds = arguments.rounds if _is_selected(streams.GROUP, arguments) else 0
+    if not cases and not stream_rounds:
+        return [], []
     with _start_environment(arguments, cases) as bench:
-        return run_rounds(cases, bench, arguments.rounds, arguments.seed)
+        samples = run_rounds(cases, bench, arguments.rounds, arguments.seed)
+        return samples, [row for _ in range(stream_rounds) for row in _measure_streams(bench, arguments)]
 
 
 @contextmanager
@@ -248,6 +264,17 @@ def _measure_nginx_calls(bench: BenchEnvironment) -> Iterator[Sample]:
         for case, load in ((report.HTTP1, [str(proxy.port)]), (report.HTTP2, [str(proxy.http2_port), "--http2"])):
             command = ["benchmarks.http_load", *load, "/echo"]
             yield run_client(f"nginx, {case}", command, max(CONCURRENCIES), bench.seconds, pids, "gateway")
+
+
+def _measure_streams(bench: BenchEnvironment, arguments: argparse.Namespace) -> list[streams.Row]:
+    def count_queued() -> int:
+        return sum(queue["messages"] for queue in bench.cluster.management.queues(vhost))
+
+    with ExitStack() as stack:
+        (pair,) = _start_pairs(stack, bench, partial(mesh.start_pair, app_module=stream_peers.__name__))
+        vhost = pair.broker_url.rpartition("/")[2]
+        benchmark = streams.StreamBenchmark(pair, count_queued, bench.seconds)
+        return uvloop.run(benchmark.run(arguments.streams, arguments.transfer_mib, arguments.slow_seconds))
 
 
 def _tracing_settings(port: int, sample_ratio: str) -> dict[str, str]:

@@ -44,10 +44,10 @@ class ConfirmingPublisher:
         await await_callback(self._channel.confirm_delivery, "callback", self._on_confirm)
         return self
 
-    def publish(self, on_confirmed: Callable[[], None]) -> None:
+    def publish(self, on_confirmed: Callable[[], None], body: bytes = BODY, properties: Any = PERSISTENT) -> None:
         self._tag += 1
         self._unconfirmed[self._tag] = on_confirmed
-        self._channel.basic_publish("", self._queue, BODY, PERSISTENT, mandatory=True)
+        self._channel.basic_publish("", self._queue, body, properties, mandatory=True)
 
     def _on_confirm(self, frame: Any) -> None:
         if not isinstance(frame.method, pika.spec.Basic.Ack):

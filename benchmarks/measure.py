@@ -89,9 +89,10 @@ class Host:
         return (int(fields[11]) + int(fields[12])) / _TICKS_PER_SECOND
 
     @staticmethod
-    def rss_mb(pid: int) -> float:
+    def rss_mb(pid: int, key: str = "VmRSS") -> float:
+        """Return the current resident size, or the peak with the key `VmHWM`."""
         with open(f"/proc/{pid}/status") as status:
-            line = next(line for line in status if line.startswith("VmRSS"))
+            line = next(line for line in status if line.startswith(key))
         return int(line.split()[1]) / 1024
 
     @staticmethod

@@ -21,6 +21,7 @@ CALLER = "caller"
 
 @dataclass(frozen=True)
 class SidecarPair:
+    broker_url: str
     port: int
     """Port of the calling sidecar."""
     pids: Mapping[str, int]
@@ -31,18 +32,20 @@ class SidecarPair:
 
 
 @contextmanager
-def start_pair(broker_url: str, registry_url: str, **settings: str) -> Iterator[SidecarPair]:
-    """Start two sidecars and an echo app. `settings` are extra environment variables for both sidecars."""
+def start_pair(
+    broker_url: str, registry_url: str, app_module: str = "benchmarks.echo", **settings: str
+) -> Iterator[SidecarPair]:
+    """Start two sidecars and an app. `settings` are extra environment variables for both sidecars."""
     app_port = free_port()
     common = mesh_settings(broker_url, registry_url) | settings
     with ExitStack() as stack:
-        app = stack.enter_context(Host.start_process("benchmarks.echo", str(app_port), ready_line="ready"))
+        app = stack.enter_context(Host.start_process(app_module, str(app_port), ready_line="ready"))
         callee = stack.enter_context(start_sidecar(common | app_settings(app_port)))
         callee_startup = callee.wait_ready()
         caller = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": CALLER}))
         caller_startup = caller.wait_ready()
         pids = {"app": app.pid, "sidecar A": caller.pid, "sidecar B": callee.pid}
-        yield SidecarPair(caller.port, pids, {"sidecar A": caller_startup, "sidecar B": callee_startup})
+        yield SidecarPair(broker_url, caller.port, pids, {"sidecar A": caller_startup, "sidecar B": callee_startup})
 
 
 @contextmanager
@@ -57,7 +60,7 @@ def start_sdk_pair(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
         caller_startup = caller.wait_ready()
         wait_until(callee.is_consuming, "the app's link")
         pids = {"app": app.pid, "sidecar A": caller.pid, "sidecar B": callee.pid}
-        yield SidecarPair(caller.port, pids, {"sidecar A": caller_startup, "sidecar B": callee_startup})
+        yield SidecarPair(broker_url, caller.port, pids, {"sidecar A": caller_startup, "sidecar B": callee_startup})
 
 
 @contextmanager

@@ -1,0 +1,180 @@
+"""The streaming benchmark: server-sent events, bulk transfers and a slow reader, through one pair of sidecars."""
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+from aiohttp import ClientSession, ClientTimeout, TCPConnector
+
+from benchmarks import mesh, report, stream_peers
+from benchmarks.baseline import await_callback, open_channel
+from benchmarks.measure import BODY, WARM_UP_SECONDS, Host
+from benchmarks.stream_peers import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
+
+GROUP = "streams"
+SLOW_READER_BYTES_PER_SECOND = 10_000
+DESCRIPTION = (
+    "A client streams from and to an application through two sidecars. The baseline of a latency is a single small call "
+    "through the same, otherwise idle sidecars. The baseline of a throughput is plain pika, which moves the same bytes "
+    "through a classic queue in transient 256 KiB messages. Every transfer is verified with SHA-256. The slow reader's "
+    "baseline is the first half of its own run, so a ratio above 1 means that the queues grow."
+)
+
+
+class Row(NamedTuple):
+    """One measurement in one round."""
+
+    case: str
+    unit: str
+    value: float
+    baseline: float
+    peak_rss_mb: list[float]
+    """The peak resident size of the calling and of the receiving sidecar."""
+
+
+class StreamBenchmark:
+    """One round of measurements.
+
+    Args:
+        pair: Two sidecars, with the app of stream_peers.py.
+        count_queued: Returns the number of ready and unacknowledged messages in the sidecars' queues.
+        seconds: The duration of a latency measurement.
+    """
+
+    def __init__(self, pair: mesh.SidecarPair, count_queued: Callable[[], int], seconds: float) -> None:
+        self._url = f"http://127.0.0.1:{pair.port}/v1/call/{mesh.SERVICE}@1/"
+        self._sidecar_pids = [pair.pids["sidecar A"], pair.pids["sidecar B"]]
+        self._broker_url = pair.broker_url
+        self._count_queued = count_queued
+        self._seconds = seconds
+        self._rows: list[Row] = []
+
+    async def run(self, streams: int, mebibytes: int, slow_seconds: float) -> list[Row]:
+        size = mebibytes * 2**20
+        self._checksum = await compute_checksum(generate_body(size))
+        self._http = ClientSession(
+            self._url, connector=TCPConnector(limit=0), timeout=ClientTimeout(sock_read=120), raise_for_status=True
+        )
+        async with self._http:
+            await self._time_calls(WARM_UP_SECONDS)
+            call_ms = await self._time_calls(self._seconds)
+            self._add("Event, one stream", "ms, p50", await self._time_events(1, 0.02), call_ms)
+            self._add("Queue depth with a 10 KB/s reader", "messages", *await self._read_slowly(slow_seconds))
+            pika_rate = await self._transfer_with_pika(size)
+            self._add(f"Upload of {mebibytes:,} MiB", "MB/s", await self._upload(size), pika_rate)
+            self._add(f"Download of {mebibytes:,} MiB", "MB/s", await self._download(size), pika_rate)
+            self._add("Small call during a download", "ms, p50", await self._time_calls_during_download(), call_ms)
+            self._add(
+                f"Event, {streams:,} streams of 1 event/s", "ms, p50", await self._time_events(streams, 1), call_ms
+            )
+        return self._rows
+
+    def _add(self, case: str, unit: str, value: float, baseline: float) -> None:
+        self._rows.append(Row(case, unit, value, baseline, [Host.rss_mb(pid, "VmHWM") for pid in self._sidecar_pids]))
+        print(f"{GROUP}/{case}: {value:.1f} {unit}, baseline {baseline:.1f}", file=sys.stderr, flush=True)
+        for pid in self._sidecar_pids:
+            Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets VmHWM: see proc(5)
+
+    async def _time_calls(self, seconds: float) -> float:
+        """Return the median latency of sequential small calls, in milliseconds."""
+        latencies, deadline = [], time.monotonic() + seconds
+        while (started_at := time.monotonic()) < deadline:
+            async with self._http.post("echo", data=BODY) as response:
+                await response.read()
+            latencies.append(time.monotonic() - started_at)
+        return median(latencies) * 1000
+
+    async def _time_events(self, streams: int, interval: float) -> float:
+        """Return the median time from the app to the client, in milliseconds, while all streams are open."""
+        latencies: list[float] = []
+        all_open = asyncio.Barrier(streams)
+
+        async def read_stream() -> None:
+            async with self._http.get(f"events/{interval}") as response:
+                await all_open.wait()
+                start = time.monotonic() + WARM_UP_SECONDS
+                async for line in response.content:
+                    if line.strip() and (sent_at := float(line.removeprefix(b"data:"))) > start:
+                        latencies.append(time.monotonic() - sent_at)
+                        if sent_at > start + self._seconds:
+                            return
+            raise RuntimeError("an endless event stream has ended")
+
+        await asyncio.gather(*(read_stream() for _ in range(streams)))
+        return median(latencies) * 1000
+
+    def _verify_transfer(self, checksum: str, size: int, started_at: float) -> float:
+        """Return the throughput in MB/s, or raise RuntimeError if the body is corrupt."""
+        if checksum != self._checksum:
+            raise RuntimeError(f"the body has the checksum {checksum}, expected {self._checksum}")
+        return size / 1e6 / (time.monotonic() - started_at)
+
+    async def _upload(self, size: int) -> float:
+        started_at = time.monotonic()
+        async with self._http.put("upload", data=generate_body(size)) as response:
+            return self._verify_transfer(await response.text(), size, started_at)
+
+    async def _download(self, size: int) -> float:
+        started_at = time.monotonic()
+        async with self._http.get(f"download/{size}") as response:
+            return self._verify_transfer(await compute_checksum(response.content.iter_any()), size, started_at)
+
+    async def _transfer_with_pika(self, size: int) -> float:
+        channel = await open_channel(self._broker_url)
+        deliveries: asyncio.Queue[Any] = asyncio.Queue()
+        await await_callback(channel.queue_declare, queue=BASELINE_QUEUE, exclusive=True)
+        channel.basic_qos(prefetch_count=BASELINE_WINDOW)
+        channel.basic_consume(BASELINE_QUEUE, lambda _, method, __, body: deliveries.put_nowait((method, body)))
+        started_at = 0.0
+
+        async def receive() -> AsyncIterator[bytes]:
+            nonlocal started_at
+            for _ in range(0, size, stream_peers.BLOCK_BYTES):
+                method, body = await deliveries.get()
+                started_at = started_at or time.monotonic()  # excludes the publisher's startup
+                channel.basic_ack(method.delivery_tag)
+                yield body
+
+        with Host.start_process(stream_peers.__name__, self._broker_url, str(size)):
+            rate = self._verify_transfer(await compute_checksum(receive()), size, started_at)
+        await await_callback(channel.queue_delete, queue=BASELINE_QUEUE)
+        channel.connection.close()
+        return rate
+
+    async def _time_calls_during_download(self) -> float:
+        async with self._http.get(f"download/{sys.maxsize}") as response, AsyncExitStack() as stack:
+            stack.callback(asyncio.create_task(compute_checksum(response.content.iter_any())).cancel)
+            return await self._time_calls(self._seconds)
+
+    async def _read_slowly(self, seconds: float) -> tuple[int, int]:
+        """Return the highest queue depth during the second and during the first half of a slow download."""
+        depths = []
+        async with self._http.get(f"download/{sys.maxsize}") as response:
+            for _ in range(max(2, round(seconds))):
+                await response.content.readexactly(SLOW_READER_BYTES_PER_SECOND)
+                await asyncio.sleep(1)
+                depths.append(self._count_queued())
+        return max(depths[len(depths) // 2 :]), max(depths[: len(depths) // 2])
+
+
+def format_table(rows: Sequence[Row]) -> str:
+    """Format the medians of all rounds as a Markdown table."""
+    lines = [
+        "| Case | Unit | meshq | Baseline | Ratio to baseline | Memory of caller, receiver (MB) |",
+        "|---|---|--:|--:|--:|--:|",
+    ]
+    for case in dict.fromkeys(row.case for row in rows):
+        rounds = [row for row in rows if row.case == case]
+        ratios = [row.value / row.baseline for row in rounds if row.baseline]
+        memory = ", ".join(f"{max(peaks):.0f}" for peaks in zip(*(row.peak_rss_mb for row in rounds), strict=True))
+        lines.append(
+            f"| {case} | {rounds[0].unit} | {median(row.value for row in rounds):.1f} "
+            f"| {median(row.baseline for row in rounds):.1f} | {report.format_spread(ratios) if ratios else '-'} "
+            f"| {memory} |"
+        )
+    return "\n".join(lines)
