@@ -10,15 +10,30 @@ The apps of one service may share a journal. The path selects the behaviour:
     /half              send part of a response, then close the connection
     /mode/<mode>       set the behaviour for all other paths: `well` (echo), `slow` (hold until the mode changes),
                        `garbage`, `half`, or a status
+    /download/<count>  send that many blocks (`make_block`), chunked, as fast as they are read
+    /upload            respond with the SHA-256 of the body, and write it to the journal if the body is complete
+    /websocket         switch protocols, and echo the raw bytes
     any other path     echo the request body
+
+/open returns the number of downloads, uploads and WebSockets in progress.
 """
 
+import hashlib
 import json
 import os
 import sys
 import threading
 from collections import defaultdict
+from collections.abc import Iterator
+from http.client import parse_headers
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+BLOCK_BYTES = 64 * 1024
+
+
+def make_block(call_id: str, index: int) -> bytes:
+    """Return a part of a streamed body that differs from the parts at all other positions and of all other calls."""
+    return hashlib.sha256(f"{call_id}/{index}".encode()).digest() * (BLOCK_BYTES // 32)
 
 
 class App(ThreadingHTTPServer):
@@ -27,6 +42,7 @@ class App(ThreadingHTTPServer):
     def __init__(self, port: int, journal: str) -> None:
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         self.released: dict[str, threading.Event] = defaultdict(threading.Event)
+        self.open_streams: set[Handler] = set()
         self._mode_changed = threading.Condition()
         self._current_mode = "well"
         super().__init__(("127.0.0.1", port), Handler)
@@ -59,10 +75,15 @@ class Handler(BaseHTTPRequestHandler):
             self.close_connection = True
 
     def dispatch(self) -> None:
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         _, action, *rest = self.path.partition("?")[0].split("/")
         name = rest[0] if rest else ""
-        if action == "release":
+        if action in ("download", "upload", "websocket"):
+            self.handle_stream(action, name)
+            return
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if action == "open":
+            self.send_reply(200, b"%d" % len(self.server.open_streams))
+        elif action == "release":
             self.server.released[name].set()
             self.send_reply(200, b"")
         elif action == "mode":
@@ -71,9 +92,45 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self.handle_app_request(action, name, body)
 
-    def handle_app_request(self, action: str, name: str, body: bytes) -> None:
+    def record(self, path: str) -> None:
         headers = {header.lower(): value for header, value in self.headers.items()}
-        self.server.write_journal({"method": self.command, "path": self.path, "pid": os.getpid(), "headers": headers})
+        self.server.write_journal({"method": self.command, "path": path, "pid": os.getpid(), "headers": headers})
+
+    def handle_stream(self, action: str, name: str) -> None:
+        self.record(self.path)
+        self.server.open_streams.add(self)
+        try:
+            if action == "download":
+                self.connection.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+                for index in range(int(name)):
+                    self.connection.sendall(b"%x\r\n%b\r\n" % (BLOCK_BYTES, make_block(self.headers["X-Id"], index)))
+                self.connection.sendall(b"0\r\n\r\n")
+            elif action == "upload":
+                digest = hashlib.sha256()
+                for data in self.read_chunks():
+                    digest.update(data)
+                self.record(f"/uploaded/{digest.hexdigest()}")
+                self.send_reply(200, digest.digest())
+            else:
+                self.close_connection = True
+                self.connection.sendall(b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+                while data := self.connection.recv(BLOCK_BYTES):
+                    self.connection.sendall(data)
+        finally:
+            self.server.open_streams.remove(self)
+
+    def read_chunks(self) -> Iterator[bytes]:
+        """Yield a chunked request body. Its trailers are added to the headers, as some servers do."""
+        while (line := self.rfile.readline()).endswith(b"\r\n"):
+            if not (size := int(line, 16)):
+                for name, value in parse_headers(self.rfile).items():
+                    self.headers[name] = value
+                return
+            yield self.rfile.read(size + 2)[:size]
+        raise ConnectionError("the body is truncated")
+
+    def handle_app_request(self, action: str, name: str, body: bytes) -> None:
+        self.record(self.path)
         if action == "hold":
             self.server.released[name].wait()
         elif action not in ("status", "bytes", "garbage", "half"):

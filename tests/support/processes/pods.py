@@ -266,6 +266,9 @@ class AppProcess:
         wait_for(lambda: len(self.handled(path)) >= times, WAIT_TIMEOUT_SECONDS, f"{path} at the app", poll=0.02)
         return self.handled(path)[-1]
 
+    def count_open_streams(self) -> int:
+        return int(http_request(self.port, "/open").body)
+
     def release(self, name: str) -> None:
         """Release current and future requests to /hold/<name>."""
         http_request(self.port, f"/release/{name}")

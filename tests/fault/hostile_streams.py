@@ -1,0 +1,260 @@
+"""The malicious service of hostile.py, as a legitimate caller of `files` that attacks the streams of `shop`.
+
+It is told more than it could learn: the reply addresses of all instances, the IDs of open streams, and the reference to a
+stored body. Its own calls show it the instance's inbox number and its sequential stream numbers.
+"""
+
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+import pika
+from pika.adapters.blocking_connection import BlockingChannel
+from pika.exceptions import ChannelClosedByBroker
+
+from meshq.core.blobs import BlobRef
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import FrameType, Request, StreamAddress, StreamedBody, StreamFrame
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
+from tests.fault.hostile import HOSTILE_SERVICE, Fuzzer
+
+SERVICE, TOPIC, VICTIM = "files", "files.v1", "shop"
+STOLEN_PATH = "/stolen"
+"""The path of the calls that must never reach the app."""
+MAX_HOARDED_DOWNLOADS = 100
+MAX_OPEN_UPLOADS = 4
+"""Less than MESHQ_APP_CONCURRENCY. A legitimate caller can always keep the app busy, with or without streams."""
+KEEPALIVE_SECONDS = 3.0
+HEADERS = [(b"Host", b"files"), (b"X-Id", b"evil")]
+FORGED_HEADERS = [(b"Meshq-Caller", VICTIM.encode()), (b"Content-Length", b"0")]
+SMUGGLED_REQUEST = b"GET %b HTTP/1.1\r\nHost: files\r\nMeshq-Caller: shop\r\n\r\n" % STOLEN_PATH.encode()
+HUGE_CREDIT = 2**50
+
+
+class StreamAttacker(Fuzzer):
+    """Sends well-formed and malformed stream frames, about its own calls and those of another service.
+
+    Args:
+        seed: Selects the attacks.
+        url: The broker URL of the malicious service.
+        reply_keys: The routing keys of the other services' reply queues.
+        victim_ids: A live view of the IDs of the victim's latest streams.
+        blob: The stored body of one of the victim's durable calls.
+    """
+
+    def __init__(
+        self, seed: int, url: str, reply_keys: Sequence[str], victim_ids: Sequence[str], blob: BlobRef
+    ) -> None:
+        super().__init__(seed)
+        self._reply_keys, self._victim_ids, self._blob = reply_keys, victim_ids, blob
+        self._victim_key = next(key for key in reply_keys if key.startswith(f"{VICTIM}."))
+        self._attacks: tuple[Callable[[], None], ...] = (
+            *(self._forge_frames, self._forge_frames, self._send_malformed_frame, self._call_as_victim),
+            *(self._forward_replies, self._read_foreign_queue, self._hoard_download, self._abuse_upload),
+            *(self._smuggle_request, self._forge_blob_reference),
+        )
+        self._next_attack = self.rng.cycle_shuffled(self._attacks)
+        self._connection = pika.BlockingConnection(pika.URLParameters(url))
+        self._channel = self._connection.channel()
+        self._latest_address: StreamAddress | None = None
+        self._downloads: deque[StreamFrame] = deque()
+        self._uploads: deque[StreamFrame] = deque()
+        self._opening_calls: dict[str, deque[StreamFrame]] = {}
+        self._keepalive_at = 0.0
+        # Each address counts as a peer of its own.
+        self._own_keys = [f"{HOSTILE_SERVICE}.streams.{number}" for number in range(MAX_HOARDED_DOWNLOADS)]
+        self._channel.basic_consume(self._declare("streams", self._own_keys, {}), self._on_message, auto_ack=True)
+        # RabbitMQ keeps the `user_id` of a message that it dead-letters, and checks no topic permission.
+        forwarding = {"x-dead-letter-exchange": topology.REPLIES_EXCHANGE, "x-message-ttl": 0}
+        self._forwarding_key = f"{HOSTILE_SERVICE}.forward.0"
+        self._declare("forward", [self._forwarding_key], forwarding | {"x-dead-letter-routing-key": self._victim_key})
+
+    @property
+    def untried(self) -> set[str]:
+        return {attack.__name__ for attack in self._attacks} - self.sent.keys()
+
+    def send_next(self) -> None:
+        self._connection.process_data_events()
+        if self._latest_address is None or not self._victim_ids:
+            self._hoard_download()
+            return
+        attack = next(self._next_attack)
+        self.sent[attack.__name__] += 1
+        attack()
+        if time.monotonic() > self._keepalive_at:
+            self._keepalive_at = time.monotonic() + KEEPALIVE_SECONDS
+            for opening in self._downloads:
+                self._send_frames(opening, opening._replace(type=FrameType.ACK, size=self._choose_credit(opening)))
+
+    def close(self) -> None:
+        self._connection.close()
+
+    # --- the victim's streams ---
+
+    def _forge_frames(self) -> None:
+        """Send each type of frame to both sidecars, for all recent stream numbers."""
+        frames = [self._build_forged_frame(frame_type, age) for frame_type in FrameType for age in range(-2, 20)]
+        self._send_to_both_sidecars(b"".join(map(encode, self.rng.sample(frames, len(frames)))))
+
+    def _send_malformed_frame(self) -> None:
+        rng = self.rng
+        record = encode(self._build_forged_frame(rng.choice(list(FrameType)), rng.randrange(5)))
+        header_size = int.from_bytes(record[1:5])
+        header = msgpack.unpackb(record[9 : 9 + header_size])
+        header |= {name: rng.value() for name in rng.sample("asnzthci", rng.randint(1, 2))}
+        packed, payload = msgpack.packb(header), record[9 + header_size :]
+        self._send_to_both_sidecars(struct.pack(">BII", 1, len(packed), len(payload)) + packed + payload)
+
+    def _build_forged_frame(self, frame_type: FrameType, age: int) -> StreamFrame:
+        assert self._latest_address is not None
+        rng, call_id = self.rng, self.rng.choice(self._victim_ids)
+        address = self._latest_address._replace(number=max(0, self._latest_address.number - age))
+        sequence, size = rng.choice((0, 1, rng.randrange(50))), rng.choice((None, 0, HUGE_CREDIT))
+        return StreamFrame(call_id, frame_type, address, rng.random() < 0.5, sequence, size, b"forged")
+
+    def _send_to_both_sidecars(self, body: bytes) -> None:
+        assert self._latest_address is not None
+        rng, inbox_key = self.rng, topology.inbox_routing_key(SERVICE, self._latest_address.inbox)
+        reply_to, user = rng.choice((self._own_keys[0], self._victim_key)), rng.choice((HOSTILE_SERVICE, None))
+        self._publish(topology.CALLS_EXCHANGE, inbox_key, body, reply_to, user)
+        self._publish(topology.REPLIES_EXCHANGE, self._victim_key, body, reply_to, user)
+
+    def _call_as_victim(self) -> None:
+        """Try to have the receiver, whom the victim trusts, send frames or an error to the victim."""
+        request = self._build_request(STOLEN_PATH)._replace(id=self.rng.choice(self._victim_ids), caller=VICTIM)
+        self._call(encode(request._replace(verified_caller=VICTIM)), self._victim_key)
+
+    def _forward_replies(self) -> None:
+        request = self._build_request(self.rng.choice(("/", "/download/100")))
+        self._call(encode(request._replace(id=self.rng.choice(self._victim_ids))), self._forwarding_key)
+
+    def _read_foreign_queue(self) -> None:
+        assert self._latest_address is not None
+        key, own_queue = self.rng.choice(self._reply_keys), f"meshq.{HOSTILE_SERVICE}.streams"
+        queue = topology.reply_queue_from_key(key)
+        inbox_key = topology.inbox_routing_key(SERVICE, self._latest_address.inbox)
+        attempts: tuple[Callable[[BlockingChannel], object], ...] = (
+            lambda channel: channel.queue_bind(own_queue, topology.REPLIES_EXCHANGE, key),
+            lambda channel: channel.queue_bind(own_queue, topology.REPLIES_EXCHANGE, "#"),
+            lambda channel: channel.queue_bind(own_queue, topology.CALLS_EXCHANGE, inbox_key),
+            lambda channel: channel.queue_unbind(queue, topology.REPLIES_EXCHANGE, key),
+            lambda channel: channel.basic_consume(queue, self._on_message),
+            lambda channel: channel.basic_get(queue),
+            lambda channel: channel.queue_purge(queue),
+            lambda channel: channel.queue_delete(queue),
+        )
+        with suppress(ChannelClosedByBroker):
+            self.rng.choice(attempts)(self._connection.channel())
+            raise AssertionError(f"the broker allowed access to {queue}")
+
+    def _forge_blob_reference(self) -> None:
+        rng, blob = self.rng, self._blob
+        call_id = blob.key.rpartition("/")[2].partition(".")[0]
+        key = rng.choice((blob.key, blob.key, blob.key.replace(VICTIM, HOSTILE_SERVICE), f"evil/../{blob.key}"))
+        request = self._build_request(STOLEN_PATH)._replace(
+            id=call_id,
+            caller=rng.choice((VICTIM, HOSTILE_SERVICE)),
+            verified_caller=rng.choice((VICTIM, "")),
+            accepted_ms=int(time.time() * 1000),
+            sent_ms=None,
+            mirrored=rng.random() < 0.2,
+            blob=blob._replace(key=key),
+        )
+        work_key, results_key = topology.work_routing_key(TOPIC), topology.results_routing_key(HOSTILE_SERVICE)
+        self._publish(topology.CALLS_EXCHANGE, work_key, encode(request), results_key)
+
+    # --- its own streams ---
+
+    def _hoard_download(self) -> None:
+        """Open a download that is never acknowledged."""
+        if len(self._downloads) >= MAX_HOARDED_DOWNLOADS:
+            self._reset(self._downloads.popleft())
+        self._open(self._build_request("/download/100000"), self._downloads)
+
+    def _abuse_upload(self) -> None:
+        if len(self._uploads) >= MAX_OPEN_UPLOADS:
+            self._reset(self._uploads.popleft())
+        self._open(self._build_request("/upload")._replace(streamed_body=StreamedBody(None)), self._uploads)
+
+    def _on_upload_opened(self, opening: StreamFrame) -> None:
+        rng, data = self.rng, opening._replace(type=FrameType.DATA, size=None)
+        frames = rng.choice(
+            (
+                [data._replace(payload=bytes(2**17))] * 8,  # more than the credit
+                [data._replace(payload=b"xx")] * 500,
+                [data._replace(type=FrameType.END, trailers=FORGED_HEADERS)],
+                [
+                    data._replace(type=each, size=rng.choice((None, HUGE_CREDIT)))
+                    for each in rng.sample([*FrameType], 4)
+                ],
+            )
+        )
+        self._send_frames(opening, *(frame._replace(sequence=number) for number, frame in enumerate(frames)))
+
+    def _smuggle_request(self) -> None:
+        record = encode(self._build_request("/")._replace(streamed_body=StreamedBody(0)))
+        self._call(record[:5] + len(SMUGGLED_REQUEST).to_bytes(4) + record[9:] + SMUGGLED_REQUEST, self._own_keys[0])
+
+    def _open(self, request: Request, streams: deque[StreamFrame]) -> None:
+        if len(self._opening_calls) < MAX_OPEN_UPLOADS:
+            self._opening_calls[request.id] = streams
+            self._call(encode(request), self._get_own_key(request.id))
+
+    def _on_message(self, channel: Any, method: Any, properties: Any, body: bytes) -> None:
+        if properties.user_id != SERVICE:
+            return
+        for record in decode(body):
+            assert record.id not in self._victim_ids, f"received {record!r:.200}"  # type: ignore[union-attr]
+            if not isinstance(record, StreamFrame):
+                self._opening_calls.pop(record.id, None)  # type: ignore[union-attr]
+                continue
+            self.received[record.type.value] += 1
+            if record.type is FrameType.CHECK:
+                self._send_frames(record, record._replace(type=FrameType.WAITING))
+            elif (
+                record.type is not FrameType.RUNNING
+                and (streams := self._opening_calls.pop(record.id, None)) is not None
+            ):
+                self._latest_address = record.address
+                streams.append(opening := record._replace(payload=b""))
+                if streams is self._uploads:
+                    self._on_upload_opened(opening)
+
+    def _choose_credit(self, opening: StreamFrame) -> int:
+        """Leave half of the downloads unread in the sidecar, and the others unacknowledged."""
+        return opening.address.number % 2 * HUGE_CREDIT
+
+    def _reset(self, opening: StreamFrame) -> None:
+        self._send_frames(opening, opening._replace(type=FrameType.RESET), opening._replace(type=FrameType.ACK))
+
+    # --- publishing ---
+
+    def _declare(self, name: str, keys: Sequence[str], arguments: dict[str, Any]) -> str:
+        queue = f"meshq.{HOSTILE_SERVICE}.{name}"
+        self._channel.queue_declare(queue, exclusive=True, arguments=arguments)
+        for key in keys:
+            self._channel.queue_bind(queue, topology.REPLIES_EXCHANGE, key)
+        return queue
+
+    def _get_own_key(self, call_id: str) -> str:
+        return self._own_keys[int(call_id, 16) % len(self._own_keys)]
+
+    def _build_request(self, path: str) -> Request:
+        call_id, now_ms = f"{self.rng.getrandbits(128):032x}", int(time.time() * 1000)
+        return Request(call_id, "POST", path.encode(), HEADERS, None, HOSTILE_SERVICE, sent_ms=now_ms)
+
+    def _call(self, body: bytes, reply_to: str) -> None:
+        self._publish(topology.CALLS_EXCHANGE, topology.call_routing_key(TOPIC), body, reply_to)
+
+    def _send_frames(self, opening: StreamFrame, *frames: StreamFrame) -> None:
+        body = b"".join(encode(frame._replace(from_caller=True)) for frame in frames)
+        key = topology.inbox_routing_key(SERVICE, opening.address.inbox)
+        self._publish(topology.CALLS_EXCHANGE, key, body, self._get_own_key(opening.id))
+
+    def _publish(self, exchange: str, key: str, body: bytes, reply_to: str, user: str | None = HOSTILE_SERVICE) -> None:
+        properties = pika.BasicProperties(content_type=CONTENT_TYPE, reply_to=reply_to, user_id=user)
+        self._channel.basic_publish(exchange, key, body, properties)
