@@ -58,7 +58,8 @@ class StreamAttacker(Fuzzer):
             *(self._smuggle_request, self._forge_blob_reference),
         )
         self._next_attack = self.rng.cycle_shuffled(self._attacks)
-        self._connection = pika.BlockingConnection(pika.URLParameters(url))
+        self._parameters = pika.URLParameters(url)
+        self._connection = pika.BlockingConnection(self._parameters)
         self._channel = self._connection.channel()
         self._latest_address: StreamAddress | None = None
         self._downloads: deque[StreamFrame] = deque()
@@ -134,7 +135,7 @@ class StreamAttacker(Fuzzer):
 
     def _read_foreign_queue(self) -> None:
         assert self._latest_address is not None
-        key, own_queue = self.rng.choice(self._reply_keys), f"meshq.{HOSTILE_SERVICE}.streams"
+        key, own_queue = self.rng.choice(self._reply_keys), f"meshq.{HOSTILE_SERVICE}.spy{self.sent.total()}"
         queue = topology.reply_queue_from_key(key)
         inbox_key = topology.inbox_routing_key(SERVICE, self._latest_address.inbox)
         attempts: tuple[Callable[[BlockingChannel], object], ...] = (
@@ -147,8 +148,10 @@ class StreamAttacker(Fuzzer):
             lambda channel: channel.queue_purge(queue),
             lambda channel: channel.queue_delete(queue),
         )
-        with suppress(ChannelClosedByBroker):
-            self.rng.choice(attempts)(self._connection.channel())
+        # On another connection, because pika can raise the channel's error again later.
+        with suppress(ChannelClosedByBroker), pika.BlockingConnection(self._parameters) as connection:
+            connection.channel().queue_declare(own_queue, exclusive=True)
+            self.rng.choice(attempts)(connection.channel())
             raise AssertionError(f"the broker allowed access to {queue}")
 
     def _forge_blob_reference(self) -> None:

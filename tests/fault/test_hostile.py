@@ -187,7 +187,7 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
                 running.callback(each.stop)
             wait_seconds(DURATION_SECONDS)
             wait_for(
-                lambda: not any(each.untried for each in intruders),
+                lambda: any(each.failure for each in intruders) or not any(each.untried for each in intruders),
                 DURATION_SECONDS + 240,
                 "all said that there is to say",
             )

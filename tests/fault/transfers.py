@@ -77,7 +77,8 @@ class Upload(Transfer):
     def _start(self, prefix: str) -> None:
         self.digest = hashlib.sha256()
         """The hash of the data that has been sent."""
-        self._connection.request("POST", f"{prefix}/upload", headers={"X-Id": self.id, "Transfer-Encoding": "chunked"})
+        path = f"{prefix}/upload/{self.id}"  # one path would be blocked as a poison request after repeated kills
+        self._connection.request("POST", path, headers={"X-Id": self.id, "Transfer-Encoding": "chunked"})
 
     def _move(self, block: bytes) -> None:
         self.digest.update(block)
