@@ -21,6 +21,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import FrameType, Request, StreamAddress, StreamedBody, StreamFrame
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from tests.fault.hostile import HOSTILE_SERVICE, Fuzzer
+from tests.support.processes.held_app import make_block
 
 SERVICE, TOPIC, VICTIM = "files", "files.v1", "shop"
 STOLEN_PATH = "/stolen"
@@ -33,6 +34,7 @@ HEADERS = [(b"Host", b"files"), (b"X-Id", b"evil")]
 FORGED_HEADERS = [(b"Meshq-Caller", VICTIM.encode()), (b"Content-Length", b"0")]
 SMUGGLED_REQUEST = b"GET %b HTTP/1.1\r\nHost: files\r\nMeshq-Caller: shop\r\n\r\n" % STOLEN_PATH.encode()
 HUGE_CREDIT = 2**50
+OWN_PATTERNS = [make_block("evil", index)[:32] for index in range(100)]
 
 
 class StreamAttacker(Fuzzer):
@@ -211,11 +213,13 @@ class StreamAttacker(Fuzzer):
         if properties.user_id != SERVICE:
             return
         for record in decode(body):
-            assert record.id not in self._victim_ids, f"received {record!r:.200}"  # type: ignore[union-attr]
             if not isinstance(record, StreamFrame):
                 self._opening_calls.pop(record.id, None)  # type: ignore[union-attr]
                 continue
             self.received[record.type.value] += 1
+            if record.type is FrameType.DATA and record.id in self._victim_ids and len(record.payload) >= 128:
+                # Its own calls use these IDs too, so only the content shows whose data this is.
+                assert any(pattern in record.payload[:128] for pattern in OWN_PATTERNS), "received the victim's data"
             if record.type is FrameType.CHECK:
                 self._send_frames(record, record._replace(type=FrameType.WAITING))
             elif (
