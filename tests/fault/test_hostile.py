@@ -27,7 +27,7 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.core.registry.route_policy import Policy
 from tests.fault.deployment import wait_seconds
-from tests.fault.hostile import HOSTILE_SERVICE, AmqpFuzzer, RedisFuzzer
+from tests.fault.hostile import HOSTILE_SERVICE, AmqpFuzzer, Fuzzer, RedisFuzzer
 from tests.fault.hostile_streams import STOLEN_PATH, StreamAttacker
 from tests.fault.transfers import TRANSFER_TYPES, VISIBLE_ERRORS
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, ProcessPod, running_process_mesh
@@ -182,7 +182,8 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
             ),
         )
         with ExitStack() as running:
-            for each in (*callers.values(), *intruders):
+            actors: tuple[HonestCaller | Fuzzer, ...] = (*callers.values(), *intruders)
+            for each in actors:
                 each.start()
                 running.callback(each.stop)
             wait_seconds(DURATION_SECONDS)

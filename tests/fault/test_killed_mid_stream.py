@@ -13,9 +13,9 @@ from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
-BLOCK_COUNT = 512
-"""32 MiB, which is much more than the sockets and windows along the path can buffer."""
-LIMITS = {"app_concurrency": "1", "app_max_open": str(len(TRANSFER_TYPES))}
+BLOCK_COUNT = 1024
+"""64 MiB, so that the app is still sending at the fault. Linux can grow a socket's receive buffer to 32 MiB."""
+LIMITS = {"app_concurrency": "1", "app_max_open": str(len(TRANSFER_TYPES)), "drain_timeout": "60s"}
 """The three transfers need every slot, so that the next three cannot start if one has leaked."""
 MAX_GROWTH_BYTES = 16 * 2**20
 
@@ -25,7 +25,7 @@ class Scenario:
 
     def __init__(self, mesh: ProcessMesh, cluster: Cluster, vhost: str) -> None:
         self.mesh, self._cluster, self._vhost = mesh, cluster, vhost
-        self.files, self.shop = mesh.pod("files", **LIMITS), mesh.sidecar("shop")
+        self.files, self.shop = mesh.pod("files", **LIMITS), mesh.sidecar("shop", drain_timeout="60s")
 
     @property
     def sidecars(self) -> tuple[SidecarProcess, SidecarProcess]:
@@ -36,21 +36,21 @@ class Scenario:
         if not sidecar.running:
             self.files = ProcessPod(app, self.mesh.sidecar("files", app_port=str(app.port), **LIMITS))
         if not self.shop.running:
-            self.shop = self.mesh.sidecar("shop")
+            self.shop = self.mesh.sidecar("shop", drain_timeout="60s")
 
     @contextmanager
     def open_transfers(self) -> Iterator[list[Transfer]]:
-        """Start one transfer of each type, and move a quarter of its data."""
+        """Start one transfer of each type, and move an eighth of its data."""
         self.files.app.wait_ready()
         for sidecar in self.sidecars:
             sidecar.wait_ready()
         self.shop.wait(lambda: self.shop.instances("files"), "files known")
         with ExitStack() as cleanup:
-            transfers = []
+            transfers: list[Transfer] = []
             for transfer_type in TRANSFER_TYPES:
                 transfers.append(transfer := transfer_type(self.shop, "files", BLOCK_COUNT))
                 cleanup.callback(transfer.close)
-                transfer.advance(BLOCK_COUNT // 4)
+                transfer.advance(BLOCK_COUNT // 8)
             self.shop.wait(lambda: self.files.app.count_open_streams() == len(transfers), "all streams open")
             yield transfers
         started = [record.headers["x-id"] for record in self.files.app.handled() if "/uploaded/" not in record.path]

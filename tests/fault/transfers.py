@@ -23,6 +23,8 @@ class Transfer:
         self.id = uuid.uuid4().hex
         self._block_count, self._next_index = block_count, 0
         self._connection = http.client.HTTPConnection(LOOPBACK, sidecar.port, timeout=WAIT_TIMEOUT_SECONDS)
+        self._connection.connect()
+        self._connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**18)  # for early backpressure
         self._response: http.client.HTTPResponse | None = None
         self._start(f"/v1/call/{service}")
 

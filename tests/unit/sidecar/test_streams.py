@@ -586,7 +586,7 @@ async def test_peer_cannot_send_reserved_trailers(harness: Harness, monkeypatch:
     assert await client.reader.readuntil(b"\r\n\r\n") == b"\r\n0\r\nChecksum: 1\r\n\r\n"
 
     sent_to_app, write = list[bytes](), InMemoryTransport.write
-    monkeypatch.setattr(InMemoryTransport, "write", lambda self, data: sent_to_app.append(data) or write(self, data))
+    monkeypatch.setattr(InMemoryTransport, "write", lambda self, data: sent_to_app.append(data) or write(self, data))  # type: ignore[func-returns-value]
     await send_forged_call(harness, "m1", "intruder.a.1", streamed_body=StreamedBody(None))
     await send_forged_frame(harness, llm, "m1", FrameType.END, trailers=[(b"Meshq-Caller", b"web")])
     await llm.app.next_request()
