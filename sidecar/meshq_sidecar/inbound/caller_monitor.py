@@ -5,6 +5,7 @@ therefore asks, but only about a call that has waited or run for a while. docs/i
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import count
@@ -107,6 +108,8 @@ class CallerMonitor:
         if job.request.sent_ms is not None and job.reply_to and not job.request.mirrored:
             waited_seconds = max(0, self._clock.mesh_ms() - job.request.sent_ms) / 1000
             job.confirmed_until = self._clock.monotonic() - waited_seconds + SLOW_CALL_SECONDS
+            if job.delivery.redelivered:  # another instance may have begun to stream its response
+                job.confirmed_until = -math.inf
 
     def confirm(self, job: Job) -> None:
         """Let the call start soon without another check."""
@@ -196,6 +199,6 @@ class CallerMonitor:
             self.on_started()
             if job.stream is not None:  # an inquiry about its permit may have changed the address
                 job.stream.set_peer((REPLIES_EXCHANGE, job.reply_to))
-            elif job.started_at <= cutoff and job.idempotency_claim is None:
+            elif job.started_at <= cutoff and not job.has_idempotency_key:
                 frame = StreamFrame(job.request.id, FrameType.RUNNING, self.get_address(job), False)
                 self._endpoint.send((REPLIES_EXCHANGE, job.reply_to), frame)

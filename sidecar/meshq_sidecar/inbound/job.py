@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from meshq.core.http import get_header
 from meshq.core.protocol.message import (
     AttemptKey,
     Request,
@@ -62,6 +63,11 @@ class Job:
     def accepts_stream(self) -> bool:
         """Whether a caller that understands stream frames is waiting for the response."""
         return self.confirmed_until < math.inf
+
+    @property
+    def has_idempotency_key(self) -> bool:
+        """Whether the request has a key. It then finishes after its caller has left, even if it is not deduplicated."""
+        return get_header(self.request.headers, b"idempotency-key") is not None
 
     def __post_init__(self) -> None:
         self.attempt_key = self.request.attempt_key

@@ -33,7 +33,7 @@ from meshq.core.delivery.decisions import (
 from meshq.core.delivery.idempotency import is_success_status
 from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
-from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers, get_header
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
@@ -43,9 +43,11 @@ from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.streams import BODY_TOO_LARGE_ERROR, StreamEndpoint
+from meshq.tasks import noop
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.caller_monitor import CallerMonitor
 from meshq_sidecar.inbound.golden_metrics import record_request
+from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, ClaimResult, ClaimToken, StoredResponse
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
@@ -56,7 +58,7 @@ from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
 from meshq_sidecar.inbound.response_recorder import ResponseRecorder
 from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
-from meshq_sidecar.inbound.streams import InboundStreams
+from meshq_sidecar.inbound.streams import UPLOAD_DIGEST_HEADER, InboundStreams, add_upload_digest, get_upload_digest
 
 logger = logging.getLogger(__name__)
 
@@ -436,7 +438,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._waiting_jobs.remove(job)
             self._dispatch(job)
             self.notify_if_idle()
-        elif job.idempotency_claim is None:
+        elif not job.has_idempotency_key:
             job.cancel_request()
 
     def _on_caller_unreachable(self, job: Job) -> None:
@@ -480,7 +482,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._reject(job, problem)
         elif job.request.permit is None or self._permit_holder.may_start(job):
             if job.request.streamed_body is not None:
-                job.request_body = self._streams.create_request_body(job)
+                job.request_body = self._streams.create_request_body(job, is_hashed=job.idempotency_claim is not None)
             self.caller_monitor.on_started()
             super()._send_to_app(job)
         elif job.reply_to:
@@ -494,9 +496,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if isinstance(outcome, RequestFailure):
             if job.is_cancelled:
                 return CancelRequest()
-            if job.request_body is not None and (error := job.request_body.error):  # the app is not to blame
-                is_too_large = error == BODY_TOO_LARGE_ERROR
-                return self._streams.body_too_large if is_too_large else Problem(Code.BAD_REQUEST, error)
+            if job.request_body is not None and job.request_body.error:  # the app is not to blame
+                return self._explain_broken_upload(job.request_body)
         self._update_poison_detector(job.request, outcome)
         # The body that the app has started to read cannot be sent again.
         decision = decide_after_call(job.request, outcome, self._policy.retry_policy.attempts, job.stream is None)
@@ -521,31 +522,63 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 )  # fmt: skip
 
     def _complete_attempt(self, job: Job, outcome: HttpResponse | RequestFailure, decision: SettlementDecision) -> None:
-        token = job.idempotency_claim
         if (
-            token is not None
-            and isinstance(outcome, HttpResponse)
+            isinstance(outcome, HttpResponse)
             and outcome.stream
             and is_success_status(outcome.status)
+            and job.has_idempotency_key
         ):
-            job.idempotency_claim, job.app_body = None, outcome.stream
+            token, job.idempotency_claim, job.app_body = job.idempotency_claim, None, outcome.stream
             recorder = ResponseRecorder(
                 outcome,
-                self._intake_budget.max_body_bytes,
+                0 if token is None else self._intake_budget.max_body_bytes,
                 self._recording_budget,
                 self._app_client.timeout,
-                partial(self._idempotency_guard.complete, token),
+                noop if token is None else partial(self._store_recording, job, token),
             )
             decision = outcome._replace(stream=recorder.forwarded_body)
+        elif job.request_body is not None:
+            outcome = add_upload_digest(outcome, job.request_body)
         super()._complete_attempt(job, outcome, decision)
+
+    def _store_recording(self, job: Job, token: ClaimToken, outcome: HttpResponse | RequestFailure) -> None:
+        self._idempotency_guard.complete(token, add_upload_digest(outcome, job.request_body))
+
+    def _on_claim_result(self, job: Job, result: ClaimResult) -> None:
+        """Read a duplicate's streamed body first, because only its length was known when the key was looked up."""
+        if not (
+            job.request.streamed_body is not None
+            and isinstance(result, StoredResponse)
+            and get_header(result.response.headers, UPLOAD_DIGEST_HEADER)
+        ):
+            super()._on_claim_result(job, result)
+            return
+        self._jobs_awaiting_idempotency_claim.discard(job)
+        self._running_jobs.add(job)
+        job.started_at = self._clock.monotonic()
+        self._intake_budget.reserve_response(job.delivery, result.response)
+        self.caller_monitor.on_started()
+        body = job.request_body = self._streams.create_request_body(job, is_hashed=True)
+        body.add_done_callback(lambda _: self._on_duplicate_uploaded(job, body, result))
+        body.start(body.read)
+
+    def _on_duplicate_uploaded(self, job: Job, body: BodyStream, stored: StoredResponse) -> None:
+        if body.error:
+            self._finish_running_job(job, self._explain_broken_upload(body))
+        elif get_upload_digest(body) != get_header(stored.response.headers, UPLOAD_DIGEST_HEADER):
+            self._finish_running_job(job, KEY_REUSED_PROBLEM)
+        else:
+            self._respond_over_stream(job, stored.response, stored.served_by)
+
+    def _explain_broken_upload(self, body: BodyStream) -> Problem:
+        is_too_large = body.error == BODY_TOO_LARGE_ERROR
+        return self._streams.body_too_large if is_too_large else Problem(Code.BAD_REQUEST, body.error)
 
     def _finish_running_job(self, job: Job, decision: SettlementDecision) -> None:
         if job.stream is None and (not isinstance(decision, HttpResponse) or self._fits_one_message(job, decision)):
             super()._finish_running_job(job, decision)
         elif isinstance(decision, HttpResponse):
-            body = decision.stream or BodyStream.from_bytes(decision.body)
-            head = self._build_response(job, decision._replace(body=b""), self._served_by)
-            self._streams.respond(job, head, body, partial(self._on_stream_closed, job))
+            self._respond_over_stream(job, decision, self._served_by)
         else:
             assert not isinstance(decision, Republish)
             if isinstance(decision, DropRequest):
@@ -553,6 +586,11 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 decision = Problem(Code.UNAVAILABLE, "the call was cancelled")
             reply = self._build_error_reply(job, decision)
             self._streams.respond(job, reply, BodyStream.from_bytes(b""), partial(self._on_stream_closed, job))
+
+    def _respond_over_stream(self, job: Job, response: HttpResponse, served_by: str) -> None:
+        body = response.stream or BodyStream.from_bytes(response.body)
+        head = self._build_response(job, response._replace(body=b""), served_by)
+        self._streams.respond(job, head, body, partial(self._on_stream_closed, job))
 
     def _fits_one_message(self, job: Job, response: HttpResponse) -> bool:
         size = len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES

@@ -3,14 +3,16 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from hashlib import sha256
 from http import HTTPStatus
 from typing import cast
 
 from meshq.core.errors import Code, Problem
+from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import ErrorReply, FrameType, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
-from meshq.core.streams import BodyStream
+from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import Delivery
 from meshq.messaging.streams import Stream, StreamEndpoint
 from meshq.tasks import noop
@@ -20,6 +22,31 @@ from meshq_sidecar.inbound.recent_messages import CONSUMER_TIMEOUT_SECONDS
 
 MAX_UNACKED_SECONDS = CONSUMER_TIMEOUT_SECONDS / 6
 """How long a call with a stream may stay unacknowledged. It may have waited and run for much longer before."""
+UPLOAD_DIGEST_HEADER = b"meshq-upload-digest"
+"""In a stored response, the hash of the streamed request body. Like any `Meshq-*` header, it is never forwarded."""
+
+
+class _HashedBody(BodyStream):
+    def __init__(self, length: int | None, *, is_tunnel: bool, expects_continue: bool) -> None:
+        super().__init__(length, is_tunnel=is_tunnel, expects_continue=expects_continue)
+        self.hasher = sha256()
+
+    def write(self, data: bytes) -> None:
+        self.hasher.update(data)
+        super().write(data)
+
+
+def get_upload_digest(body: BodyStream | None) -> bytes:
+    """Return the hash of a streamed request body, or b"" unless it was hashed and read completely."""
+    is_known = isinstance(body, _HashedBody) and body.outcome is StreamOutcome.COMPLETED
+    return cast(_HashedBody, body).hasher.hexdigest().encode() if is_known else b""
+
+
+def add_upload_digest(outcome: HttpResponse | RequestFailure, body: BodyStream | None) -> HttpResponse | RequestFailure:
+    """Return the outcome to store for an idempotency key, so that a duplicate's body can be compared with `body`."""
+    if isinstance(outcome, HttpResponse) and (digest := get_upload_digest(body)):
+        return outcome._replace(headers=[(UPLOAD_DIGEST_HEADER, digest), *outcome.headers])
+    return outcome
 
 
 class InboundStreams:
@@ -71,11 +98,15 @@ class InboundStreams:
         detail = f"the body exceeds the limit of {self._max_body_bytes} bytes (MESHQ_MAX_STREAM_BODY)"
         return Problem(Code.TOO_LARGE, detail)
 
-    def create_request_body(self, job: Job) -> BodyStream:
-        """Return the call's streamed body. The caller is asked for it when its reader starts."""
+    def create_request_body(self, job: Job, *, is_hashed: bool) -> BodyStream:
+        """Return the call's streamed body, which the caller is asked for when its reader starts.
+
+        With `is_hashed`, `get_upload_digest` works for it.
+        """
         assert job.request.streamed_body is not None
         length, is_tunnel, expects_continue = job.request.streamed_body
-        body = BodyStream(length, is_tunnel=is_tunnel, expects_continue=expects_continue)
+        body_type = _HashedBody if is_hashed else BodyStream
+        body = body_type(length, is_tunnel=is_tunnel, expects_continue=expects_continue)
         max_bytes = None if is_tunnel else self._max_body_bytes
         body.on_writable = lambda: self._open(job).receive_body(body, max_bytes)
         return body

@@ -177,12 +177,13 @@ async def test_durable_backlog_does_not_take_the_slot_of_a_call_that_is_being_ch
     assert (await web.call("llm", headers={"Meshq-Timeout": "3s"})).status == 200
 
 
+@pytest.mark.parametrize("method", ["POST", "GET"])
 @pytest.mark.parametrize("is_streaming", [False, True])
 async def test_call_with_an_idempotency_key_finishes_and_is_stored_after_a_disconnect(
-    harness: Harness, is_streaming: bool
+    harness: Harness, is_streaming: bool, method: str
 ) -> None:
     llm, web = await start(harness)
-    client = await Client.call(web, "POST", KEY)
+    client = await Client.call(web, method, KEY)
     request = await llm.app.next_request()
     response = SSE_HEAD + chunk(b"first,"), chunk(b"second") + LAST_CHUNK
     request.transport.write(response[0] if is_streaming else b"")
@@ -190,9 +191,11 @@ async def test_call_with_an_idempotency_key_finishes_and_is_stored_after_a_disco
 
     client.disconnect()
     await asyncio.sleep(20)
+    assert not request.disconnected
     request.respond_raw(response[1] if is_streaming else b"".join(response))
 
-    assert (await web.call("llm", "POST /", headers=KEY)).body == b"first,second"
+    if method == "POST":  # a GET is never deduplicated
+        assert (await web.call("llm", "POST /", headers=KEY)).body == b"first,second"
     assert len(llm.app.requests) == 1
     await assert_nothing_is_open(harness, llm)
 
@@ -228,9 +231,9 @@ async def test_events_arrive_without_delay_and_outlast_the_timeouts(harness: Har
 
 @pytest.mark.parametrize("victim", ["app", "receiver", "broker"])
 async def test_broken_stream_aborts_the_callers_connection_and_is_not_retried(harness: Harness, victim: str) -> None:
-    llm, web = await start(harness)
-    client, request = await open_stream(llm, web)
+    llm, web = await start(harness, MESHQ_APP_MAX_OPEN="1")  # the call stays unacknowledged, and can be redelivered
     other_instance = await harness.start("llm")
+    client, request = await open_stream(llm, web)
     broken_at = harness.now
 
     if victim == "app":
@@ -376,6 +379,21 @@ async def test_upload_waits_in_the_queue_and_is_not_retried_once_it_has_begun(ha
 
     assert await client.read_status() == 502
     assert len(llm.app.requests) == 1
+
+
+async def test_duplicate_upload_is_compared_by_its_content(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_BODY="1KiB")
+    llm.app.respond_with(200, b"stored")
+    bodies = bytes(200_000), bytes(200_000), bytes(199_999) + b"x"
+
+    _, duplicate, other = [await web.call("llm", "POST /", headers=KEY, body=body) for body in bodies]
+    abandoned = await Client.call(web, "POST", {**KEY, "Content-Length": "200000", "Expect": "100-continue"})
+    assert await abandoned.read_status() == 100
+    abandoned.disconnect()
+
+    assert (duplicate.body, other.error, len(llm.app.requests)) == (b"stored", "key-reused", 1)
+    assert "Meshq-Upload-Digest" not in duplicate.headers
+    await assert_nothing_is_open(harness, llm)
 
 
 @pytest.mark.parametrize(("headers", "status"), [({}, 200), ({"Meshq-Timeout": "30s"}, 504)])
