@@ -9,7 +9,8 @@ from functools import partial
 from hmac import compare_digest
 from typing import Annotated, Any, Literal, Self, TypeVar
 
-from fastapi import Depends, FastAPI, Request, Response
+from fastapi import Depends, FastAPI, Request, Response, params
+from starlette.middleware.body_limit import MAX_BODY_SIZE_SCOPE_KEY
 from starlette.requests import HTTPConnection
 from starlette.routing import Match, Mount
 from starlette.types import Message, Receive, Scope, Send
@@ -24,7 +25,16 @@ from meshq.sdk.asgi import LINK_SCOPE_KEY, UPLOAD_SCOPE_KEY
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
-from meshq.sdk.subscriptions import EventHandler, Function, Subscription, Upgrade, plan_subscriptions, subscribe
+from meshq.sdk.streaming import MAX_BUFFERED_BYTES
+from meshq.sdk.subscriptions import (
+    RAW_BODY_SCOPE_KEY,
+    EventHandler,
+    Function,
+    Subscription,
+    Upgrade,
+    plan_subscriptions,
+    subscribe,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -291,6 +301,8 @@ class Service(FastAPI):
         content_type = message_context.headers.get("content-type", default_type)
         if message_context.message_id and content_type.startswith(_FORM_CONTENT_TYPE):
             receive = await _infer_json_content_type(scope, receive)
+        if UPLOAD_SCOPE_KEY in scope or LINK_SCOPE_KEY not in scope:  # any other body is within MESHQ_MAX_BODY
+            receive = _limit_body_parameter(scope, receive)
         if is_durable:
             send = partial(_reject_redirect, scope, send, is_event)
         return await super().__call__(scope, receive, send)
@@ -330,6 +342,39 @@ async def _reject_redirect(scope: Scope, send: Send, is_event: bool, message: Me
             f"{scope['path']} was redirected ({status}): check the trailing slash and the middleware"
         )
     await send(message)
+
+
+def _limit_body_parameter(scope: Scope, receive: Receive) -> Receive:
+    """Return a `receive` function that responds with 413 instead of loading a huge body into a handler's parameter.
+
+    FastAPI's `max_body_size` has no default, and would also limit forms and streams. If it is set, it applies instead.
+    """
+    received_bytes = 0
+
+    def check(size: int) -> None:
+        if size <= MAX_BUFFERED_BYTES or MAX_BODY_SIZE_SCOPE_KEY in scope:
+            return
+        field = getattr(scope.get("route"), "body_field", None)
+        if RAW_BODY_SCOPE_KEY in scope or (field is not None and not isinstance(field.field_info, params.Form)):
+            detail = (
+                f"the body exceeds the {MAX_BUFFERED_BYTES} bytes that a parameter may hold: "
+                "set max_body_size on the route or the Service, or read request.stream()"
+            )
+            # FastAPI turns the exception into a 400, which `call_in_context` replaces with the recorded problem.
+            problem = scope[CONTEXT_SCOPE_KEY].raised_problem = Problem("too-large", detail, retryable=False)
+            raise problem
+
+    async def receive_within_limit() -> Message:
+        nonlocal received_bytes
+        if not received_bytes:
+            check(int(get_header(scope["headers"], b"content-length") or 0))
+        message = await receive()
+        if data := message.get("body"):
+            received_bytes += len(data)
+            check(received_bytes)
+        return message
+
+    return receive_within_limit
 
 
 _FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"

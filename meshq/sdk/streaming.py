@@ -21,7 +21,7 @@ Decoder = Callable[[bytes], list[T]]
 """Takes the next chunk of a body, or b"" at its end, and returns the items that are now complete."""
 
 MAX_BUFFERED_BYTES = 256 * 2**20
-"""Maximum size of a response body, line or event that the SDK holds in memory, in bytes."""
+"""Maximum size of a response body, body parameter, line or event that the SDK holds in memory, in bytes."""
 MAX_ERROR_BYTES, MAX_ERROR_SECONDS = 2**20, 5.0
 """How much of a streamed error response is read for the exception's message, and for how long."""
 _STREAM_HINT = "read it incrementally with mesh.stream(...) or ticket.stream()"

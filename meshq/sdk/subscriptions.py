@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 Function = Callable[..., Any]
 
+RAW_BODY_SCOPE_KEY = "meshq.raw_body"
+"""The ASGI scope key that marks an event whose body is being loaded into a `bytes` parameter."""
 RETRY_DELAY_SECONDS = 0.5
 """Delay before a failed subscription request is retried."""
 CLEANUP_TIMEOUT_SECONDS = 0.25
@@ -122,6 +124,7 @@ class Subscription:
 
 
 async def _read_raw_body(request: Request) -> bytes:
+    request.scope[RAW_BODY_SCOPE_KEY] = True
     return await request.body()
 
 

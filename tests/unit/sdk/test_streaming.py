@@ -3,16 +3,16 @@
 import asyncio
 import io
 from collections.abc import AsyncIterator, Iterator
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from fastapi import FastAPI, Request
+from fastapi import APIRouter, Body, FastAPI, Request
 from fastapi.responses import Response, StreamingResponse
 from fastapi.testclient import TestClient
 from flask import Flask, request
 
 from meshq import AppError, Mesh, MeshError, Retry, ServerSentEvent, Service
-from meshq.sdk import streaming
+from meshq.sdk import service, streaming
 from meshq.testing import SyncTestMesh, TestMesh
 
 SETTINGS = {"MESHQ_MAX_BODY": "128KiB"}
@@ -131,6 +131,33 @@ async def test_bytes_files_and_iterators_are_uploaded(mesh: TestMesh) -> None:
     for body in (LARGE, io.BytesIO(LARGE), iter([LARGE[:10], b"", LARGE[10:]]), async_chunks()):
         assert await shop.call("llm", "POST /echo", body) == LARGE
     assert [message.body for message in mesh.sent("llm")] == [LARGE] * 4
+
+
+async def test_body_parameter_is_limited_unless_max_body_size_is_set(
+    mesh: TestMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "MAX_BUFFERED_BYTES", len(LARGE) - 1)
+    app, router, sizes = build_app([]), APIRouter(), []
+
+    @app.on("scanned")
+    @app.post("/raised", max_body_size=len(LARGE))
+    @router.post("/default")
+    async def measure(data: Annotated[bytes, Body()]) -> None:
+        sizes.append(len(data))
+
+    app.include_router(router)
+    app.middleware("http")(lambda request, call_next: call_next(request))
+    await mesh.serve(app, settings=SETTINGS)
+    shop = mesh.client("shop", settings=SETTINGS)
+    for body in (LARGE, async_chunks()):
+        with pytest.raises(AppError, match=r"413.*max_body_size"):
+            await shop.call("llm", "POST /default", body)
+    await shop.publish("scanned", LARGE)
+    await mesh.advance(1)
+    await shop.call("llm", "POST /default", LARGE[1:])
+    await shop.call("llm", "POST /raised", LARGE)
+    assert sizes == [len(LARGE) - 1, len(LARGE)]
+    assert await shop.call("llm", "POST /echo", LARGE) == LARGE
 
 
 async def test_small_file_or_iterator_is_sent_durably_as_an_ordinary_body(mesh: TestMesh) -> None:
