@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from obstore.store import S3Store
 
 READ_BYTES = 2**20
-"""Objects are read in ranges of this size, so a slow reader holds neither a connection nor more memory."""
+"""Objects are read in ranges of up to this size, so a slow reader holds neither a connection nor more memory."""
+FIRST_READ_BYTES = 16 * 2**10
+"""The ranges double from this size, so a client cannot occupy much memory with downloads that it does not read."""
 WRITE_BYTES = 256 * 2**10
 """Smaller chunks are joined, because each one costs a thread switch, and obstore keeps each one as an object."""
 PART_BYTES = 5 * 2**20
@@ -37,6 +39,8 @@ MAX_PARTS = 10_000
 """S3's limit for one upload."""
 MAX_S3_UPLOADS = 4
 """Each upload holds up to two parts in memory, so further uploads wait before they start their streams."""
+MAX_LAG_SECONDS = 5.0
+"""How far an upload may fall behind its minimum rate. It is the grace period of the HTTP server's own minimum."""
 ABORT_SECONDS = 5.0
 """How long a cancelled upload waits for the store to discard its data."""
 ABANDONED_FILE_SECONDS = 24 * 3600
@@ -54,13 +58,13 @@ class ObjectStore:
     def error(self) -> str:
         return self._backend.error
 
-    async def put(self, key: str, stream: BodyStream) -> BlobRef:
+    async def put(self, key: str, stream: BodyStream, min_rate: float = 0) -> BlobRef:
         digest = hashlib.sha256()
 
         async def read_chunks() -> AsyncGenerator[bytes, None]:
-            buffer = bytearray()
+            buffer, chunks = bytearray(), iterate_stream(stream)
             try:
-                async for chunk in iterate_stream(stream):
+                async for chunk in self._enforce_rate(chunks, min_rate) if min_rate else chunks:
                     digest.update(chunk)
                     buffer += chunk
                     if len(buffer) >= WRITE_BYTES:
@@ -92,6 +96,18 @@ class ObjectStore:
         if error is not None:
             raise error
         return BlobRef(key, stream.read_bytes, digest.digest())
+
+    async def _enforce_rate(self, chunks: AsyncIterator[bytes], min_rate: float) -> AsyncIterator[bytes]:
+        """Yield `chunks`, but fail if they lag while other uploads are waiting. The store's own time does not count."""
+        get_time = asyncio.get_running_loop().time
+        lag_seconds, requested_at = 0.0, get_time()
+        async for chunk in chunks:
+            lag_seconds = max(0.0, lag_seconds + get_time() - requested_at - len(chunk) / min_rate)
+            if lag_seconds > MAX_LAG_SECONDS and self._backend.waiting_count:
+                raise StreamAbortedError(f"it arrived slower than {min_rate:.0f} bytes/s while other uploads waited")
+            lag_seconds = min(lag_seconds, MAX_LAG_SECONDS)
+            yield chunk
+            requested_at = get_time()
 
     async def open(self, ref: BlobRef) -> BodyStream:
         chunks = self._read_verified(ref, *await self._backend.read(_validate_key(ref.key), 0))
@@ -134,6 +150,10 @@ class ObjectStore:
         yield chunk
 
 
+def _get_range_bytes(offset: int) -> int:
+    return min(FIRST_READ_BYTES + offset, READ_BYTES)
+
+
 def _validate_key(key: str) -> str:
     if not is_valid_blob_key(key):
         raise ValueError(f"{key[:80]!r} is not a valid object key")
@@ -148,6 +168,8 @@ def _missing_error(key: str, store: object) -> BlobMissingError:
 
 class _Directory:
     """Stores each object as a file. All I/O runs in threads, because the directory is usually on a network volume."""
+
+    waiting_count = 0
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -186,7 +208,7 @@ class _Directory:
         def read_range() -> tuple[bytes, int]:
             try:
                 with (self._root / key).open("rb", buffering=0) as file:
-                    return os.pread(file.fileno(), READ_BYTES, offset), os.fstat(file.fileno()).st_size
+                    return os.pread(file.fileno(), _get_range_bytes(offset), offset), os.fstat(file.fileno()).st_size
             except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
                 raise _missing_error(key, self._root) from None
 
@@ -277,19 +299,28 @@ class _Bucket:
         self._name = f"s3://{location.bucket}/{self._prefix}"
         self._client: S3Store | None = None
         self._upload_slots = asyncio.Semaphore(MAX_S3_UPLOADS)
+        self._upload_count = 0
+
+    @property
+    def waiting_count(self) -> int:
+        return max(0, self._upload_count - MAX_S3_UPLOADS)
 
     async def write(self, key: str, chunks: AsyncIterator[bytes], length: int | None) -> None:
         part_bytes = max(PART_BYTES, (length or 0) // MAX_PARTS + 1)
-        async with self._upload_slots:
-            with self._translate_errors():
-                await (await self._get_client()).put_async(key, chunks, chunk_size=part_bytes, max_concurrency=1)
+        self._upload_count += 1
+        try:
+            async with self._upload_slots:
+                with self._translate_errors():
+                    await (await self._get_client()).put_async(key, chunks, chunk_size=part_bytes, max_concurrency=1)
+        finally:
+            self._upload_count -= 1
 
     async def read(self, key: str, offset: int) -> tuple[bytes, int]:
         """Return one range of the object, and the object's size."""
         with self._translate_errors(key):
             client = await self._get_client()
             try:
-                result = await client.get_async(key, options={"range": (offset, offset + READ_BYTES)})
+                result = await client.get_async(key, options={"range": (offset, offset + _get_range_bytes(offset))})
             except Exception as error:
                 if "416 Range Not Satisfiable" not in str(error):
                     raise

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshq.adapters.http.connection import MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.tls import get_file_fingerprint
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
@@ -139,6 +140,7 @@ class Gateway:
             lambda port, peer: self._proxy.get_handler(port, peer),
         )
         self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
+        self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
         self._async_results = AsyncResults(self.sidecar.requests_api.get_outcome, broker.secret)
         self._proxy = GatewayProxy(
             compile_config(loaded_config, self._guard_factory),

@@ -42,13 +42,18 @@ class BlobStore(Protocol):
     def error(self) -> str:
         """The message of the latest `BlobUnavailableError`, or "" if an operation has succeeded since."""
 
-    async def put(self, key: str, stream: BodyStream) -> BlobRef:
+    async def put(self, key: str, stream: BodyStream, min_rate: float = 0) -> BlobRef:
         """Read `stream` to its end, and store it. The object is durable when this method returns.
 
         After an error or a cancellation, the stream is cancelled and no partial object remains.
 
+        Args:
+            key: The object's key.
+            stream: The object's content.
+            min_rate: The bytes per second that `stream` must deliver while other uploads wait for this one to end.
+
         Raises:
-            StreamAbortedError: The stream was aborted.
+            StreamAbortedError: The stream was aborted, or was too slow.
         """
 
     async def open(self, ref: BlobRef) -> BodyStream:

@@ -62,6 +62,8 @@ class ClaimCheck:
         self._store = store
         self.is_enabled = store is not None
         self._idle_timeout = idle_timeout
+        self.min_upload_rate = 0.0
+        """The `min_rate` of `BlobStore.put`. Only the gateway sets it, because a trusted app may pause."""
         self.last_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
         """By topic and ordering key: the last message that is being uploaded, or waits behind one that is."""
         self._pending_count = self._pending_bytes = 0
@@ -166,7 +168,7 @@ class ClaimCheck:
     async def put(self, key: BlobKey, chunks: AsyncIterable[bytes], length: int | None) -> BlobRef:
         """Store `chunks`. Raises `BlobError`, or the error of `chunks`."""
         stream = BodyStream(length)
-        storing = asyncio.ensure_future(self.store.put(str(key), stream))
+        storing = asyncio.ensure_future(self.store.put(str(key), stream, self.min_upload_rate))
         try:
             await fill_stream(stream, chunks)
             return await storing

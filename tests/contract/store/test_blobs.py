@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from meshq.adapters.blobs import PART_BYTES, READ_BYTES
+from meshq.adapters.blobs import FIRST_READ_BYTES, MAX_S3_UPLOADS, PART_BYTES, READ_BYTES
 from meshq.adapters.factory import create_blob_store
 from meshq.cli.main import app
 from meshq.core.blobs import BlobRef
@@ -20,6 +20,7 @@ from meshq.core.diagnostics.findings import CheckStatus
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import BlobCorruptError, BlobMissingError, BlobStore, BlobUnavailableError
 from meshq.stream_io import StreamAbortedError, iterate_stream, wait_writable
+from tests.support.fakes.doubles import until
 from tests.support.servers.processes import free_port
 from tests.support.servers.seaweedfs import BUCKET, S3Server
 
@@ -105,13 +106,36 @@ async def test_interrupted_upload_leaves_nothing(
         assert not any(files for _, _, files in os.walk(tmp_path))
 
 
+async def test_slow_upload_fails_only_if_it_delays_another(
+    blobs: BlobStore, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.adapters.blobs.MAX_LAG_SECONDS", 0)
+    streams = [BodyStream() for _ in range(MAX_S3_UPLOADS)]
+    uploads = [asyncio.create_task(blobs.put(f"{KEY}{n}", stream, 1e12)) for n, stream in enumerate(streams)]
+    for stream in streams:
+        await wait_writable(stream)
+        stream.write(b"slow")
+        await until(lambda: stream.read_bytes > 0)  # noqa: B023
+    uploads.append(asyncio.create_task(blobs.put(KEY, BodyStream.from_bytes(b"fast"))))
+    await blobs.delete("other")  # the last upload has arrived by now
+    streams[0].write(b"slow")
+    await uploads[-1]
+    for stream in streams:
+        stream.end()
+    failures = [
+        str(result) for result in await asyncio.gather(*uploads, return_exceptions=True) if "slower" in str(result)
+    ]
+    assert len(failures) == url.startswith("s3")
+    assert blobs.error == ""
+
+
 async def test_download_waits_for_its_reader_and_is_aborted_by_close(blobs: BlobStore) -> None:
     ref = await blobs.put(KEY, BodyStream.from_bytes(BODY))
     stream = await blobs.open(ref)
     async with aclosing(iterate_stream(stream)) as chunks:
         await anext(chunks)
         await blobs.verify(ref)  # enough time to read everything
-        assert stream.buffered_bytes <= READ_BYTES
+        assert stream.written_bytes <= 16 * FIRST_READ_BYTES
         await blobs.close()
         assert stream.error
 
