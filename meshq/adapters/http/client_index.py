@@ -37,6 +37,9 @@ class ClientIndex(Generic[T]):
                 del self._items_by_client[client_id]
         return client_id
 
+    def get_client(self, item: T) -> str:
+        return self._client_by_item[item]
+
     def get_items(self, client_id: str) -> Collection[T]:
         return self._items_by_client.get(client_id, ())
 

@@ -265,17 +265,18 @@ class Server:
 
     def _abort_slow_stream_readers(self, max_bytes: int) -> None:
         """Abort connections until streamed responses buffer at most `max_bytes`, the largest client's first."""
-        sizes: dict[HttpConnection, int] = {}
-        bytes_by_client = Counter[str]()
+        sizes: dict[ManagedConnection | UpgradedConnection, int] = {}
+        bytes_by_client, get_client = Counter[str](), self._shared_connections.get_client
         for candidate in self._shared_connections:
             if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
                 sizes[candidate] = size
-                bytes_by_client[candidate.client] += size
+                bytes_by_client[get_client(candidate)] += size
         excess_bytes = bytes_by_client.total() - max_bytes
         if excess_bytes <= 0:
             return
         log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); disconnecting slow clients", max_bytes)
-        for connection in sorted(sizes, key=lambda each: (bytes_by_client[each.client], sizes[each]), reverse=True):
+        ranks = {connection: (bytes_by_client[get_client(connection)], size) for connection, size in sizes.items()}
+        for connection in sorted(ranks, key=ranks.__getitem__, reverse=True):
             if excess_bytes > 0:
                 excess_bytes -= sizes[connection]
                 connection.abort()

@@ -278,8 +278,10 @@ def _add_streams(
     )
     # A stream can last for hours, so rate x duration can be far more than a burst of arrivals will ever occupy.
     max_replicas = math.ceil(demand / max_open - 1e-9)
+    uncapped = _estimate_replicas(open_load, history, sample, policy)
     open_estimates = ReplicaEstimates(
-        *(min(replicas, max_replicas) for replicas in _estimate_replicas(open_load, history, sample, policy)[:2]),
+        min(uncapped.for_arrivals, max_replicas),
+        min(uncapped.for_backlog, max_replicas),
         sample.replicas_for_open_streams,
     )
     is_binding = sample.open_streams and open_estimates.required_replicas >= estimates.required_replicas
