@@ -39,8 +39,12 @@ def record_request(
         decision: How the message is settled (see `meshq.core.delivery.decisions`).
     """
     result = decision.response if isinstance(decision, Completion) else decision
+    request, now, now_ms = job.request, clock.monotonic(), clock.mesh_ms()
+    has_timed_out = not (request.durable or request.mirrored) and now_ms >= (request.deadline_ms or now_ms + 1)
     stream = None
-    if isinstance(result, HttpResponse):
+    if has_timed_out and outcome is not None:
+        failure = ""  # only the processing time is recorded
+    elif isinstance(result, HttpResponse):
         failure = str(result.status) if result.status >= _SERVER_ERROR else ""
         if result.stream is not None and not (failure or job.request.durable):
             stream = result.stream  # whether the call succeeds is known only when its stream ends
@@ -56,12 +60,11 @@ def record_request(
     if job.source.holds_results:
         return
 
-    request, now, now_ms = job.request, clock.monotonic(), clock.mesh_ms()
     stats = recorder.get_series((job.source.topic, job.sender.name, request.event, False), now)
     if outcome is not None:
         processing_seconds = now - job.started_at
         add_sample(stats.processing, processing_seconds)
-    if request.accepted_ms is None and not request.mirrored and now_ms >= (request.deadline_ms or now_ms + 1):
+    if has_timed_out:
         return  # the caller has already counted this call as a timeout
     if stream is None:
         stats.requests += 1

@@ -52,7 +52,7 @@ async def test_timed_out_call_counts_as_one_failure_whether_it_was_running_or_qu
     (row,) = await get_stats(harness, "orders")
 
     assert (row["version"], row["requests"], row["successRate"]) == ("1.0.0", 2, 0)
-    assert (row["latencySeconds"]["p50"], row["processingSeconds"]["p50"]) == (about(2), about(3))
+    assert (row["latencySeconds"]["p50"], row["processingSeconds"]["p50"]) == (about(2), about(2))
     call = (await harness.control("GET /v1/overview")).json()["overview"]["calls"]["web>orders.v1"]
     assert call["timeoutRate"] == call["rate"] > 0
 
