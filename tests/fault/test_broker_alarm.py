@@ -133,7 +133,7 @@ def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
 
 
 def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster) -> None:
-    """One call in twenty has an oversized body or response. The others are POST requests, which are never resent."""
+    """One call in twenty has an oversized body or response, which is streamed. POST requests are never resent."""
     harness = Harness(node, node.new_vhost())
 
     async def test() -> None:
@@ -141,10 +141,12 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster)
         orders.app.handler = lambda request: request.respond(200, bytes(10**6 if request.target == "/download" else 1))
         shop = await harness.start_client("shop")
 
-        for path, size, status in [("/upload", 10**6, 413), ("/download", 1, 502)] * 2:
+        for path, size in [("/upload", 10**6), ("/download", 1)] * 2:
             requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9
             calls = [shop.call("orders", f"POST {target}", body=bytes(length)) for target, length in requests]
-            assert [response.status for response in await asyncio.gather(*calls)] == [200] * 10 + [status] + [200] * 9
+            responses = await asyncio.gather(*calls)
+            assert [response.status for response in responses] == [200] * 20
+            assert len(responses[10].body) == (10**6 if path == "/download" else 1)
         assert [(await pod.status())["largestMessage"] for pod in (shop, orders)] == [524_288] * 2
 
     limit = "application:set_env(rabbit, max_message_size, {0}), persistent_term:put(max_message_size, {0})."

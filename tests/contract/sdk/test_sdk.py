@@ -118,13 +118,12 @@ async def test_reply_object_exposes_response_status_and_headers(sdk: SdkClients)
         assert (await mesh.call("orders", "HEAD /kinds/dict", returns=Reply)).headers["content-length"] == length
 
 
-async def test_large_body_round_trips_and_oversized_body_is_rejected(sdk: SdkClients) -> None:
+async def test_body_round_trips_whether_it_fits_in_one_message_or_is_streamed(sdk: SdkClients) -> None:
     body = bytes(range(256)) * (sdk.pair.max_body_bytes // 256)
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", "POST /raw", body, returns=bytes, timeout=60) == body[::-1]
-        for size in (4 * 2**20 + 1, 16 * 2**20 + 1, 20 * 2**20):
-            problem = await expect_call_error(mesh.call("orders", "POST /raw", bytes(size)))
-            assert (problem.code, problem.status, problem.by_mesh, problem.retryable) == ("too-large", 413, True, False)
+        for streamed in (body + b"!", body * 5):
+            assert await mesh.call("orders", "POST /raw", streamed, returns=bytes, timeout=60) == streamed[::-1]
         assert await mesh.call("orders", "POST /raw", b"ab", returns=bytes) == b"ba"
 
 

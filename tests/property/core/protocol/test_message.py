@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.errors import Code
-from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response, StreamedBody
 from meshq.core.protocol.message_codec import DecodeError, decode, encode
 from tests.data.vectors.write_message_v1 import INVALID, VALID, record
 
@@ -39,6 +39,7 @@ trailing_fields = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, 
 natives = st.none() | st.builds(NativeMessage, printable, bodies, texts, st.none() | bodies)
 non_durable_fields = (st.none(), printable, empty_string, st.just(b""), empty_string, st.just(0))
 durable_fields = (numbers, printable, short_tokens, st.just(b"") | paths, short_tokens, numbers)
+no_detached_body = {"streamed_body": st.none(), "blob": st.none()}
 request_reply_requests = st.builds(
     Request,
     *common_fields,
@@ -47,6 +48,8 @@ request_reply_requests = st.builds(
     retry_state=empty_string,
     native=natives,
     delay_seconds=st.just(0),
+    sent_ms=st.none() | numbers,
+    **no_detached_body,
 )
 durable_requests = st.builds(
     Request,
@@ -56,10 +59,25 @@ durable_requests = st.builds(
     retry_state=tokens,
     native=natives,
     delay_seconds=numbers,
+    sent_ms=st.none(),
+    **no_detached_body,
+)
+streamed_requests = st.builds(
+    lambda request, body: request._replace(method="GET", body=None, native=None, sent_ms=1, streamed_body=body),
+    request_reply_requests,
+    st.builds(StreamedBody, st.none() | numbers, st.booleans(), st.booleans()),
 )
 result_fields = (tokens, st.just(b"") | paths, tokens, tokens, tokens)
 responses = st.builds(
-    Response, ids, st.integers(200, 999), header_lists, bodies, tokens, st.integers(1, 2**53 - 1), *result_fields
+    Response,
+    ids,
+    st.integers(200, 999),
+    header_lists,
+    bodies,
+    tokens,
+    st.integers(1, 2**53 - 1),
+    *result_fields,
+    st.none(),
 )
 error_replies = st.builds(ErrorReply, ids, st.sampled_from(Code), texts, st.booleans(), tokens, *result_fields)
 dead_letters = st.builds(
@@ -78,7 +96,7 @@ dead_letters = st.builds(
     numbers,
 )
 messages: st.SearchStrategy[Message] = st.one_of(
-    request_reply_requests, durable_requests, responses, error_replies, dead_letters
+    request_reply_requests, streamed_requests, durable_requests, responses, error_replies, dead_letters
 )
 
 

@@ -79,6 +79,7 @@ def test_detail_row_adds_request_fields_and_body_to_the_summary() -> None:
         "queue": WORK_QUEUE,
         "externalQueue": None,
         "storedIn": DEAD_LETTER_QUEUE,
+        "bodyObject": None,
         "servedBy": "orders/2.1.0/host-a",
         "sender": "shop",
         "method": "POST",

@@ -68,9 +68,9 @@ async def test_call_with_app_supplied_idempotency_key_is_not_reprocessed_if_its_
     orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
     orders.app.respond_with(200, bytes(1001))
 
-    for code in ("bad-gateway", "answer-not-kept"):
-        with pytest.raises(MeshError, match=code):
-            await orders.sdk().call("orders", "POST /", retry=Retry(), **options)
+    assert await orders.sdk().call("orders", "POST /", retry=Retry(), returns=bytes, **options) == bytes(1001)
+    with pytest.raises(MeshError, match="answer-not-kept"):
+        await orders.sdk().call("orders", "POST /", retry=Retry(), **options)
 
     assert len(orders.app.requests) == 1
 
