@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Annotated, Any
 
 import pytest
-from fastapi import APIRouter, Body, FastAPI, Request
+from fastapi import APIRouter, Body, FastAPI, Request, UploadFile
 from fastapi.responses import Response, StreamingResponse
 from fastapi.testclient import TestClient
 from flask import Flask, request
@@ -131,6 +131,19 @@ async def test_bytes_files_and_iterators_are_uploaded(mesh: TestMesh) -> None:
     for body in (LARGE, io.BytesIO(LARGE), iter([LARGE[:10], b"", LARGE[10:]]), async_chunks()):
         assert await shop.call("llm", "POST /echo", body) == LARGE
     assert [message.body for message in mesh.sent("llm")] == [LARGE] * 4
+
+
+async def test_streamed_multipart_form_reaches_an_upload_file_parameter(mesh: TestMesh) -> None:
+    app = Service("llm")
+
+    @app.post("/documents")
+    async def upload(document: UploadFile) -> Response:
+        return Response(await document.read(), media_type="application/octet-stream")
+
+    await mesh.serve(app, settings=SETTINGS)
+    form = b'--x\r\nContent-Disposition: form-data; name="document"; filename="a.pdf"\r\n\r\n%b\r\n--x--\r\n' % LARGE
+    headers = {"Content-Type": "multipart/form-data; boundary=x"}
+    assert await mesh.client("shop", settings=SETTINGS).call("llm", "POST /documents", form, headers=headers) == LARGE
 
 
 async def test_body_parameter_is_limited_unless_max_body_size_is_set(
