@@ -31,14 +31,15 @@ from meshq_sidecar.app import Sidecar, create_tracer
 
 logger = logging.getLogger(__name__)
 
-M_MMAP_THRESHOLD = -3
-"""The mallopt(3) parameter number for the mmap threshold, from malloc.h."""
-MMAP_THRESHOLD_BYTES = 128 * 1024
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+"""The mallopt(3) parameter numbers, from malloc.h."""
+MMAP_THRESHOLD_BYTES = 512 * 1024
 """Allocation size at or above which glibc uses mmap, and so returns freed memory to the system immediately.
 
-This is glibc's initial threshold, and also the size of the largest AMQP frame.
+Stream frames and socket reads stay below it, because a new mapping costs a page fault for every 4 KiB.
 """
-
+TRIM_THRESHOLD_BYTES = 4 * 1024 * 1024
+"""Free memory that glibc may keep at the top of the heap. A stream reuses this much for its window."""
 HEAP_TRIM_INTERVAL_SECONDS = 30
 
 
@@ -149,6 +150,7 @@ def _pin_mmap_threshold() -> None:
     """
     with suppress(AttributeError):
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
 def _trim_heap_periodically() -> None:
