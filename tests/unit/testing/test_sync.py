@@ -30,7 +30,7 @@ def billing() -> Service:
 
 
 def test_sync_test_mesh_supports_same_operations_as_async() -> None:
-    threads = threading.active_count()
+    threads = set(threading.enumerate())
     with SyncTestMesh() as mesh:
         mesh.serve(build_orders_service([]))
         web = mesh.client("web")
@@ -59,7 +59,7 @@ def test_sync_test_mesh_supports_same_operations_as_async() -> None:
         assert len(web.services()) == 2
         web.close()
         assert web.call("orders", "POST /create", {"item": "tea"}) == [{"item": "tea"}]
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads
 
 
 def test_sync_handler_can_call_other_services() -> None:
