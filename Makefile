@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: test test-all test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
-.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-h2spec need-keda
+.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
 
 ##@ Development
 
@@ -70,6 +70,7 @@ test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and 
 test-all: $(ready) need-all-test-tools need-browser build/tools/oasdiff  ## Run the extended suite: clusters, chaos, browser, containers, Kubernetes
 	@$(bin)/python -m tests.support.servers.kubernetes || echo "make: continuing without the Kubernetes tests"
 	@$(MAKE) --silent need-seaweedfs || echo "make: continuing without the S3 tests"
+	@$(MAKE) --silent need-postgresql || echo "make: continuing without the outbox tests"
 	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
 	@MESHQ_TEST_LONG=1 $(side-by-side) tests/typing -m "(long or docker or kubernetes) and not browser" $(ARGS)
 
@@ -256,6 +257,10 @@ need-kubernetes: $(ready)  ## Install a Kubernetes API server from conda-forge i
 need-seaweedfs: $(ready)  ## Install the S3 server SeaweedFS from conda-forge into .venv (needs micromamba)
 	@command -v weed >/dev/null || test -x .venv/seaweedfs/bin/weed || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/seaweedfs --override-channels --channel conda-forge seaweedfs=4.18
+
+need-postgresql: $(ready)  ## Install PostgreSQL from conda-forge into .venv (needs micromamba)
+	@command -v postgres >/dev/null || test -x .venv/postgresql/bin/postgres || \
+		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/postgresql --override-channels --channel conda-forge postgresql=18
 
 # $(call debian-package,PACKAGE,REASON): install the package as root on Debian; otherwise fail with instructions.
 define debian-package

@@ -86,6 +86,8 @@ nav:
           - Write a service with the SDK: how-to/write-a-service.md
           - Use FastAPI, Flask or Django: how-to/web-frameworks.md
           - Stream responses, uploads and WebSockets: how-to/stream-responses.md
+          - Send jobs from a database transaction: how-to/transactional-outbox.md
+          - Run jobs on a schedule: how-to/schedule-jobs.md
           - Run a mesh locally: how-to/run-locally.md
           - Test your services: how-to/test-services.md
           - Check API compatibility: how-to/check-api-compatibility.md

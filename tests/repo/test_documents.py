@@ -68,3 +68,10 @@ def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: P
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
     assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("page", "example"), [("transactional-outbox.md", "outbox"), ("schedule-jobs.md", "cronjob")])
+def test_recipe_page_shows_the_files_of_its_tested_example(page: str, example: str) -> None:
+    files = [file for file in (ROOT / "examples" / example).glob("*.*") if file.name not in ("README.md", "mesh.yaml")]
+    shown = dict(extract_files(code_blocks(ROOT / "docs" / "how-to" / page)))
+    assert shown == {file.name: file.read_text() for file in files}
