@@ -5,6 +5,7 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobUpdate
 
 
 class StoreUnavailableError(Exception):
@@ -64,8 +65,8 @@ class FailedAttempt(NamedTuple):
 class Store(Protocol):
     """State shared by the instances of a service.
 
-    The store holds idempotency keys, the results of durable calls, leases and offsets for stream replay, and rate limit
-    usage. Every method except `open` and `close` may raise `StoreUnavailableError`.
+    The store holds idempotency keys, the results of durable calls, the job history, leases and offsets for stream
+    replay, and rate limit usage. Every method except `open` and `close` may raise `StoreUnavailableError`.
     """
 
     async def open(self) -> None:
@@ -146,6 +147,30 @@ class Store(Protocol):
         Returns:
             True if the call will never start; False if it has already started.
         """
+
+    async def update_jobs(
+        self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
+    ) -> dict[str, JobRecord]:
+        """Apply updates to jobs, each atomically and by the rules of `meshq.core.jobs.merge_update`.
+
+        If the history is full, the oldest finished jobs are evicted. If it holds only unfinished jobs, new ones are not
+        listed. Neither affects a cancellation.
+
+        Args:
+            service: The called service.
+            caller: The calling service.
+            updates: The updates by job ID, at most 1,000.
+            lost_until_ms: The creation time of the newest job of which an update was lost, in mesh time; or 0.
+
+        Returns:
+            The new record of each of these jobs that is cancelled or whose cancellation was requested, by job ID.
+        """
+
+    async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        """Return the record of a job, or None if there is none."""
+
+    async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
+        """Search the job history at the mesh time `now_ms`. Only components that manage the whole mesh may do this."""
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         """Acquire or renew the leader lease `name` for `ttl_seconds`.

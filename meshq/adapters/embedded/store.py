@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
+from meshq.adapters.embedded.jobs import JobIndex
 from meshq.adapters.embedded.storage import SqliteFile, Statement
 from meshq.adapters.sqlite import CommitCallback
 from meshq.core.delivery.idempotency import (
@@ -32,7 +33,19 @@ from meshq.core.delivery.idempotency import (
     RetentionLimits,
     is_storable,
     is_within_quota,
+    job_history_share,
     response_quota,
+)
+from meshq.core.jobs import (
+    HistoryGaps,
+    Job,
+    JobListing,
+    JobQuery,
+    JobRecord,
+    JobState,
+    JobUpdate,
+    build_listing,
+    merge_update,
 )
 from meshq.interfaces import ClaimState, Clock, FailedAttempt, IdempotencyClaim, RequestRecord, StoreUnavailableError
 from meshq.tasks import noop, resolve_future
@@ -153,6 +166,8 @@ _VALUE_TYPES: dict[str, type[Any]] = {
     "result": bytes,
     "claim": bool,
     "try": FailedAttempt,
+    "job": JobRecord,
+    "gaps": HistoryGaps,
     "lead": str,
     "offset": int,
 }
@@ -186,6 +201,7 @@ class EmbeddedStore:
         self._tombstone_count = 0
         """The number of durable call records that are kept after their result expires, to report that it has expired.
         """
+        self._job_index = JobIndex(job_history_share(self._retention, 0))
         self._file = None if path is None else KeyStore(path)
         if self._file is not None:
             self._restore(self._file)
@@ -319,6 +335,43 @@ class EmbeddedStore:
         await self._sync()
         return cancelled is not False
 
+    async def update_jobs(
+        self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
+    ) -> dict[str, JobRecord]:
+        retention, index, now_ms = self._retention, self._job_index, self._clock.mesh_ms()
+        known_gaps = dict(index.gaps)
+        index.add_gaps(service, HistoryGaps(missed_ms=lost_until_ms))
+        cancellations = {}
+        for job_id, update in updates.items():
+            name = f"job:{service}:{caller}:{job_id}"
+            stored = self._get(name, JobRecord)
+            if (record := merge_update(stored, update, now_ms)) is not None:
+                is_settled = record.is_finished and not record.cancelled_by
+                ttl_seconds = retention.finished_job_ttl if is_settled else retention.unfinished_job_ttl
+                self._put(name, record, ttl_seconds, on_disk=True)
+                if not (index.put(name, Job(job_id, service, caller, record)) or stored or record.lease_until_ms):
+                    self._drop(name)
+            record = record or stored
+            if record and (record.cancelled_by or record.state == JobState.CANCELLED or update.cancelled_by):
+                cancellations[job_id] = record
+        for name, job in index.evict():
+            if not job.record.cancelled_by:
+                self._put(name, job.record, retention.evicted_job_ttl)
+        for gaps_service, gaps in index.gaps.items() - known_gaps.items():
+            self._put(f"gaps:{gaps_service}", gaps, retention.finished_job_ttl, on_disk=True)
+        if any(update.cancelled_by for update in updates.values()):
+            await self._sync()
+        return cancellations
+
+    async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        return self._get(f"job:{service}:{caller}:{job_id}", JobRecord)
+
+    async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
+        self._delete_expired_entries()
+        jobs = (job for job in self._job_index.jobs if query.matches(job, now_ms))
+        gaps = (gaps for service, gaps in self._job_index.gaps.items() if query.service in ("", service))
+        return build_listing(query, jobs, gaps)
+
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         if self._get(f"lead:{name}", str) not in (None, owner):
             return False
@@ -389,6 +442,8 @@ class EmbeddedStore:
                 result_expiry_ms and until_ms != result_expiry_ms
             ):
                 self._tombstone_count += sign
+            case _Entry(JobRecord()) if sign < 0:
+                self._job_index.remove(name)
 
     def _delete_expired_entries(self) -> None:
         now = self._clock.mesh_ms()
@@ -410,6 +465,11 @@ class EmbeddedStore:
                 log.warning("ignoring stored entry %s: this version of meshq cannot decode it", name)
             else:
                 self._update_usage(name, entry, 1)
+                if isinstance(entry.value, JobRecord):
+                    _, service, caller, job_id = name.split(":", 3)
+                    self._job_index.put(name, Job(job_id, service, caller, entry.value))
+                elif isinstance(entry.value, HistoryGaps):
+                    self._job_index.add_gaps(name.partition(":")[2], entry.value)
 
 
 def _retry_state_name(key: IdempotencyKey) -> str:

@@ -34,7 +34,10 @@ log = logging.getLogger(__name__)
 PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
 """Maps each Lua script directory to the shared file that is prepended to its scripts."""
 READ_ONLY_FUNCTIONS = frozenset(
-    ("service/snapshot", "service/read_instances", "service/reports", "store/get_request", "store/get"),
+    (
+        *("service/snapshot", "service/read_instances", "service/reports"),
+        *("store/get_request", "store/get", "store/list_histories", "store/scan_jobs"),
+    ),
 )
 """Functions flagged `no-writes`, which read-only users can call."""
 ALLOW_OOM_FUNCTIONS = frozenset(

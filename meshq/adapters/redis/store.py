@@ -15,6 +15,8 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     {room}:bytes, {room}:bytes:<service>     quota counters for stored bytes (reserve_quota.lua)
     {room}:tombstones                        quota counter for tombstones
 
+The keys of the job history are described in jobs.py.
+
 In a cluster, the quota counters and the data can be on different servers, so quota is reserved first and the data is
 written afterwards. If the write fails, the reservation remains until it expires. Data also counts against the quota for
 up to 10 minutes after it expires. The limit is therefore never exceeded, but some capacity can go unused.
@@ -33,6 +35,7 @@ from uuid import uuid4
 
 from meshq.adapters.redis.batching import RedisBatcher
 from meshq.adapters.redis.connection import TlsContextFactory
+from meshq.adapters.redis.jobs import QUOTA_HASH_TAG, RedisJobHistory
 from meshq.adapters.redis.url import Password, parse_redis_url
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
@@ -42,6 +45,7 @@ from meshq.core.delivery.idempotency import (
     is_storable,
     response_quota,
 )
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobUpdate
 from meshq.interfaces import ClaimState, FailedAttempt, IdempotencyClaim, RequestRecord, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
@@ -55,7 +59,7 @@ LARGE_VALUE_TIMEOUT_FACTOR = 10
 """Multiplier applied to the timeout for the transfer of a large response."""
 LARGE_RESPONSE_REF_PREFIX = b"@"
 """Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
-QUOTA_HASH_TAG, BYTES_QUOTA_KIND = "room", "bytes"
+BYTES_QUOTA_KIND = "bytes"
 KEYS_EVICTED_MESSAGE = (
     "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
     "maxmemory-policy to noeviction"
@@ -94,6 +98,9 @@ class RedisStore:
         self._large_value_lock = asyncio.Lock()
         self._key_prefix = f"meshq:{mesh}"
         self._retention_limits = retention or RetentionLimits()
+        self._jobs = RedisJobHistory(
+            self._batcher, self._call_for_large_value, self._key_prefix, self._retention_limits
+        )
 
     async def open(self) -> None:
         """Check that Redis is available. If it is not, keep checking in the background."""
@@ -247,6 +254,17 @@ class RedisStore:
             return None
         attempt, status, next_attempt_ms = map(int, record.split())
         return FailedAttempt(attempt, status or None, next_attempt_ms)
+
+    async def update_jobs(
+        self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
+    ) -> dict[str, JobRecord]:
+        return await self._jobs.update(service, caller, updates, lost_until_ms)
+
+    async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        return await self._jobs.get(service, caller, job_id)
+
+    async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
+        return await self._jobs.search(query, now_ms)
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(

@@ -306,6 +306,11 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"({' '.join(f'+{command}' for command in SHARED_KEY_COMMANDS)} ~mq:{{{mesh}}}:*)",
         *(f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("once", "req", "result", "spent")),
         f"{store_key_prefix}:claim:*",  # of all services, to cancel calls; the key contains the call id
+        *(  # the jobs that the service has received or sent
+            f"{store_key_prefix}:{kind}:{{{history}}}:*"
+            for kind in ("job", "jobs")
+            for history in (f"{service_name}/*", f"*/{service_name}")
+        ),
         f"{store_key_prefix}:{{room}}:*",  # storage quota usage
         *(
             f"{store_key_prefix}:{kind}:meshq.{service_name}.*"

@@ -58,9 +58,25 @@ class RetentionLimits(NamedTuple):
     """How long a call stays marked as started after its result is stored, so that a late cancellation fails."""
     cancelled_ttl: float = 26 * DAY_SECONDS
     """How long a call's cancellation is stored. This must exceed the longest delivery delay plus all retries."""
+    max_jobs: int = 200_000
+    """The number of jobs in the history, shared by all services (see `job_history_share`)."""
+    min_jobs_per_history: int = 1000
+    """The number of jobs that a pair of a service and a caller can keep, however many the others have."""
+    unfinished_job_ttl: float = 26 * DAY_SECONDS
+    """How long an unfinished job or a cancellation is stored. It exceeds the longest delivery delay plus all retries."""
+    finished_job_ttl: float = 7 * DAY_SECONDS
+    """How long a finished job stays in the history, unless it is evicted earlier."""
+    evicted_job_ttl: float = 10.0
+    """How long the record of an evicted job remains, so that a cancellation fails until the caller has the result."""
 
 
 SERVICE_QUOTA_FACTOR = 3
+
+
+def job_history_share(retention: RetentionLimits, other_jobs: int) -> int:
+    """Return how many jobs one history may hold, by the rule of `is_within_quota`, if the others hold `other_jobs`."""
+    share = (retention.max_jobs - other_jobs) * SERVICE_QUOTA_FACTOR // (SERVICE_QUOTA_FACTOR + 1)
+    return max(retention.min_jobs_per_history, share)
 
 
 def is_within_quota(size: int, service_bytes: int, total_bytes: int, max_bytes: int) -> bool:

@@ -77,7 +77,14 @@ def _trace_headers(request: Request) -> tuple[str, str, str]:
 
 
 CANCELLED_REASON = "cancelled"
-"""The failure reason of a call cancelled before it started. Other reasons are in `protocol.dead_letters`."""
+"""The failure reason of a cancelled call. Other reasons are in `protocol.dead_letters`."""
+CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the call was cancelled", retryable=False)
+
+
+def make_cancelled_result(call_id: str) -> ErrorReply:
+    """Return the result of a cancelled call that no instance has received."""
+    return ErrorReply(call_id, CANCELLED_PROBLEM.code, CANCELLED_PROBLEM.detail, False, failure_reason=CANCELLED_REASON)
+
 
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
 

@@ -1,0 +1,7 @@
+-- Lists the job histories.
+-- KEYS: as for report_history.lua.
+-- ARGS: none.
+-- Returns: the name of each history.
+return for_each_item(1, 0, function(key_offset)
+  return redis.call('HKEYS', KEYS[key_offset + 1])
+end)

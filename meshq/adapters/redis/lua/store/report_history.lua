@@ -1,0 +1,20 @@
+-- Records the size of one job history, and removes the entries of the histories that have expired.
+-- KEYS: the mesh-wide hash that maps `<service>/<caller>` to `<number of jobs> <expiry time>`.
+-- ARGS: the history's name, its number of jobs, its TTL.
+-- Returns: the number of jobs in all other histories.
+return for_each_item(1, 3, function(key_offset, arg_offset)
+  local key, now = KEYS[key_offset + 1], now_ms()
+  local name, size, ttl_ms = unpack(ARGS, arg_offset + 1, arg_offset + 3)
+  local fields, other_jobs = redis.call('HGETALL', key), 0
+  for i = 1, #fields, 2 do
+    local count, expires_ms = fields[i + 1]:match('^(%d+) (%d+)$')
+    if not count or tonumber(expires_ms) < now then
+      redis.call('HDEL', key, fields[i])
+    elseif fields[i] ~= name then
+      other_jobs = other_jobs + count
+    end
+  end
+  redis.call('HSET', key, name, format_int(size) .. ' ' .. format_int(now + ttl_ms))
+  redis.call('PEXPIRE', key, ttl_ms)
+  return other_jobs
+end)

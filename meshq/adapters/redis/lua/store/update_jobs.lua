@@ -1,0 +1,155 @@
+-- Applies updates to the jobs that one service has sent to another, and evicts the oldest finished jobs.
+-- KEYS: the index of unfinished jobs, the index of finished jobs, the hash of gaps (`HistoryGaps` in core/jobs.py).
+--   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot.
+-- ARGS: key prefix of the records, map of job ID to `JobUpdate`, an empty `JobRecord`, maximum number of indexed jobs,
+--   creation time up to which updates were lost (or 0), TTL of an unfinished, a finished and an evicted record.
+-- Returns: {number of indexed jobs, a flat list of ID and record for each job with a cancellation}.
+local STATE, INSTANCE, LEASE, CANCELLED_BY, ATTEMPT, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 5, 6, 7, 8, 9
+local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
+local CURSOR_TIME_DIGITS = 13
+local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
+local now = now_ms()
+
+local function is_superseded(stored, report)
+  if stored[STATE] == 'succeeded' then
+    return true
+  end
+  if stored[STATE] == 'cancelled' then
+    return report[STATE] ~= 'cancelled' and report[STATE] ~= 'succeeded'
+  end
+  return (report[LEASE] or 0) == 0 and not IS_FINISHED[report[STATE]] and stored[INSTANCE] ~= ''
+    and stored[INSTANCE] ~= report[INSTANCE] and stored[ATTEMPT] >= (report[ATTEMPT] or 0)
+end
+
+-- Follows `merge_update` in core/jobs.py, but changes `stored` in place.
+local function merge_update(stored, update, empty_record)
+  if not update[STATE] then
+    if not update[CANCELLED_BY] or (stored and IS_FINISHED[stored[STATE]]) then
+      return nil
+    end
+  elseif stored and not update[INSTANCE] then
+    stored[LABELS], stored[PATH] = update[LABELS] or '', update[PATH] or stored[PATH]
+    return stored
+  elseif stored and is_superseded(stored, update) then
+    return nil
+  end
+  local record = stored or {unpack(empty_record)}
+  local created = stored and stored[CREATED] or update[CREATED] or now
+  for field, value in pairs(update) do
+    record[field] = value
+  end
+  record[CREATED] = created
+  if record[CANCELLED_BY] ~= '' and record[LEASE] == 0 and not IS_FINISHED[record[STATE]] then
+    record[STATE] = 'cancelled'
+  end
+  if not IS_FINISHED[record[STATE]] then
+    record[FINISHED] = 0
+  elseif record[FINISHED] == 0 then
+    record[FINISHED] = now
+  end
+  return record
+end
+
+local function add_to_index(index, cursors, ttl_ms)
+  if #cursors > 0 then
+    local scored = {}
+    for i, cursor in ipairs(cursors) do
+      scored[2 * i - 1], scored[2 * i] = '0', cursor
+    end
+    redis.call('ZADD', index, unpack(scored))
+    redis.call('PEXPIRE', index, ttl_ms)
+  end
+end
+
+local function remove_from_index(index, cursors)
+  if #cursors > 0 then
+    redis.call('ZREM', index, unpack(cursors))
+  end
+end
+
+local function record_gap(key, kind, time_ms, ttl_ms)
+  if time_ms > 0 and time_ms > tonumber(redis.call('HGET', key, kind) or 0) then
+    redis.call('HSET', key, kind, format_int(time_ms))
+    redis.call('PEXPIRE', key, ttl_ms)
+  end
+end
+
+-- Removes the oldest index entries whose records have expired.
+local function remove_expired(index, prefix, max_count)
+  for _ = 1, max_count do
+    local cursor = redis.call('ZRANGE', index, 0, 0)[1]
+    if not cursor or redis.call('EXISTS', prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)) == 1 then
+      return
+    end
+    redis.call('ZREM', index, cursor)
+  end
+end
+
+return for_each_item(3, 8, function(key_offset, arg_offset)
+  local unfinished_index, finished_index, gaps = unpack(KEYS, key_offset + 1, key_offset + 3)
+  local prefix, updates, empty_record, limit, missed_ms, unfinished_ttl, finished_ttl, evicted_ttl =
+    unpack(ARGS, arg_offset + 1, arg_offset + 8)
+  -- Redis converts a number argument to a string on every call, which is slow.
+  unfinished_ttl, finished_ttl, evicted_ttl = format_int(unfinished_ttl), format_int(finished_ttl), format_int(evicted_ttl)
+  local room = limit - redis.call('ZCARD', unfinished_index)
+  local added, finished, replayed, cancellations = {}, {}, {}, {}
+
+  for id, update in pairs(updates) do
+    local key = prefix .. id
+    local value = redis.call('GET', key)
+    local stored = value and cmsgpack.unpack(value)
+    local was_finished = stored and IS_FINISHED[stored[STATE]]
+    local record = merge_update(stored, update, empty_record)
+    if record then
+      local is_finished, must_store = IS_FINISHED[record[STATE]], true
+      if is_finished and not was_finished then
+        finished[#finished + 1] = string.format('%013d', record[CREATED]) .. id
+      elseif not is_finished and (was_finished or not stored) then
+        local cursor = string.format('%013d', record[CREATED]) .. id
+        replayed[#replayed + 1] = was_finished and cursor or nil
+        if #added < room then
+          added[#added + 1] = cursor
+        else -- a job that an instance holds needs its record, which receives cancellations
+          missed_ms, must_store = math.max(missed_ms, record[CREATED]), stored or record[LEASE] > 0
+        end
+      end
+      if must_store then
+        value = cmsgpack.pack(record)
+        -- A cancellation must last until the message is delivered.
+        redis.call('SET', key, value, 'PX', is_finished and record[CANCELLED_BY] == '' and finished_ttl or unfinished_ttl)
+      end
+    end
+    record = record or stored
+    if record and (record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or (update[CANCELLED_BY] or '') ~= '') then
+      cancellations[#cancellations + 1] = id
+      cancellations[#cancellations + 1] = value
+    end
+  end
+
+  remove_from_index(unfinished_index, finished)
+  remove_from_index(finished_index, replayed)
+  add_to_index(unfinished_index, added, unfinished_ttl)
+  add_to_index(finished_index, finished, finished_ttl)
+  record_gap(gaps, 'missed', missed_ms, finished_ttl)
+  local max_removals = #added + #finished + EXTRA_CLEANUP
+  if #finished > 0 then
+    remove_expired(unfinished_index, prefix, max_removals)
+    remove_expired(finished_index, prefix, max_removals)
+  end
+
+  local size = redis.call('ZCARD', unfinished_index) + redis.call('ZCARD', finished_index)
+  local evicted = size > limit and redis.call('ZRANGE', finished_index, 0, math.min(size - limit, max_removals) - 1) or {}
+  for _, cursor in ipairs(evicted) do
+    local key = prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
+    local value = redis.call('GET', key)
+    -- The record stays for a moment, so that a late cancellation still fails.
+    if value and (not value:find('cancelled', 1, true) or cmsgpack.unpack(value)[CANCELLED_BY] == '') then
+      redis.call('PEXPIRE', key, evicted_ttl, 'LT')
+    end
+  end
+  if #evicted > 0 then
+    remove_from_index(finished_index, evicted)
+    record_gap(gaps, 'evicted', tonumber(evicted[#evicted]:sub(1, CURSOR_TIME_DIGITS)), finished_ttl)
+  end
+  return {size - #evicted, cancellations}
+end)

@@ -1,0 +1,272 @@
+"""The state of a job, which is a durable call as its caller and the operators see it (docs/concepts/jobs.md).
+
+Each job has one `JobRecord` in the store. Three parties change it, each with a `JobUpdate`: the caller's sidecar, which
+accepts the job; the instance that holds its message; and whoever requests its cancellation. Updates are written in the
+background and can arrive in any order, so `merge_update` decides which of them apply.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from meshq.core.registry.views import format_unix_ms
+
+MAX_PATH_LENGTH = 200
+"""The number of characters of a job's path that are recorded."""
+MAX_PROGRESS_MESSAGE_LENGTH = 200
+"""The number of characters of a progress message that are recorded."""
+
+CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR = "caller", "operator"
+
+
+class JobState(StrEnum):
+    """The state of a job."""
+
+    SCHEDULED = "scheduled"
+    QUEUED = "queued"
+    RUNNING = "running"
+    RETRYING = "retrying"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+
+FINISHED_STATES = frozenset((JobState.SUCCEEDED, JobState.FAILED, JobState.CANCELLED))
+
+
+class JobRecord(NamedTuple):
+    """The stored state of a job. Times are in mesh time (Unix milliseconds), and 0 if they do not apply.
+
+    The Redis store depends on the order of the fields (lua/store/update_jobs.lua).
+    """
+
+    state: str = JobState.QUEUED
+    """The state that was last reported. `get_state` returns the current one."""
+    instance: str = ""
+    """The instance that last received the job's message."""
+    lease_until_ms: int = 0
+    """Nonzero while `instance` holds the message, whether or not it has started. The instance renews this time."""
+    cancelled_by: str = ""
+    """Who requested a cancellation that no instance has carried out yet."""
+    attempt: int = 0
+    """The number of the latest attempt that has started."""
+    created_ms: int = 0
+    finished_ms: int = 0
+    labels: str = ""
+    """The labels, as returned by `meshq.core.labels.parse_labels`."""
+    path: str = ""
+    """The request path. The query is omitted, because it may contain secrets."""
+    version: str = ""
+    """The version of `instance`."""
+    started_ms: int = 0
+    """When the latest attempt started."""
+    due_ms: int = 0
+    """When a scheduled job or a retry is due."""
+    status: int = 0
+    """The HTTP status with which the latest finished attempt ended; 0 if the app did not respond."""
+    reason: str = ""
+    """The dead-letter reason of a failed job."""
+    progress: list[Any] | int = 0
+    """The latest attempt's progress as [percent or -1, message]; 0 if it has reported none."""
+    replays: int = 0
+    """How often the job was replayed from the dead-letter queue."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.state in FINISHED_STATES
+
+    def is_stale(self, now_ms: int) -> bool:
+        """Return whether the instance that held the job has stopped reporting.
+
+        The broker has then requeued the message, unless the instance finished it at the last moment or has only lost
+        its connection to the store.
+        """
+        return 0 < self.lease_until_ms < now_ms
+
+    def get_state(self, now_ms: int) -> JobState:
+        """Return the state at the mesh time `now_ms`."""
+        if (self.state == JobState.SCHEDULED and self.due_ms <= now_ms) or (
+            self.state == JobState.RUNNING and self.is_stale(now_ms)
+        ):
+            return JobState.QUEUED
+        return JobState(self.state)
+
+    def describe_progress(self) -> dict[str, Any] | None:
+        """Return the progress as `{"percent", "message"}` with the fields that the app reported, or None."""
+        if isinstance(self.progress, int):
+            return None
+        percent, message = self.progress
+        return ({"percent": percent} if percent >= 0 else {}) | ({"message": message} if message else {})
+
+    def describe(self, now_ms: int) -> dict[str, Any]:
+        """Return the JSON fields that the status URL and the operators' listings share."""
+        state = self.get_state(now_ms)
+        fields: dict[str, Any] = {
+            "state": state.value,
+            "attempt": self.attempt,
+            "instance": self.instance if self.attempt and state is not JobState.QUEUED else None,
+            "progress": self.describe_progress(),
+        }
+        if state is JobState.RETRYING:
+            fields["lastStatus"] = self.status or None
+        if self.due_ms and state in (JobState.SCHEDULED, JobState.RETRYING):
+            fields["nextAt"] = format_unix_ms(self.due_ms)
+        if self.cancelled_by and not self.is_finished:
+            fields["cancelRequested"] = True
+        return fields
+
+
+class JobUpdate(NamedTuple):
+    """A change to a `JobRecord`, with the same fields. None leaves a field unchanged.
+
+    An update with a `state` is an instance's report if it has an `instance`, and otherwise the caller's acceptance.
+    An update without a `state` requests a cancellation if it has `cancelled_by`, and otherwise changes nothing.
+    """
+
+    state: str | None = None
+    instance: str | None = None
+    lease_until_ms: int | None = None
+    cancelled_by: str | None = None
+    attempt: int | None = None
+    created_ms: int | None = None
+    finished_ms: int | None = None
+    labels: str | None = None
+    path: str | None = None
+    version: str | None = None
+    started_ms: int | None = None
+    due_ms: int | None = None
+    status: int | None = None
+    reason: str | None = None
+    progress: list[Any] | int | None = None
+    replays: int | None = None
+
+
+def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> JobRecord | None:
+    """Return the record that results from an update, or None if the update does not apply.
+
+    lua/store/update_jobs.lua implements the same rules.
+    """
+    if update.state is None:
+        if update.cancelled_by is None or (stored is not None and stored.is_finished):
+            return None
+    elif stored is not None:
+        if update.instance is None:  # an instance was faster than the caller
+            return stored._replace(labels=update.labels or "", path=update.path or stored.path)
+        if _is_superseded(stored, update):
+            return None
+    record = JobRecord(*(old if new is None else new for old, new in zip(stored or JobRecord(), update, strict=True)))  # type: ignore[arg-type]
+    if record.cancelled_by and not record.lease_until_ms and not record.is_finished:
+        record = record._replace(state=JobState.CANCELLED)
+    return record._replace(
+        created_ms=(stored or record).created_ms or now_ms,
+        finished_ms=(record.finished_ms or now_ms) if record.is_finished else 0,
+    )
+
+
+def _is_superseded(stored: JobRecord, report: JobUpdate) -> bool:
+    if stored.state == JobState.SUCCEEDED:  # the report is about a duplicate delivery
+        return True
+    if stored.state == JobState.CANCELLED:
+        return report.state not in (JobState.CANCELLED, JobState.SUCCEEDED)
+    is_release = not report.lease_until_ms and report.state not in FINISHED_STATES
+    # Another instance can receive a requeued message before the previous holder's report is written.
+    return is_release and stored.instance not in ("", report.instance) and stored.attempt >= (report.attempt or 0)
+
+
+def get_job_path(target: bytes) -> str:
+    """Return the part of a request target that is recorded as `JobRecord.path`."""
+    return target.partition(b"?")[0][:MAX_PATH_LENGTH].decode("latin-1")
+
+
+_CONTROL_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+def parse_progress(body: object) -> list[Any]:
+    """Convert the decoded JSON body of a progress report to `JobRecord.progress`.
+
+    Raises:
+        ValueError: The body is invalid.
+    """
+    if not isinstance(body, dict) or not body or not body.keys() <= {"percent", "message"}:
+        raise ValueError('the body must be a JSON object with "percent", "message" or both')
+    percent, message = body.get("percent"), body.get("message")
+    if percent is not None and (type(percent) not in (int, float) or not 0 <= percent <= 100):
+        raise ValueError('"percent" must be a number from 0 to 100')
+    if message is not None and not isinstance(message, str):
+        raise ValueError('"message" must be a string')
+    text = _CONTROL_CHARACTERS.sub(" ", (message or "")[:MAX_PROGRESS_MESSAGE_LENGTH])  # terminals display it
+    return [-1 if percent is None else percent, text]
+
+
+class Job(NamedTuple):
+    """A job in a listing."""
+
+    id: str
+    service: str
+    caller: str
+    record: JobRecord
+
+    @property
+    def cursor(self) -> str:
+        """A string that sorts jobs by creation time, for `JobQuery.before`."""
+        return f"{self.record.created_ms:013d}{self.id}"
+
+
+class JobQuery(NamedTuple):
+    """The filters of a job listing. An empty filter matches every job."""
+
+    service: str = ""
+    states: frozenset[JobState] = frozenset()
+    labels: Mapping[str, str] = {}
+    since_ms: int = 0
+    """The earliest creation time, in mesh time."""
+    before: str = ""
+    """The `Job.cursor` of the last job on the previous page."""
+    id_prefix: str = ""
+    limit: int = 50
+
+    @property
+    def label_patterns(self) -> list[str]:
+        """The substrings that `JobRecord.labels` must contain."""
+        return [f",{name}={value}," for name, value in self.labels.items()]
+
+    def matches(self, job: Job, now_ms: int) -> bool:
+        """Return whether a job passes all filters at the mesh time `now_ms`."""
+        record = job.record
+        return (
+            (not self.states or record.get_state(now_ms) in self.states)
+            and self.service in ("", job.service)
+            and record.created_ms >= self.since_ms
+            and job.id.startswith(self.id_prefix)
+            and (not self.before or job.cursor < self.before)
+            and all(pattern in record.labels for pattern in self.label_patterns)
+        )
+
+
+class HistoryGaps(NamedTuple):
+    """The creation times up to which a history lacks jobs, in mesh time; 0 if it lacks none."""
+
+    evicted_ms: int = 0
+    """Finished jobs were evicted to make room."""
+    missed_ms: int = 0
+    """Updates were not recorded, because the history was full of unfinished jobs or the store was unavailable."""
+
+
+class JobListing(NamedTuple):
+    """One page of the job history."""
+
+    jobs: list[Job]
+    """The matching jobs, newest first."""
+    gaps: HistoryGaps
+    """The gaps that may affect this page."""
+
+
+def build_listing(query: JobQuery, jobs: Iterable[Job], gaps: Iterable[HistoryGaps]) -> JobListing:
+    """Build a page from matching jobs in any order, and from the gaps of the histories that were searched."""
+    page = sorted(jobs, key=lambda job: job.cursor, reverse=True)[: query.limit]
+    oldest_ms = page[-1].record.created_ms if len(page) == query.limit else query.since_ms
+    evicted_ms, missed_ms = (max(times) for times in zip(HistoryGaps(), *gaps, strict=True))
+    if query.states and not query.states & FINISHED_STATES:
+        evicted_ms = 0
+    return JobListing(page, HistoryGaps(*(time if time >= oldest_ms else 0 for time in (evicted_ms, missed_ms))))

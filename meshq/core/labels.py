@@ -1,0 +1,35 @@
+"""The labels of a job, by which operators search for it (`Meshq-Label: order=7, tenant=acme`)."""
+
+import re
+
+MAX_LABELS = 8
+MAX_LABELS_LENGTH = 256
+"""The maximum total length of a job's labels, in characters."""
+
+_LABEL = re.compile(r"([A-Za-z0-9][A-Za-z0-9_./-]*) *= *([!-+\--~](?:[ -+\--~]*[!-+\--~])?)")
+
+
+def parse_labels(text: str) -> str:
+    """Convert `order=7, tenant=acme` to the stored form `,order=7,tenant=acme,`, in which a search is a substring test.
+
+    Raises:
+        ValueError: A label is invalid or repeated, or a limit is exceeded.
+    """
+    labels: dict[str, str] = {}
+    for item in filter(None, (item.strip(" \t") for item in text.split(","))):
+        if (match := _LABEL.fullmatch(item)) is None:
+            raise ValueError(
+                f"{item[:64]!r} is not a label such as order=7: a name has letters, digits and _ . / -, and a value "
+                "has printable ASCII characters other than commas"
+            )
+        if labels.setdefault(match[1], match[2]) != match[2]:
+            raise ValueError(f"the label {match[1][:64]!r} has two values")
+    joined = ",".join(f"{name}={value}" for name, value in labels.items())
+    if len(labels) > MAX_LABELS or len(joined) > MAX_LABELS_LENGTH:
+        raise ValueError(f"a job can have at most {MAX_LABELS} labels, with {MAX_LABELS_LENGTH} characters in total")
+    return f",{joined}," if labels else ""
+
+
+def split_labels(stored: str) -> dict[str, str]:
+    """Convert the result of `parse_labels` to a dictionary."""
+    return {name: value for name, _, value in (item.partition("=") for item in stored.split(",") if item)}

@@ -1,0 +1,182 @@
+"""Writes to the job history in the background, and cancels jobs."""
+
+import asyncio
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from itertools import islice
+
+from meshq.core.delivery.results import make_cancelled_result
+from meshq.core.jobs import JobRecord, JobState, JobUpdate, get_job_path
+from meshq.core.names import SERVICE_PATTERN
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_error_reply
+from meshq.interfaces import Store, StoreUnavailableError
+from meshq.tasks import BackgroundTasks
+
+logger = logging.getLogger(__name__)
+
+MAX_UNWRITTEN_UPDATES = 10_000
+"""The number of updates per history that wait in memory. Further ones are lost, which the history records as a gap."""
+MAX_UPDATES_PER_WRITE = 500
+FLUSH_INTERVAL_SECONDS = 0.1
+"""The minimum time between two writes. A job that starts and finishes within it needs only one update."""
+FLUSH_RETRY_SECONDS = 1.0
+CANCELLATION_CHECK_SECONDS = 0.5
+"""How often an instance asks the store whether a job that it holds was cancelled."""
+_CONFIRMATION_POLL_SECONDS = 0.1
+
+
+class JobWriter:
+    """Writes job updates to the store in batches, so that no message waits for the history.
+
+    Only the latest update of each job is written. During a store outage, the updates wait in memory.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._unwritten: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
+        """Maps (service, caller) to the updates by job ID."""
+        self._lost_until_ms: dict[tuple[str, str], int] = {}
+        self._is_flushing = False
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        """Write the remaining updates, unless the store is unavailable."""
+        self._is_flushing = True  # prevents a new flush task from starting
+        await self._tasks.close()
+        await self._flush()
+
+    def put(self, service: str, caller: str, job_id: str, update: JobUpdate) -> None:
+        """Queue an update, replacing an unwritten one for the same job."""
+        history = service, caller
+        updates = self._unwritten[history]
+        if len(updates) < MAX_UNWRITTEN_UPDATES or job_id in updates:
+            updates[job_id] = update
+        else:
+            self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms or 0)
+        if not self._is_flushing:
+            self._is_flushing = True
+            self._tasks.start(self._flush_loop(), "write the job history")
+
+    def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
+        """Return a job's unwritten update, if it has one."""
+        return self._unwritten.get((service, caller), {}).get(job_id)
+
+    async def write_now(self, service: str, caller: str, updates: Mapping[str, JobUpdate]) -> dict[str, JobRecord]:
+        """Write updates ahead of the queue, and return the result of `Store.update_jobs`.
+
+        If the store is unavailable, the result is empty and the updates are not retried.
+        """
+        if unwritten := self._unwritten.get((service, caller)):
+            for job_id, update in updates.items():
+                if update.state is not None and job_id in unwritten:
+                    unwritten[job_id] = update
+        cancellations: dict[str, JobRecord] = {}
+        try:
+            for batch in _split(updates):
+                cancellations |= await self._store.update_jobs(service, caller, batch)
+        except StoreUnavailableError as error:
+            logger.debug("failed to check jobs for cancellation: %s", error)
+        return cancellations
+
+    async def _flush_loop(self) -> None:
+        try:
+            while self._unwritten:
+                succeeded = await self._flush()
+                await asyncio.sleep(FLUSH_INTERVAL_SECONDS if succeeded else FLUSH_RETRY_SECONDS)
+        finally:
+            self._is_flushing = False
+
+    async def _flush(self) -> bool:
+        """Write the updates that are waiting now. Return False if the store is unavailable."""
+        for history, updates in list(self._unwritten.items()):
+            job_ids = list(updates)
+            for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
+                batch = {job_id: updates[job_id] for job_id in job_ids[start : start + MAX_UPDATES_PER_WRITE]}
+                lost_until_ms = self._lost_until_ms.get(history, 0)
+                try:
+                    await self._store.update_jobs(*history, batch, lost_until_ms)
+                except StoreUnavailableError as error:
+                    logger.debug("failed to write the job history: %s", error)
+                    return False
+                if self._lost_until_ms.get(history) == lost_until_ms:
+                    del self._lost_until_ms[history]
+                for job_id, update in batch.items():
+                    if updates[job_id] is update:
+                        del updates[job_id]
+            if not updates:
+                del self._unwritten[history]
+        return True
+
+
+def _split(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:
+    if len(updates) <= MAX_UPDATES_PER_WRITE:
+        return (updates,)
+    items = iter(updates.items())
+    return iter(lambda: dict(islice(items, MAX_UPDATES_PER_WRITE)), {})
+
+
+class CancelOutcome(Enum):
+    """The result of `cancel_job`."""
+
+    CANCELLED = "cancelled"  # the job is not running, and will not run
+    REQUESTED = "requested"  # an instance holds the job, and will abort it unless it finishes first
+    FINISHED = "finished"  # the job had already succeeded or failed
+
+
+async def cancel_job(store: Store, service: str, caller: str, job_id: str, cancelled_by: str) -> CancelOutcome:
+    """Cancel a job. If an instance has prefetched it, wait up to 1.5 s for that instance to drop it.
+
+    Args:
+        store: The store.
+        service: The called service.
+        caller: The calling service.
+        job_id: The ID of the durable call.
+        cancelled_by: `CANCELLED_BY_CALLER`, or `CANCELLED_BY_OPERATOR`, in which case the caller's callback is invoked.
+
+    Raises:
+        StoreUnavailableError: The store is unavailable.
+    """
+    records = await store.update_jobs(service, caller, {job_id: JobUpdate(cancelled_by=cancelled_by)})
+    record = initial = records.get(job_id)
+    if initial is not None and initial.state in (JobState.SUCCEEDED, JobState.FAILED):
+        return CancelOutcome.FINISHED
+    for _ in range(round(3 * CANCELLATION_CHECK_SECONDS / _CONFIRMATION_POLL_SECONDS)):
+        if record is None or record.state == JobState.RUNNING or record.is_finished:
+            break
+        await asyncio.sleep(_CONFIRMATION_POLL_SECONDS)
+        record = await store.get_job(service, caller, job_id)
+    if record and initial and record.state == JobState.CANCELLED and record.started_ms == initial.started_ms:
+        return CancelOutcome.CANCELLED
+    return CancelOutcome.REQUESTED
+
+
+async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:
+    """Mark durable calls as cancelled because their messages are being removed from the queue.
+
+    Their callers find that result at the status URL. Callbacks are not invoked.
+
+    Args:
+        store: The store.
+        callee: The called service.
+        calls: The calls, at most a few thousand. Events and mirrored calls are not jobs, and are skipped.
+
+    Raises:
+        StoreUnavailableError: The store is unavailable. Repeating the call is safe.
+    """
+    updates: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
+    for call in calls:
+        if call.durable and re.fullmatch(SERVICE_PATTERN, call.caller) and not (call.event or call.mirrored):
+            updates[call.caller][call.id] = JobUpdate(
+                JobState.CANCELLED, "", 0, "", created_ms=call.accepted_ms, path=get_job_path(call.target)
+            )
+    for caller, caller_updates in updates.items():
+        for batch in _split(caller_updates):
+            # A job that is not returned has already succeeded: its message was a duplicate.
+            results = map(make_cancelled_result, await store.update_jobs(callee, caller, batch))
+            await asyncio.gather(
+                *(store.put_result(caller, result.id, callee, encode_error_reply(result), 410) for result in results)
+            )

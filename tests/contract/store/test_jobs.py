@@ -1,0 +1,186 @@
+"""Contract tests for the job history of `interfaces.Store`, on every implementation."""
+
+import asyncio
+import random
+from typing import Any
+
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.jobs import HistoryGaps, JobQuery, JobRecord, JobState, JobUpdate, merge_update
+from meshq.interfaces import Store
+from tests.contract.store.backends import SHORT_TTL_SECONDS, StoreBackend
+
+NOW_MS = 1_800_000_000_000
+LEASE_MS = NOW_MS + 30_000
+CANCEL = JobUpdate(cancelled_by="caller")
+SMALL_HISTORY = RetentionLimits(max_jobs=0, min_jobs_per_history=3, evicted_job_ttl=SHORT_TTL_SECONDS)
+
+
+def accepted(created_ms: int = 1, state: JobState = JobState.QUEUED, **fields: Any) -> JobUpdate:
+    return JobUpdate(state, created_ms=created_ms, **fields)
+
+
+def held(state: JobState = JobState.QUEUED, instance: str = "a", created_ms: int = 1, **fields: Any) -> JobUpdate:
+    return JobUpdate(state, instance, LEASE_MS, created_ms=created_ms, **fields)
+
+
+def released(state: JobState, instance: str = "a", created_ms: int = 1, **fields: Any) -> JobUpdate:
+    cancelled_by = None if state in (JobState.QUEUED, JobState.RETRYING) else ""
+    return JobUpdate(state, instance, 0, cancelled_by, created_ms=created_ms, **fields)
+
+
+async def apply(store: Store, job_id: str, *updates: JobUpdate) -> JobRecord | None:
+    """Apply the updates in order, and return the job's record."""
+    for update in updates:
+        await store.update_jobs("ocr", "front", {job_id: update})
+    return await store.get_job("ocr", "front", job_id)
+
+
+async def find(store: Store, **filters: Any) -> list[str]:
+    return [job.id for job in (await store.list_jobs(JobQuery(**filters), NOW_MS)).jobs]
+
+
+async def test_record_combines_the_updates_of_caller_and_instance_in_either_order(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    acceptance = accepted(path="/read", labels=",order=7,")
+    start = held(JobState.RUNNING, attempt=1, progress=[12.5, "Seite 8 für €"])
+    expected = JobRecord("running", "a", LEASE_MS, "", 1, 1, 0, ",order=7,", "/read", progress=[12.5, "Seite 8 für €"])
+    assert await apply(store, "j1", acceptance, start) == expected
+    assert await apply(store, "j2", start, acceptance) == expected
+    assert await store.get_job("ocr", "other", "j1") is None
+
+
+async def test_either_cancellation_or_start_wins_when_they_race(stores: StoreBackend) -> None:
+    caller, worker = await stores.connect(), await stores.connect()
+    ids = [f"j{n}" for n in range(100)]
+    cancellations, starts = await asyncio.gather(
+        asyncio.gather(*(caller.update_jobs("ocr", "front", {job_id: CANCEL}) for job_id in ids)),
+        asyncio.gather(*(worker.update_jobs("ocr", "front", {job_id: held()}) for job_id in reversed(ids))),
+    )
+    for job_id, cancellation, start in zip(ids, cancellations, reversed(starts), strict=True):
+        assert (cancellation[job_id].state == JobState.CANCELLED) == (job_id in start)
+
+
+async def test_cancellation_of_held_job_is_reported_to_its_instance_and_prevents_a_retry(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await apply(store, "j1", held(JobState.RUNNING), CANCEL)
+    reported = await store.update_jobs("ocr", "front", {"j1": JobUpdate(), "unknown": JobUpdate()})
+    assert {job_id: record.state for job_id, record in reported.items()} == {"j1": JobState.RUNNING}
+    record = await apply(store, "j1", released(JobState.RETRYING), held(instance="b"))
+    assert record
+    assert record.state == JobState.CANCELLED
+    assert record.finished_ms
+
+
+async def test_success_is_final_but_a_failed_job_can_be_replayed(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await apply(store, "good", released(JobState.SUCCEEDED), CANCEL, held(JobState.RUNNING, "b"))
+    await apply(store, "bad", released(JobState.FAILED), CANCEL, held(JobState.RUNNING, "b"))
+    assert await find(store, states={JobState.SUCCEEDED}) == ["good"]
+    assert await find(store, states={JobState.RUNNING}) == ["bad"]
+
+
+async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
+    record = await apply(await stores.connect(), "j1", held(), held(instance="b"), released(JobState.QUEUED))
+    assert record
+    assert (record.instance, record.lease_until_ms) == ("b", LEASE_MS)
+
+
+async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> None:
+    store, rng = await stores.connect(), random.Random(1)
+    expected: dict[str, JobRecord | None] = {}
+    for step in range(1500):
+        job_id, instance, attempt = f"j{step // 6}", rng.choice("ab"), rng.choice([None, 1, 2])
+        update = rng.choice(
+            [
+                accepted(labels=",a=b,", path="/x"),
+                CANCEL,
+                JobUpdate(),
+                held(rng.choice([JobState.QUEUED, JobState.RUNNING]), instance, attempt=attempt),
+                released(rng.choice(list(JobState)[1:]), instance, attempt=attempt),
+            ]
+        )
+        model = expected[job_id] = merge_update(expected.get(job_id), update, NOW_MS) or expected.get(job_id)
+        assert without_times(await apply(store, job_id, update)) == without_times(model)
+    listing = await store.list_jobs(JobQuery(limit=1000), NOW_MS)
+    assert {job.id: job.record.state for job in listing.jobs} == {i: r.state for i, r in expected.items() if r}
+
+
+def without_times(record: JobRecord | None) -> JobRecord | None:
+    return record and record._replace(created_ms=0, finished_ms=bool(record.finished_ms))
+
+
+async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    updates = {
+        "later": accepted(1, JobState.SCHEDULED, due_ms=NOW_MS + 1, labels=",order=7,tenant=acme,"),
+        "due": accepted(2, JobState.SCHEDULED, due_ms=NOW_MS, labels=",order=77,tenant=acme,"),
+        "lost": held(JobState.RUNNING, created_ms=3)._replace(lease_until_ms=NOW_MS - 1),
+        "done": released(JobState.SUCCEEDED, created_ms=5, path="/running/,order=7,"),
+    }
+    await store.update_jobs("ocr", "front", updates)
+    await store.update_jobs("mail", "front", {"sending": held(JobState.RUNNING, created_ms=4)})
+    assert await find(store) == ["done", "sending", "lost", "due", "later"]
+    assert await find(store, service="mail") == ["sending"]
+    assert await find(store, states={JobState.QUEUED}) == ["lost", "due"]
+    assert await find(store, states={JobState.SCHEDULED, JobState.RUNNING}) == ["sending", "later"]
+    assert await find(store, labels={"tenant": "acme"}) == ["due", "later"]
+    assert await find(store, labels={"tenant": "acme", "order": "7"}) == ["later"]
+    assert await find(store, since_ms=4) == ["done", "sending"]
+    assert await find(store, id_prefix="d") == ["done", "due"]
+
+
+async def test_pages_cover_every_job_once_even_with_equal_creation_times(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    for batch in range(5):
+        updates = {f"j{batch}{n:03d}": accepted(7, labels=f",n={n % 100},") for n in range(1000)}
+        await store.update_jobs("ocr", f"caller{batch % 2}", updates)
+    found: list[str] = []
+    query = JobQuery(labels={"n": "0"}, limit=21)
+    while jobs := (await store.list_jobs(query, NOW_MS)).jobs:
+        found += [job.id for job in jobs]
+        query = query._replace(before=jobs[-1].cursor)
+    assert found == sorted((f"j{batch}{n}00" for batch in range(5) for n in range(10)), reverse=True)
+
+
+async def test_full_history_evicts_oldest_finished_jobs_and_keeps_cancellations(stores: StoreBackend) -> None:
+    stores.retention = SMALL_HISTORY
+    store = await stores.connect()
+    await apply(store, "cancelled", accepted(1), CANCEL)
+    await apply(store, "waiting", accepted(2))
+    for n in range(3, 7):
+        await apply(store, f"j{n}", released(JobState.SUCCEEDED, created_ms=n))
+    assert await find(store) == ["j6", "j5", "waiting"]
+    assert (await store.list_jobs(JobQuery(), NOW_MS)).gaps == HistoryGaps(evicted_ms=4)
+    for unaffected in (JobQuery(limit=2), JobQuery(since_ms=5), JobQuery(states=frozenset([JobState.QUEUED]))):
+        assert (await store.list_jobs(unaffected, NOW_MS)).gaps == HistoryGaps()
+    await stores.advance(SHORT_TTL_SECONDS * 2)
+    assert await store.get_job("ocr", "front", "j3") is None
+    assert "cancelled" in await store.update_jobs("ocr", "front", {"cancelled": held()})
+
+
+async def test_history_full_of_unfinished_jobs_reports_a_gap_and_still_cancels(stores: StoreBackend) -> None:
+    stores.retention = SMALL_HISTORY
+    store = await stores.connect()
+    for n in range(1, 6):
+        await apply(store, f"j{n}", accepted(n))
+    listing = await store.list_jobs(JobQuery(), NOW_MS)
+    assert ([job.id for job in listing.jobs], listing.gaps) == (["j3", "j2", "j1"], HistoryGaps(missed_ms=5))
+    assert await store.get_job("ocr", "front", "j4") is None
+    record = await apply(store, "j5", held(JobState.RUNNING), CANCEL)
+    assert record
+    assert (record.state, record.cancelled_by) == (JobState.RUNNING, "caller")
+
+
+async def test_lost_updates_are_reported_as_a_gap(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await store.update_jobs("ocr", "front", {"j1": accepted()}, lost_until_ms=9)
+    assert (await store.list_jobs(JobQuery(), NOW_MS)).gaps == HistoryGaps(missed_ms=9)
+    assert (await store.list_jobs(JobQuery(service="mail"), NOW_MS)).gaps == HistoryGaps()
+
+
+async def test_finished_job_expires_before_unfinished_one(stores: StoreBackend) -> None:
+    stores.retention = RetentionLimits(finished_job_ttl=SHORT_TTL_SECONDS)
+    store = await stores.connect()
+    await store.update_jobs("ocr", "front", {"done": released(JobState.SUCCEEDED), "waiting": accepted()})
+    await stores.advance(SHORT_TTL_SECONDS * 2)
+    assert await find(store) == ["waiting"]
