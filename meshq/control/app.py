@@ -19,7 +19,7 @@ from meshq.control.tokens import RegistrationTokens, parse_secrets
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 from meshq.core.names import format_host_port
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
-from meshq.interfaces import BlobStore, Broker, Clock, Registry
+from meshq.interfaces import BlobStore, Broker, Clock, Registry, Store
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
@@ -55,6 +55,7 @@ def build_mesh_from_urls(
     errors: list[SettingError] = []
     broker: Broker | None = None
     registry: Registry | None = None
+    store: Store | None = None
     list_queues: ListQueues | None = None
     if broker_url:
         with collect_errors(errors, "MESHQ_BROKER_URL"):
@@ -65,12 +66,13 @@ def build_mesh_from_urls(
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             registry = factory.create_registry(registry_url, mesh_name, clock, tls_config)
+            store = factory.create_store(registry_url, mesh_name, clock, tls_config)
     blob_store: BlobStore | None = None
     with collect_errors(errors, "MESHQ_BLOB_URL"):
         blob_store = factory.create_blob_store(environment.get("MESHQ_BLOB_URL", ""), mesh_name)
     if errors:
         raise InvalidSettingsError(errors)
-    return build_mesh(broker, registry, list_queues, clock, blob_store=blob_store)
+    return build_mesh(broker, registry, list_queues, clock, blob_store=blob_store, store=store)
 
 
 def build_mesh(
@@ -80,6 +82,7 @@ def build_mesh(
     clock: Clock,
     sample_interval: float = SAMPLE_INTERVAL_SECONDS,
     blob_store: BlobStore | None = None,
+    store: Store | None = None,
 ) -> ControlledMesh:
     """Build a mesh from existing adapters.
 
@@ -90,6 +93,7 @@ def build_mesh(
         clock: The time source.
         sample_interval: Time between the autoscaler's samples of the queue statistics, in seconds.
         blob_store: The object store, or None if none is configured.
+        store: The store that holds the job history, or None if none is configured.
     """
     scaling_sampler = None
     if list_queues is not None and registry is not None:
@@ -97,7 +101,15 @@ def build_mesh(
             Sampler(list_queues, registry, clock, interval=sample_interval, publishes_decisions=False), clock
         )
     return ControlledMesh(
-        broker, registry, clock, PrometheusMetrics(), list_queues, scaling_sampler, send_admin_request, blob_store
+        broker,
+        registry,
+        clock,
+        PrometheusMetrics(),
+        list_queues,
+        scaling_sampler,
+        send_admin_request,
+        blob_store,
+        store,
     )
 
 

@@ -69,6 +69,8 @@ class ControlledMesh:
         scaler: Computes scaling decisions. None without a registry or queue statistics.
         send_request: Sends a request to a sidecar's admin port.
         blob_store: Holds the bodies of large durable messages, or None if none is configured. `close` closes it.
+        store: Holds the job history, or None if none is configured. `close` closes it. It is not opened, because it
+            connects on first use, so an outage does not delay the start.
     """
 
     def __init__(
@@ -81,10 +83,12 @@ class ControlledMesh:
         scaler: OnDemandSampler | None,
         send_request: AdminRequestSender,
         blob_store: BlobStore | None = None,
+        store: Store | None = None,
     ) -> None:
         self.scaler = scaler
         self.clock = clock
         self._broker = broker
+        self._store = store
         self._list_queues = list_queues
         self.registry_cache = RegistryCache(registry)
         self.retirer = VersionRetirer(self.registry_cache, self._require_broker, self._try_list_queues, clock)
@@ -174,6 +178,8 @@ class ControlledMesh:
             await self._broker.close()
         if self._sender is not None and self._sender.tracer is not None:
             await self._sender.tracer.close()
+        if self._store is not None:
+            await self._store.close()
         await self.registry_cache.close()
 
     async def get_reports(self, max_age_seconds: float = 0.0) -> Sequence[InstanceReport]:
@@ -228,6 +234,12 @@ class ControlledMesh:
             f"{self._queue_listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). "
             "Without it, only the queues of registered services are shown, with their ready message counts"
         )
+
+    @property
+    def store(self) -> Store:
+        if self._store is None:
+            raise UnavailableError("no registry is configured: set MESHQ_REGISTRY_URL")
+        return self._store
 
     @property
     def dead_letters(self) -> DeadLetterManager:

@@ -18,7 +18,7 @@ from meshq.control.mesh import ControlledMesh, ListQueues
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.dev.output import current_label
 from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
-from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry
+from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry, Store
 from meshq.settings import Settings, with_instance_defaults
 from meshq.settings.servers import tls_files
 from meshq_sidecar.app import Sidecar, create_tracer
@@ -75,6 +75,9 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
     def make_registry(files: ClientTlsFiles = default_tls_files) -> Registry:
         return embedded_registry or factory.create_registry(plan.registry, plan.mesh, clock, files)
 
+    def make_store(files: ClientTlsFiles = default_tls_files) -> Store:
+        return embedded_store or factory.create_store(plan.registry, plan.mesh, clock, files)
+
     def make_broker(name: str) -> Broker:
         return (
             embedded_hub.connect(SERVICE)
@@ -90,9 +93,13 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         else:
             name = f"meshq {settings.service} {settings.instance}"
             sidecar_broker = factory.create_broker(plan.broker, name, settings.service, clock, files)
-        store = embedded_store or factory.create_store(plan.registry, plan.mesh, clock, files)
         return constructor(
-            settings, sidecar_broker, make_registry(files), store, clock, tracer=create_tracer(settings, clock)
+            settings,
+            sidecar_broker,
+            make_registry(files),
+            make_store(files),
+            clock,
+            tracer=create_tracer(settings, clock),
         )
 
     def make_sidecar(spec: PlannedReplica) -> Sidecar:
@@ -113,7 +120,9 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             SAMPLE_INTERVAL_SECONDS,
         )
     blob_store = factory.create_blob_store(plan.blob_url, plan.mesh)
-    mesh = build_mesh(make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval, blob_store)
+    mesh = build_mesh(
+        make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval, blob_store, make_store()
+    )
     return Backends(mesh, make_sidecar, make_gateway, make_registry(), list_queues, stats_interval)
 
 

@@ -37,7 +37,7 @@ from meshq.control.tokens import RegistrationTokens
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse, conflict_response, problem_response
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
-from meshq.interfaces import RegistryUnavailableError
+from meshq.interfaces import RegistryUnavailableError, StoreUnavailableError
 from meshq.web import allow_anonymous, create_app, deny_by_default, get_auth_dependency, handle_http_error, to_response
 
 logger = logging.getLogger(__name__)
@@ -56,6 +56,9 @@ _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     UnavailableError: lambda error: Problem(Code.UNAVAILABLE, str(error)).as_response(),
     RegistryUnavailableError: lambda error: Problem(
         Code.UNAVAILABLE, str(registry_unavailable_error(error))
+    ).as_response(),
+    StoreUnavailableError: lambda error: Problem(
+        Code.UNAVAILABLE, f"the job history is unavailable: {error}"
     ).as_response(),
 }
 

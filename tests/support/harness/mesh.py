@@ -213,7 +213,10 @@ class Harness:
         """Return the port of the control API, which starts when it is first used."""
         if self._control_port is None:
             broker, blob_store = self.connect_broker(CONTROL_USER), factory.create_blob_store(self.blob_url, "default")
-            mesh = build_mesh(broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store)
+            store: Any = ServerProxy("store", self.store, self.faults, None)
+            mesh = build_mesh(
+                broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store, store=store
+            )
             control = ControlServer(mesh, dict, **self.control_options)
             self._cleanup.push_async_callback(control.close)
             self._control_port = await control.start(0)
