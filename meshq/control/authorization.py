@@ -6,8 +6,8 @@ is set, a change needs that token instead.
 
 Remote clients may read services, instances, routes, queues and the mesh status without a token. If a read token
 (MESHQ_API_READ_TOKEN) is set, reading needs either token, even on loopback. Calls, events, dead letters (which contain
-message bodies), taps, traces and all changes need the operator token; if none is set, an API that is reachable remotely
-rejects them for all clients. A registration always needs the token of its service.
+message bodies), jobs, taps, traces and all changes need the operator token; if none is set, an API that is reachable
+remotely rejects them for all clients. A registration always needs the token of its service.
 """
 
 import hmac

@@ -15,6 +15,7 @@ from typing import Any
 from meshq.control import SERVICE, queues, trace
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
+from meshq.control.jobs import JobAdmin
 from meshq.control.registry_cache import RegistryCache, SingleFlight, translate_registry_errors
 from meshq.control.retire import VersionRetirer
 from meshq.control.sidecar_client import AdminRequestSender
@@ -93,6 +94,7 @@ class ControlledMesh:
         self.registry_cache = RegistryCache(registry)
         self.retirer = VersionRetirer(self.registry_cache, self._require_broker, self._try_list_queues, clock)
         self.subscription_admin = SubscriptionAdmin(self.registry_cache, self._require_broker, self._try_list_queues)
+        self.job_admin = JobAdmin(lambda: self.store, clock)
         self._queue_listing_error = ""
         self._reports: Sequence[InstanceReport] = ()
         self._reports_read_at = -inf

@@ -1,6 +1,7 @@
 """The labels of a job, by which operators search for it (`Meshq-Label: order=7, tenant=acme`)."""
 
 import re
+from collections.abc import Sequence
 
 MAX_LABELS = 8
 MAX_LABELS_LENGTH = 256
@@ -33,3 +34,14 @@ def parse_labels(text: str) -> str:
 def split_labels(stored: str) -> dict[str, str]:
     """Convert the result of `parse_labels` to a dictionary."""
     return {name: value for name, _, value in (item.partition("=") for item in stored.split(",") if item)}
+
+
+def parse_label_filter(items: Sequence[str]) -> dict[str, str]:
+    """Convert search terms such as `order=7` to `JobQuery.labels`.
+
+    Raises:
+        ValueError: A term is invalid, or it is empty and would therefore match every job.
+    """
+    if not all(map(parse_labels, items)):
+        raise ValueError("the label is empty: use a form such as order=7")
+    return split_labels(parse_labels(",".join(items)))

@@ -153,7 +153,9 @@ def _decode_record(value: bytes) -> JobRecord | None:
         fields = msgpack.unpackb(value)[: len(_FIELD_TYPES)]  # a later version may append fields
         record, types = JobRecord(*fields), list(map(type, fields))
         JobState(record.state)
-        record.describe_progress()
+        progress = record.describe_progress() or {}
+        if not (progress.get("percent", 0) <= 100 and isinstance(progress.get("message", ""), str)):
+            return None
         types[_PROGRESS_INDEX] = int
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
         return None

@@ -19,6 +19,7 @@ from meshq.control.api import (  # noqa: F401 - importing the endpoint modules f
     auth,
     dead_letters,
     instances,
+    jobs,
     messages,
     models,
     policies,
@@ -58,7 +59,9 @@ _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
         Code.UNAVAILABLE, str(registry_unavailable_error(error))
     ).as_response(),
     StoreUnavailableError: lambda error: Problem(
-        Code.UNAVAILABLE, f"the job history is unavailable: {error}"
+        Code.UNAVAILABLE,
+        f"the job history is unavailable, so any listing would be incomplete: {error}. Jobs are still delivered; "
+        "try again when `meshq check` reports that Redis is available",
     ).as_response(),
 }
 

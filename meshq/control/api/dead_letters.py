@@ -3,26 +3,27 @@
 from typing import Annotated, Any
 
 from fastapi import Query, Response
-from pydantic import AfterValidator, ConfigDict, Field, StrictBool, WithJsonSchema
+from pydantic import AfterValidator, ConfigDict, Field, StrictBool
 from starlette.convertors import StringConvertor, register_url_convertor
 
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import (
     ADDRESS_PATTERN,
-    DURATION_SCHEMA,
     MAJOR_PATTERN,
     Flag,
+    SinceParam,
     integer_param,
+    parse_since_ms,
     string_param,
 )
 from meshq.control.api.routers import change_router, error_responses, operator_router
 from meshq.control.dead_letters.manager import ChangeResult
 from meshq.control.dead_letters.replay_plan import is_external_queue
-from meshq.control.dead_letters.views import DeadLetterFilter, format_short_id_hint, parse_since
+from meshq.control.dead_letters.views import DeadLetterFilter, format_short_id_hint
 from meshq.control.mesh import ControlledMesh
 from meshq.core import names
-from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.errors import Code, problem_error
 from meshq.core.http import problem_response
 from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
@@ -53,20 +54,6 @@ def _check_external_queue(name: str) -> str:
 
 _TOPIC_PARAM = string_param(rf"{names.EVENT_PATTERN}\.v{MAJOR_PATTERN}|lost", examples=["orders.v1"])
 Topic = Annotated[str, _TOPIC_PARAM]
-SinceParam = Annotated[
-    str,
-    WithJsonSchema(
-        {
-            "description": "Only messages dead-lettered since this time: an age (`2h`) or a timestamp (default: UTC).",
-            "anyOf": [
-                DURATION_SCHEMA,
-                {"type": "string", "format": "date"},
-                {"type": "string", "format": "date-time"},
-                {"type": "string", "pattern": "^[0-9]{4}(-[0-9]{2}){2}[T ]([01][0-9]|2[0-3])(:[0-5][0-9]){1,2}$"},
-            ],
-        }
-    ),
-]
 
 
 class DeadLetterQuery(StrictModel):
@@ -76,6 +63,7 @@ class DeadLetterQuery(StrictModel):
     """Only the dead letter with this id or id prefix. The parameter may be repeated."""
     reason: str = ""
     since: SinceParam | None = None
+    """Only messages dead-lettered since this time."""
     limit: Annotated[int, integer_param(1, MAX_LIMIT_PARAMETER)] = 100
     """The maximum number of dead letters to return, oldest first."""
     full: Flag = False
@@ -110,13 +98,14 @@ class Selection(StrictModel):
     ids: Annotated[list[str], Field(max_length=MAX_SELECTED_IDS)] | None = None
     reason: str | None = None
     since: SinceParam | None = None
+    """Only messages dead-lettered since this time."""
     limit: Annotated[int, integer(1, MAX_LIMIT_PARAMETER)] | None = None
     all: StrictBool | None = None
     dry_run: StrictBool | None = None
 
     def to_filter(self, mesh: ControlledMesh) -> DeadLetterFilter:
         selection_filter = DeadLetterFilter(
-            frozenset(self.ids or ()), self.reason or "", _parse_since_ms(self.since, mesh), self.limit
+            frozenset(self.ids or ()), self.reason or "", parse_since_ms(self.since, mesh.clock), self.limit
         )
         if selection_filter.matches_all and not self.all:
             raise problem_error(
@@ -158,7 +147,7 @@ async def _list_dead_letters(
     topic: str | None, query: DeadLetterQuery, mesh: ControlledMesh, response: Response
 ) -> Any:
     selection_filter = DeadLetterFilter(
-        frozenset(query.id), query.reason, _parse_since_ms(query.since, mesh), query.limit
+        frozenset(query.id), query.reason, parse_since_ms(query.since, mesh.clock), query.limit
     )
     listing = await (
         mesh.dead_letters.list_details(topic, selection_filter, query.all)
@@ -226,8 +215,3 @@ def _summarize_change(result: ChangeResult, selection: Selection) -> dict[str, A
         "error": result.error or None,
         "deadLetters": result.outcomes,
     }
-
-
-def _parse_since_ms(since: str | None, mesh: ControlledMesh) -> int | None:
-    with as_problem_error(Code.BAD_REQUEST, "since"):
-        return None if since is None else parse_since(since, mesh.clock.mesh_ms())

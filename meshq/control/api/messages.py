@@ -11,12 +11,18 @@ from pydantic import BaseModel, Field
 
 from meshq.control.api import models
 from meshq.control.api.context import Mesh, get_raw_request
-from meshq.control.api.parameters import ADDRESS_PATTERN, EVENT_PATTERN, DurationMs, Flag, string_param
+from meshq.control.api.parameters import (
+    ADDRESS_PATTERN,
+    EVENT_PATTERN,
+    ID_PATTERN,
+    DurationMs,
+    Flag,
+    MessageId,
+    string_param,
+)
 from meshq.control.api.routers import error_responses, operator_router
 from meshq.core.protocol.call import split_path
 from meshq.web import to_response, wait_for_disconnect
-
-_ID_PATTERN = "[A-Za-z0-9_-]{1,64}"
 
 
 def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
@@ -75,7 +81,7 @@ async def publish(request: Request, mesh: Mesh) -> Response:
 
 
 @operator_router.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
-async def trace_message(message: Annotated[str, string_param(_ID_PATTERN)], mesh: Mesh) -> Any:
+async def trace_message(message: MessageId, mesh: Mesh) -> Any:
     """Return the history of one message, built from the recent records that each sidecar keeps in memory."""
     return await mesh.trace_collector.get_trace(message)
 
@@ -83,7 +89,7 @@ async def trace_message(message: Annotated[str, string_param(_ID_PATTERN)], mesh
 class TapQuery(BaseModel):
     """The name of a tap, and the filters that select its messages."""
 
-    tap: Annotated[str, string_param(_ID_PATTERN)] = Field(description="The tap's name, chosen by the client.")
+    tap: Annotated[str, string_param(ID_PATTERN)] = Field(description="The tap's name, chosen by the client.")
     of: Annotated[str, string_param(f"|{ADDRESS_PATTERN}|(?=[^@]*\\.){EVENT_PATTERN}")] = Field(
         "", description="Only this service or event: `orders@2`, `payments.settled`."
     )

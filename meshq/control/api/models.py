@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
+from meshq.core.jobs import JobState
 from meshq.core.registry.instances import InstanceState
 
 Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
@@ -292,6 +293,57 @@ class DeadLetterChange(_Model):
     """The requested ids that matched no dead letter."""
     error: str | None
     dead_letters: list[DeadLetterOutcome]
+
+
+class JobProgress(_Model):
+    """The progress that an application has reported."""
+
+    percent: Number | None = optional_field()
+    message: str | None = optional_field()
+
+
+class Job(_Model):
+    """A durable call in the job history."""
+
+    id: str
+    service: str
+    version: str | None
+    """The version of the instance that last received the job."""
+    caller: str
+    path: str | None
+    """The request path, without its query."""
+    state: JobState
+    attempt: int
+    """The number of the latest attempt that has started; 0 before the first."""
+    progress: JobProgress | None
+    labels: dict[str, str]
+    created_at: Timestamp | None
+    started_at: Timestamp | None
+    """When the latest attempt started."""
+    finished_at: Timestamp | None
+    instance: str | None
+    status: int | None = optional_field()
+    """The HTTP status with which a finished job ended."""
+    reason: str | None = optional_field()
+    """The dead-letter reason of a failed job."""
+    last_status: int | None = optional_field()
+    """The HTTP status of a retrying job's latest attempt, if the application responded."""
+    next_at: Timestamp | None = optional_field()
+    """When a scheduled or retrying job is due."""
+    cancel_requested: bool | None = optional_field()
+    """True if the job's instance has yet to carry out a cancellation."""
+    stale: bool | None = optional_field()
+    """True if the instance that held the job has stopped reporting, so that `state` is only the likely state."""
+
+
+class JobPage(_Model):
+    """One page of the job history."""
+
+    jobs: list[Job]
+    next: str | None
+    """The value of `before` for the next page; null on the last page."""
+    incomplete: list[str]
+    """Sentences that explain why jobs may be missing from this page or show a wrong state."""
 
 
 class TraceStep(_Model, extra="allow"):

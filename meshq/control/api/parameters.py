@@ -7,19 +7,22 @@ from typing import Annotated, Any
 from urllib.parse import urlencode
 
 from fastapi import Depends, Query, Request, Response
-from pydantic import GetPydanticSchema, PlainValidator
+from pydantic import GetPydanticSchema, PlainValidator, WithJsonSchema
 
+from meshq.control.dead_letters.views import parse_since
 from meshq.core import names
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.registry.instance_updates import coerce_duration_ms
 from meshq.core.selectors import MAX_COMPARATORS
 from meshq.formats.types import duration_pattern, number_range_pattern
+from meshq.interfaces import Clock
 
 MAX_PAGE_SIZE = 10_000
 YEAR_MS = 366 * 86_400_000
 
 # Patterns for the OpenAPI document.
 MAJOR_PATTERN = number_range_pattern(names.MAX_MAJOR_VERSION)
+ID_PATTERN = "[A-Za-z0-9_-]{1,64}"
 SERVICE_PATTERN = f"(?!({'|'.join(sorted(names.RESERVED_NAMES))})(@|$)){names.SERVICE_PATTERN}"
 EVENT_PATTERN = f"{names.EVENT_PATTERN}(@{MAJOR_PATTERN})?"
 SEMVER_PATTERN = names.SEMVER_PATTERN.replace(r"\d", "[0-9]")  # in some validators, \d matches any Unicode digit
@@ -89,6 +92,16 @@ def check_service_name(name: str) -> str:
         return names.validate_service_name(name)
 
 
+def parse_since_ms(since: str | None, clock: Clock) -> int | None:
+    """Convert a `SinceParam` to mesh time.
+
+    Raises:
+        ProblemError: `bad-request` if it is invalid.
+    """
+    with as_problem_error(Code.BAD_REQUEST, "since"):
+        return None if since is None else parse_since(since, clock.mesh_ms())
+
+
 def _parse_flag(value: Any) -> bool:
     if value not in ("true", "false", False):
         raise ValueError(f"{value[:40]!r} is neither true nor false")
@@ -97,6 +110,21 @@ def _parse_flag(value: Any) -> bool:
 
 Flag = Annotated[bool, validated_with(_parse_flag, type="boolean")]
 DurationMs = Annotated[int | None, validated_with(coerce_duration_ms, **DURATION_SCHEMA)]
+MessageId = Annotated[str, string_param(ID_PATTERN)]
+SinceParam = Annotated[
+    str,
+    WithJsonSchema(
+        {
+            "description": "An age (`2h`) or a timestamp (default: UTC).",
+            "anyOf": [
+                DURATION_SCHEMA,
+                {"type": "string", "format": "date"},
+                {"type": "string", "format": "date-time"},
+                {"type": "string", "pattern": "^[0-9]{4}(-[0-9]{2}){2}[T ]([01][0-9]|2[0-3])(:[0-5][0-9]){1,2}$"},
+            ],
+        }
+    ),
+]
 ServiceName = Annotated[str, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])]
 ServiceFilter = Annotated[
     str | None,

@@ -26,6 +26,9 @@ READ_PATHS = ["/v1/services", "/v1/instances", "/v1/routes", "/v1/queues", "/v1/
 OPERATOR_REQUESTS = [
     ("GET", "/v1/call/orders/x"),
     ("POST", "/v1/publish/payments.settled"),
+    ("GET", "/v1/jobs"),
+    ("GET", "/v1/jobs/0123abcd"),
+    ("DELETE", "/v1/jobs/0123abcd"),
     ("GET", "/v1/dead"),
     ("GET", "/v1/dead/orders.v1"),
     ("GET", "/v1/tap?tap=a&payload=true"),

@@ -1,0 +1,73 @@
+"""Endpoints for jobs. They need the operator's permission, because a job's ID gives access to its result."""
+
+from typing import Annotated, Any
+
+from fastapi import Query, Response
+from pydantic import Field
+
+from meshq.control.api import models
+from meshq.control.api.context import Mesh
+from meshq.control.api.parameters import (
+    SERVICE_PATTERN,
+    MessageId,
+    SinceParam,
+    check_service_name,
+    integer_param,
+    parse_since_ms,
+    string_param,
+)
+from meshq.control.api.routers import change_router, error_responses, operator_router
+from meshq.control.jobs import describe_job
+from meshq.core.errors import Code, as_problem_error
+from meshq.core.jobs import JobQuery, JobState
+from meshq.core.labels import parse_label_filter
+from meshq.formats.model import StrictModel
+
+MAX_JOBS_PER_PAGE = 1000
+
+
+class JobFilters(StrictModel):
+    """Filters and paging for listing jobs. A job must pass every filter."""
+
+    service: Annotated[str | None, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])] = None
+    """Only jobs sent to this service."""
+    state: list[JobState] = Field(default_factory=list)
+    """Only jobs in this state. If the parameter is repeated, any of the states matches."""
+    label: list[Annotated[str, string_param("[^,=]+=[^,]+", examples=["order=7"])]] = Field(default_factory=list)
+    """Only jobs with this label. If the parameter is repeated, a job needs all of the labels."""
+    since: SinceParam | None = None
+    """Only jobs created since this time."""
+    before: Annotated[str, Field(max_length=100)] = ""
+    """The `next` field of the previous page."""
+    limit: Annotated[int, integer_param(1, MAX_JOBS_PER_PAGE)] = 50
+    """The page size."""
+
+
+@operator_router.get("/v1/jobs", response_model=models.JobPage)
+async def list_jobs(filters: Annotated[JobFilters, Query()], mesh: Mesh) -> Any:
+    """List durable calls from the job history, newest first."""
+    with as_problem_error(Code.BAD_REQUEST, "label"):
+        labels = parse_label_filter(filters.label)
+    since_ms = max(0, parse_since_ms(filters.since, mesh.clock) or 0)
+    return await mesh.job_admin.list_page(
+        JobQuery(filters.service or "", frozenset(filters.state), labels, since_ms, filters.before, limit=filters.limit)
+    )
+
+
+@operator_router.get("/v1/jobs/{job}", response_model=models.Job, responses=error_responses(404))
+async def get_job(job: MessageId, mesh: Mesh) -> Any:
+    """Return the job with this ID or unique ID prefix."""
+    return describe_job(await mesh.job_admin.find(job), mesh.clock.mesh_ms())
+
+
+@change_router.delete(
+    "/v1/jobs/{job}",
+    status_code=202,
+    response_model=models.Job,
+    response_description="An instance holds the job, and aborts it unless it finishes first.",
+    responses={204: {"description": "The job is cancelled."}, **error_responses(404, 409)},
+)
+async def cancel_job(job: MessageId, mesh: Mesh) -> Any:
+    """Cancel the job with this ID or unique ID prefix. A cancelled job is neither retried nor dead-lettered."""
+    held_job = await mesh.job_admin.cancel(job)
+    return Response(status_code=204) if held_job is None else describe_job(held_job, mesh.clock.mesh_ms())

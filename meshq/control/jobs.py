@@ -1,0 +1,151 @@
+"""Lists, finds and cancels jobs for operators. Only the job history is read, never a queue."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
+from meshq.control.errors import ConflictError, NotFoundError
+from meshq.core.delivery.results import CANCELLED_REASON
+from meshq.core.errors import Code, problem_error
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, Job, JobQuery, JobState
+from meshq.core.labels import split_labels
+from meshq.core.protocol.message import ErrorReply, Response
+from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.registry.views import format_unix_ms
+from meshq.core.units import pluralize
+from meshq.interfaces import Clock, Store
+from meshq.messaging.jobs import CancelOutcome, cancel_job
+
+MAX_RESULT_LOOKUPS = 50
+"""The number of stale jobs per page whose result is looked up. Each lookup transfers the whole result."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobAdmin:
+    """The operator's access to the job history. Every method may raise `StoreUnavailableError`.
+
+    Attributes:
+        get_store: Returns the store, or raises `UnavailableError` if none is configured.
+    """
+
+    get_store: Callable[[], Store]
+    clock: Clock
+
+    async def list_page(self, query: JobQuery) -> dict[str, Any]:
+        """Return the JSON of one page of jobs, newest first."""
+        now_ms = self.clock.mesh_ms()
+        listing = await self.get_store().list_jobs(query._replace(limit=query.limit + 1), now_ms)
+        page = listing.jobs[: query.limit]
+        rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if query.matches(job, now_ms)]
+        notices = _describe_gaps(listing.gaps)
+        if stale_count := sum("stale" in row for row in rows):
+            notices.append(
+                f"The state of {pluralize(stale_count, 'stale job')} is unconfirmed: the instance that held such a job "
+                "has stopped reporting. The job is probably back in its queue, but it may still be running or have finished."
+            )
+        return {"jobs": rows, "next": page[-1].cursor if len(listing.jobs) > len(page) else None, "incomplete": notices}
+
+    async def find(self, id_or_prefix: str) -> Job:
+        """Return the job with this ID or unique ID prefix.
+
+        Raises:
+            NotFoundError: The history has no such job.
+            ProblemError: The prefix matches several jobs.
+        """
+        if len(id_or_prefix) < MIN_ID_PREFIX_LENGTH:
+            raise NotFoundError(f"job {id_or_prefix} not found{format_short_id_hint([id_or_prefix])}")
+        jobs, gaps = await self.get_store().list_jobs(JobQuery(id_prefix=id_or_prefix, limit=2), self.clock.mesh_ms())
+        if not jobs:
+            message = f"job {id_or_prefix} is not in the job history, which holds durable calls but no events."
+            raise NotFoundError(" ".join([message, *_describe_gaps(gaps)]))
+        if len(jobs) > 1:
+            raise problem_error(
+                Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several jobs: use a longer prefix"
+            )
+        return (await self._resolve_stale(jobs))[0]
+
+    async def cancel(self, id_or_prefix: str) -> Job | None:
+        """Cancel a job.
+
+        Returns:
+            None if the job is cancelled, or the job if its instance has yet to abort it.
+
+        Raises:
+            ConflictError: The job has already succeeded or failed.
+            NotFoundError: See `find`.
+            ProblemError: See `find`.
+        """
+        job, store = await self.find(id_or_prefix), self.get_store()
+        outcome = CancelOutcome.CANCELLED if job.record.state == JobState.CANCELLED else CancelOutcome.FINISHED
+        if not job.record.is_finished:
+            outcome = await cancel_job(store, job.service, job.caller, job.id, CANCELLED_BY_OPERATOR)
+        if outcome is CancelOutcome.FINISHED:
+            short_id = shorten_id(job.id)
+            raise ConflictError(f"job {short_id} has already finished: `meshq jobs show {short_id}` shows its outcome")
+        if outcome is CancelOutcome.CANCELLED:
+            return None
+        return job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
+
+    async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
+        """Correct the stale jobs whose caller has a result. An instance can stop before its last update is written."""
+        now_ms = self.clock.mesh_ms()
+        stale_jobs = [job for job in jobs if job.record.is_stale(now_ms)][:MAX_RESULT_LOOKUPS]
+        resolved = {job.id: job for job in await asyncio.gather(*map(self._apply_result, stale_jobs))}
+        return [resolved.get(job.id, job) for job in jobs]
+
+    async def _apply_result(self, job: Job) -> Job:
+        request = await self.get_store().get_request(job.caller, job.id)
+        if request is None or request.result is None:
+            return job
+        try:
+            result = next(iter(decode(request.result)), None)
+        except DecodeError:
+            return job
+        # The failure of a replayed job may date from before the replay.
+        if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.replays):
+            return job
+        states = {"": JobState.SUCCEEDED, CANCELLED_REASON: JobState.CANCELLED}
+        record = job.record._replace(
+            state=states.get(result.failure_reason, JobState.FAILED),
+            lease_until_ms=0,
+            status=result.status if isinstance(result, Response) else 0,
+            reason=result.failure_reason,
+        )
+        return job._replace(record=record)
+
+
+def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
+    """Return the JSON of a job at the mesh time `now_ms`."""
+    record = job.record
+    optional_fields = {
+        "status": record.is_finished and record.status,
+        "reason": record.state == JobState.FAILED and record.reason,
+        "stale": not record.is_finished and record.is_stale(now_ms),
+    }
+    return {
+        "id": job.id,
+        "service": job.service,
+        "version": record.version or None,
+        "caller": job.caller,
+        "path": record.path or None,
+        **record.describe(now_ms),
+        "labels": split_labels(record.labels),
+        "createdAt": format_unix_ms(record.created_ms),
+        "startedAt": format_unix_ms(record.started_ms),
+        "finishedAt": format_unix_ms(record.finished_ms),
+        **{name: value for name, value in optional_fields.items() if value},
+    }
+
+
+def _describe_gaps(gaps: HistoryGaps) -> list[str]:
+    notices = []
+    if evicted_at := format_unix_ms(gaps.evicted_ms):
+        notices.append(f"Finished jobs created up to {evicted_at} may be missing: the full history evicted the oldest.")
+    if missed_at := format_unix_ms(gaps.missed_ms):
+        notices.append(
+            f"Jobs created up to {missed_at} may be missing or show an old state: Redis was unavailable, or the "
+            "history was full of unfinished jobs. Their delivery was not affected."
+        )
+    return notices

@@ -1,0 +1,114 @@
+"""The job endpoints of the control API, and `meshq jobs`."""
+
+import logging
+from typing import Any
+
+import pytest
+
+from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.jobs import JobState, JobUpdate
+from meshq.core.protocol.message import Response
+from meshq.core.protocol.message_codec import encode_response
+from tests.support.harness import Harness
+
+RUNNING: dict[str, Any] = {"state": JobState.RUNNING, "instance": "ocr-1", "version": "1.2.0", "attempt": 1}
+SUCCEEDED = RUNNING | {"state": JobState.SUCCEEDED, "status": 200}
+
+
+async def add_job(harness: Harness, name: str, service: str = "ocr", age_ms: int = 0, **fields: Any) -> str:
+    """Record a job whose ID starts with the hexadecimal digits `name`, and return that ID."""
+    job_id, fields = name.ljust(48, "0"), {"state": JobState.QUEUED, "path": "/scan", **fields}
+    await harness.store.update_jobs(service, "shop", {job_id: JobUpdate(created_ms=harness.now_ms - age_ms, **fields)})
+    return job_id
+
+
+async def list_names(harness: Harness, query: str) -> str:
+    return "".join(job["id"][0] for job in (await harness.control(f"GET /v1/jobs?{query}")).json()["jobs"])
+
+
+async def test_listing_filters_by_service_state_label_and_time(harness: Harness) -> None:
+    await add_job(harness, "a", age_ms=7_200_000, labels=",order=7,tenant=acme,", **SUCCEEDED)
+    await add_job(harness, "b", age_ms=2000, labels=",tenant=acme,")
+    await add_job(harness, "c", "mail", state=JobState.SCHEDULED, due_ms=harness.now_ms + 60_000)
+
+    for query, names in {
+        "": "cba",
+        "service=ocr": "ba",
+        "state=scheduled&state=succeeded": "ca",
+        "label=tenant=acme": "ba",
+        "label=tenant=acme&label=order=7": "a",
+        "since=1h": "cb",
+        "since=1900-01-01": "cba",
+    }.items():
+        assert await list_names(harness, query) == names, query
+    for query in ("service=ocr@1", "state=done", "label=order", "label=", "since=soon", "limit=0", "labels=order=7"):
+        assert (await harness.control(f"GET /v1/jobs?{query}")).status == 400, query
+
+
+async def test_listing_has_a_cursor_only_if_more_jobs_exist(harness: Harness) -> None:
+    for name in "abcd":
+        await add_job(harness, name)
+
+    first = (await harness.control("GET /v1/jobs?limit=2")).json()
+    second = (await harness.control(f"GET /v1/jobs?limit=2&before={first['next']}")).json()
+
+    assert [job["id"][0] for job in first["jobs"] + second["jobs"]] == list("dcba")
+    assert (second["next"], second["incomplete"]) == (None, [])
+
+
+async def test_job_is_found_by_a_unique_id_prefix(harness: Harness) -> None:
+    job_id = await add_job(harness, "abcd1", labels=",order=7,", progress=[40, "page 8"], **SUCCEEDED)
+    await add_job(harness, "abcd2", "mail")
+
+    job = (await harness.control("GET /v1/jobs/abcd1")).json()
+
+    assert job == {
+        "id": job_id, "service": "ocr", "version": "1.2.0", "caller": "shop", "path": "/scan", "state": "succeeded",
+        "attempt": 1, "progress": {"percent": 40, "message": "page 8"}, "labels": {"order": "7"}, "instance": "ocr-1",
+        "createdAt": job["finishedAt"], "startedAt": None, "finishedAt": job["createdAt"], "status": 200,
+    }  # fmt: skip
+    assert [(await harness.control(f"GET /v1/jobs/{prefix}")).status for prefix in ("abcd", "abc", "ffff")] == [
+        400,
+        404,
+        404,
+    ]
+
+
+async def test_cancel_reports_its_outcome_and_is_audited(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    await add_job(harness, "aaaa")
+    await add_job(harness, "bbbb", lease_until_ms=harness.now_ms + 60_000, **RUNNING)
+    await add_job(harness, "cccc", **SUCCEEDED)
+
+    responses = [await harness.control(f"DELETE /v1/jobs/{name * 4}") for name in "aabcd"]
+
+    assert [response.status for response in responses] == [204, 204, 202, 409, 404]
+    assert responses[2].json()["cancelRequested"]
+    assert await list_names(harness, "state=cancelled") == "a"
+    assert "operator: DELETE /v1/jobs/aaaa : 204" in caplog.messages
+
+
+async def test_listing_explains_evicted_jobs_and_missed_updates(harness: Harness) -> None:
+    harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_jobs=2, min_jobs_per_history=2))
+    await add_job(harness, "a", **SUCCEEDED)
+    for name in "bcd":
+        await add_job(harness, name)
+
+    evicted, missed = (await harness.control("GET /v1/jobs")).json()["incomplete"]
+
+    assert ("evicted" in evicted, "full of unfinished jobs" in missed) == (True, True)
+    assert evicted in (await harness.control("GET /v1/jobs/a000")).json()["detail"]
+
+
+async def test_stale_job_is_marked_unless_its_result_shows_that_it_has_finished(harness: Harness) -> None:
+    await add_job(harness, "a", lease_until_ms=1, **RUNNING)
+    job_id = await add_job(harness, "b", lease_until_ms=1, **RUNNING)
+    await harness.store.put_result("shop", job_id, "ocr", encode_response(Response(job_id, 201, [], b"", "")), 201)
+
+    page = (await harness.control("GET /v1/jobs")).json()
+
+    assert [(job["state"], job.get("stale")) for job in page["jobs"]] == [("succeeded", None), ("queued", True)]
+    assert "1 stale job is unconfirmed" in page["incomplete"][0]
+    assert await list_names(harness, "state=queued") == "a"
+    assert (await harness.control(f"DELETE /v1/jobs/{job_id}")).status == 409
