@@ -88,6 +88,7 @@ nav:
           - Stream responses, uploads and WebSockets: how-to/stream-responses.md
           - Send jobs from a database transaction: how-to/transactional-outbox.md
           - Run jobs on a schedule: how-to/schedule-jobs.md
+          - Run long jobs: how-to/run-long-jobs.md
           - Run a mesh locally: how-to/run-locally.md
           - Test your services: how-to/test-services.md
           - Check API compatibility: how-to/check-api-compatibility.md

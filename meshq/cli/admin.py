@@ -97,7 +97,11 @@ class ServerAdmin:
             vhosts,
             [*broker.get_json("policies"), *operator_policies],
             broker.get_json("vhost-limits"),
-            broker.get_json(f"queues/{quote(vhost, safe='')}?columns=name,members,online") if vhost_exists else [],
+            broker.get_json(
+                f"queues/{quote(vhost, safe='')}?columns=name,members,online,arguments,effective_policy_definition"
+            )
+            if vhost_exists
+            else [],
         )
 
     def check_redis(self, mesh_size: MeshSize) -> Iterator[Finding]:

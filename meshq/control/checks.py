@@ -99,6 +99,7 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
         return
     yield ok_finding(f"virtual host {vhost} exists")
     yield from list(_check_policies(info.policies, vhost)) or [ok_finding("no policy limits the mesh's queues")]
+    yield from _check_consumer_timeouts(info.queues)
     yield from _check_vhost_limits(info.limits, vhost, mesh_size)
     if info.overview.get("disable_stats") and not any("online" in queue for queue in info.queues):
         yield _unchecked("whether every queue has a quorum", _NO_STATISTICS_HINT)
@@ -190,10 +191,36 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
                     f"the policy {policy['name']} {DESTRUCTIVE_POLICY_KEYS[name]} of the mesh ({name})",
                     hint,
                 )
+            elif name == "consumer-timeout" and policy["definition"][name] < declarations.CONSUMER_TIMEOUT[1]:
+                message = f"the policy {policy['name']} makes the broker redeliver long jobs that are running ({name})"
+                yield Finding(CheckStatus.WARNING, message, hint)
             elif name in LENGTH_LIMIT_KEYS:
                 yield Finding(
                     CheckStatus.WARNING, f"the policy {policy['name']} limits queues of the mesh ({name})", hint
                 )
+
+
+def _check_consumer_timeouts(queues: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report queues that were declared without a consumer timeout. A sidecar cannot detect them over AMQP."""
+    argument, milliseconds = declarations.CONSUMER_TIMEOUT
+    names = [
+        queue["name"]
+        for queue in queues
+        if "arguments" in queue
+        and argument not in as_object(queue["arguments"])
+        and "consumer-timeout" not in as_object(queue.get("effective_policy_definition"))
+        and (
+            topology.parse_subscription_queue(queue["name"])
+            or ((name := topology.parse_queue_name(queue["name"])) and name.kind in ("work", "key"))
+        )
+    ]
+    if names:
+        yield Finding(
+            CheckStatus.WARNING,
+            f"{pluralize(len(names), 'queue')} without a consumer timeout for long jobs",
+            f"before running jobs of more than 20 minutes, add a policy with consumer-timeout {milliseconds} "
+            f"(docs/how-to/run-long-jobs.md); affected queues: {abbreviate_list(names)}",
+        )
 
 
 def _matches_work_queues(pattern: str) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
 from meshq.dev.meshfile import (
     APP_KEYS_BY_SETTING,
     POD_ONLY_MESSAGE,
@@ -28,11 +29,12 @@ from meshq.settings.loader import (
     parse_values,
     variable_name,
 )
+from meshq.settings.model import find_longest_timeout
 
 INHERITED_SETTINGS = (
     "access_log", "app_concurrency", "app_host", "app_max_open", "app_timeout", "blob_retention", "blob_url",
-    "drain_timeout", "log_events", "log_format", "log_level", "max_body", "max_header", "max_memory",
-    "max_stream_body", "ordered", "origins", "passthrough", "retry", "stream_idle_timeout", *TLS_FIELDS,
+    "broker_consumer_timeout", "drain_timeout", "log_events", "log_format", "log_level", "max_body", "max_header",
+    "max_memory", "max_stream_body", "ordered", "origins", "passthrough", "retry", "stream_idle_timeout", *TLS_FIELDS,
 )  # fmt: skip
 """The settings that every sidecar inherits from the environment of `meshq dev`.
 
@@ -70,8 +72,12 @@ def merge_settings(app: App, inherited_settings: Mapping[str, Any], config_dir: 
             overrides["spool_dir"] /= f"replica-{ordinal + 1}"
     values = {**inherited_settings, **overrides}
     if app.scale is not None and "drain_timeout" not in values:
-        # Let a replica that is being scaled down finish its messages, up to the full app timeout.
-        values["drain_timeout"] = values.get("app_timeout", Settings.__dataclass_fields__["app_timeout"].default)
+        # Let a replica that is being scaled down finish its messages, up to the longest timeout.
+        values["drain_timeout"] = find_longest_timeout(
+            values.get("app_timeout", DEFAULT_APP_TIMEOUT_SECONDS),
+            values.get("path_timeouts", {}),
+            values.get("subscribe", ()),
+        )
     return values
 
 

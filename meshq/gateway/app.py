@@ -49,8 +49,9 @@ MAX_REPORTED_ERROR_CHARS = 1000
 
 SIDECAR_ONLY_SETTINGS = (
     "api_token", "app_concurrency", "app_health", "app_health_headers",
-    "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "dns_capture",
-    "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "port", "publish", "serves", "subscribe",
+    "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "broker_consumer_timeout", "dns_capture",
+    "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "path_timeouts", "port", "publish",
+    "serves", "subscribe",
 )  # fmt: skip
 """Settings for a sidecar's app or its loopback ports. A gateway has neither, so it ignores them."""
 

@@ -349,6 +349,10 @@ class Broker(Protocol):
     def priority_support(self) -> PrioritySupport | None:
         """The broker's support for message priorities; None before the first connection."""
 
+    @property
+    def has_queue_consumer_timeouts(self) -> bool | None:
+        """Whether a queue's `x-consumer-timeout` argument takes effect; None before the first connection."""
+
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         """Return the statistics of the given queues, in the same order.
 

@@ -1,10 +1,12 @@
 """Adds a sidecar to a pod template, or removes it. Templates are plain dicts.
 
 `uninject` recognises injected parts by name. The annotation `meshq.io/kept` lists the parts that look injected but were
-in the original (mostly empty fields), so that `uninject` restores the original manifest exactly.
+in the original (mostly empty fields), and the original value of a raised grace period, so that `uninject`
+restores the original manifest exactly.
 """
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -45,6 +47,7 @@ NULL_SUFFIX = "=null"
 """Marks a field whose original value was null in the `meshq.io/kept` annotation, which `uninject` reads."""
 DRAINED_PATH_PREFIX = "/drained?timeout="
 
+GRACE_PERIOD_FIELD = "terminationGracePeriodSeconds"
 DEFAULT_GRACE_PERIOD_SECONDS = 30
 """The default `terminationGracePeriodSeconds`."""
 SIDECAR_UID = 65532
@@ -139,10 +142,9 @@ def inject(
     """
     _validate_structure(template)
     _check_injectable(get_mapping(template, "spec"), workload, defaults)
-    grace_seconds = template["spec"].get("terminationGracePeriodSeconds")
-    if not isinstance(grace_seconds, int):
-        grace_seconds = DEFAULT_GRACE_PERIOD_SECONDS
-    sidecar_config = resolve_sidecar_config(template, workload, grace_seconds, context)
+    original_grace_seconds = _get_grace_seconds(template["spec"])
+    sidecar_config = resolve_sidecar_config(template, workload, original_grace_seconds, context)
+    grace_seconds = sidecar_config.grace_seconds
     new_template, warnings = _with_sidecar(template, sidecar_config, defaults)
     warnings += [*sidecar_config.warnings, *find_ignored_config(template, sidecar_config)]
     if grace_seconds <= EXIT_MARGIN_SECONDS:
@@ -151,6 +153,8 @@ def inject(
         f"service {sidecar_config.service}, version {sidecar_config.version}, {sidecar_config.port_description}, "
         f"settings from Secret {sidecar_config.secret_name}"
     )
+    if grace_seconds > original_grace_seconds:
+        summary += f", {GRACE_PERIOD_FIELD} raised to {grace_seconds}"
     return InjectedPod(
         new_template,
         sidecar_config.service.value,
@@ -213,10 +217,38 @@ def _with_sidecar(
         annotations.setdefault(DEFAULT_CONTAINER_ANNOTATION, str(spec["containers"][0].get("name")))
         spec["containers"].insert(0, container)
     _ensure_field(spec, "volumes", [], preserved_fields).extend(volumes)
+    if sidecar_config.grace_seconds > _get_grace_seconds(spec):
+        _raise_grace_period(spec, sidecar_config.grace_seconds, preserved_fields)
     annotations[INJECTED_ANNOTATION] = __version__
     if preserved_fields:
         annotations[PRESERVED_ANNOTATION] = " ".join(preserved_fields)
     return new_template, warnings
+
+
+def _get_grace_seconds(spec: dict[str, Any]) -> int:
+    grace_seconds = spec.get(GRACE_PERIOD_FIELD)
+    return grace_seconds if isinstance(grace_seconds, int) else DEFAULT_GRACE_PERIOD_SECONDS
+
+
+def _raise_grace_period(spec: dict[str, Any], grace_seconds: int, preserved_fields: list[str]) -> None:
+    """Raise the pod's grace period, but keep the original one for restarts after a failed probe."""
+    probe_seconds = max(1, _get_grace_seconds(spec))  # Kubernetes rejects 0 for a probe
+    for key, probe in _iter_restarting_probes(spec):
+        if GRACE_PERIOD_FIELD in probe:
+            preserved_fields.append(key)
+        else:
+            probe[GRACE_PERIOD_FIELD] = probe_seconds
+    original = json.dumps(spec[GRACE_PERIOD_FIELD]) if GRACE_PERIOD_FIELD in spec else ""
+    preserved_fields.append(f"{GRACE_PERIOD_FIELD}={original}")
+    spec[GRACE_PERIOD_FIELD] = grace_seconds
+
+
+def _iter_restarting_probes(spec: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each probe whose failure restarts a container, with its key for the `meshq.io/kept` annotation."""
+    for container in (*(spec.get("initContainers") or ()), *spec["containers"]):
+        for name in ("livenessProbe", "startupProbe"):
+            if isinstance(probe := container.get(name), dict):
+                yield f"{name}/{container.get('name')}", probe
 
 
 def _validate_structure(template: dict[str, Any]) -> None:
@@ -377,6 +409,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
     _remove_items(spec, "initContainers", SIDECAR_CONTAINER)
     _remove_items(spec, "containers", SIDECAR_CONTAINER)
     _remove_items(spec, "volumes", *INJECTED_VOLUMES)
+    _restore_grace_period(spec, preserved_fields)
     if UNPRIVILEGED_PORT_SYSCTL not in preserved_fields:
         _remove_items(security_context, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
     for container in spec["containers"]:
@@ -390,6 +423,21 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
     for parent, name in fields:
         _drop_empty_field(parent, name, name, preserved_fields)
     return new_template
+
+
+def _restore_grace_period(spec: dict[str, Any], preserved_fields: list[str]) -> None:
+    """Undo `_raise_grace_period`, if the injection called it."""
+    for entry in preserved_fields:
+        name, _, original = entry.partition("=")
+        if name != GRACE_PERIOD_FIELD:
+            continue
+        if original:
+            spec[name] = int(original) if original.isdecimal() else None
+        else:
+            spec.pop(name, None)
+        for key, probe in _iter_restarting_probes(spec):
+            if key not in preserved_fields:
+                probe.pop(name, None)
 
 
 def _is_drain_hook(hook: dict[str, Any]) -> bool:

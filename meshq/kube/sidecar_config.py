@@ -1,5 +1,6 @@
 """Derives a sidecar's configuration from a pod's meshq annotations and manifest, and validates it."""
 
+import math
 import re
 from collections.abc import Iterator
 from difflib import get_close_matches
@@ -11,6 +12,7 @@ from meshq.kube.detect import DetectionContext, Workload
 from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
 from meshq.settings.loader import SETTING_RULES
+from meshq.settings.model import find_longest_timeout
 
 ANNOTATION_PREFIX = "meshq.io/"
 INJECT_METADATA_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_METADATA_KEY = (
@@ -24,6 +26,8 @@ Kubernetes shows a webhook's warnings only to the client that creates the pod, w
 ACME_SOLVER_LABEL = "acme.cert-manager.io/http01-solver"
 EXIT_MARGIN_SECONDS = 5
 """Seconds of the pod's termination grace period reserved for the app and the sidecar to exit after draining."""
+SETTLEMENT_MARGIN_SECONDS = 5
+"""Seconds by which a raised drain timeout exceeds the app's longest timeout, to publish the last result."""
 
 OPTION_ANNOTATIONS = {
     "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a gRPC server.",
@@ -65,6 +69,8 @@ class SidecarConfig(NamedTuple):
     """Doubts about the detected service name and port."""
     lacks_service: bool
     """Whether a Kubernetes Service that selected the pod would determine its name, but there is none."""
+    grace_seconds: int
+    """The pod's termination grace period, raised if the annotations give the app more time for a message."""
 
     @property
     def secret_name(self) -> str:
@@ -128,7 +134,15 @@ def resolve_sidecar_config(
         values["dns_port"] = "53"  # resolv.conf cannot specify a port
     values |= annotated_settings
     settings = _validate_settings(values)
-    if "drain_timeout" in annotated_settings and settings.drain_timeout >= grace_seconds:
+    longest_timeout = find_longest_timeout(
+        settings.app_timeout if "app_timeout" in annotated_settings else 0.0, settings.path_timeouts, settings.subscribe
+    )
+    if longest_timeout > max(1, grace_seconds - EXIT_MARGIN_SECONDS):
+        if "drain_timeout" not in annotated_settings:
+            values["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
+            settings = _validate_settings(values)
+        grace_seconds = max(grace_seconds, math.ceil(settings.drain_timeout) + EXIT_MARGIN_SECONDS)
+    elif "drain_timeout" in annotated_settings and settings.drain_timeout >= grace_seconds:
         raise InjectionError(
             f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
             f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
@@ -137,7 +151,15 @@ def resolve_sidecar_config(
     port_description = str(port or "no port (outbound calls only)")
     lacks_service = bool(port and service.source) and not app.has_service and workload.kind not in detect.JOB_KINDS
     return SidecarConfig(
-        service, version, port_description, values, settings, options, warnings + port_warnings, lacks_service
+        service,
+        version,
+        port_description,
+        values,
+        settings,
+        options,
+        warnings + port_warnings,
+        lacks_service,
+        grace_seconds,
     )
 
 

@@ -12,7 +12,11 @@ logger = logging.getLogger(__name__)
 
 
 DRAIN_TIMEOUT_SECONDS = 21 * 60.0
-"""Maximum drain time: the 20 min that an app can spend on a message, plus 1 min to report completion."""
+"""Maximum drain time: the 20 min that an app can spend on a request-reply call, plus 1 min to report completion.
+
+The limit keeps an endless stream from blocking a scale-down. A longer job continues in the terminating pod, whose grace
+period the injection has raised.
+"""
 
 
 @dataclass(slots=True)
@@ -43,7 +47,7 @@ class _DrainProgress:
             self.is_timeout_logged = True
             logger.warning(
                 "drain of instance %s timed out with %d messages in flight after %g min; "
-                "removing its pod, and the messages will be redelivered to other replicas",
+                "removing its pod, and the messages can still finish within its termination grace period",
                 instance.id,
                 in_flight,
                 DRAIN_TIMEOUT_SECONDS / 60,

@@ -57,12 +57,17 @@ class SubscriptionBacklogs:
         `now` is monotonic time, in seconds.
         """
         queues_by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
-        consuming_topics = set()
+        consuming_topics, saturated_topics = set(), set()
         for stats in queues:
             if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
                 queues_by_service[subscription_queue.service][stats.queue] = subscription_queue, stats
-            elif stats.consumers and (name := topology.parse_queue_name(stats.queue)) and name.kind in ("call", "work"):
-                consuming_topics.add(name.topic)
+            elif (name := topology.parse_queue_name(stats.queue)) and name.kind in ("call", "work"):
+                if stats.consumers:
+                    consuming_topics.add(name.topic)
+                elif stats.consumers == 0 and name.kind == "work":
+                    saturated_topics.add(name.topic)
+        # Instances that are full of long jobs may still consume calls, but no durable queue.
+        consuming_topics -= saturated_topics
         attributed_stats: list[AttributedStats] = []
         for service, service_queues in queues_by_service.items():
             if service in snapshot.services:

@@ -15,6 +15,7 @@ from starlette.requests import HTTPConnection
 from starlette.routing import Match, Mount
 from starlette.types import Message, Receive, Scope, Send
 
+from meshq.core.delivery.timeouts import parse_app_timeout
 from meshq.core.http import get_header
 from meshq.core.names import parse_event, parse_version, validate_service_name
 from meshq.core.subscriptions.model import SubscriptionMode
@@ -35,6 +36,7 @@ from meshq.sdk.subscriptions import (
     plan_subscriptions,
     subscribe,
 )
+from meshq.sdk.times import Seconds, to_seconds
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +108,7 @@ class Service(FastAPI):
         name: str | None = None,
         filter: Mapping[str, str] | None = None,
         start: str | int | datetime | None = None,
+        timeout: Seconds | None = None,
     ) -> Callable[[F], F]:
         """Return a decorator that subscribes a function to an event.
 
@@ -120,6 +123,7 @@ class Service(FastAPI):
             name: The subscription's name, shared by the service's instances. Default: derived from the event and mode.
             filter: Attribute and header values that an event must have to be delivered.
             start: Where a stream replay starts: `first`, `next`, an offset or a time.
+            timeout: Time limit for handling one event, up to 24 hours. Default: the sidecar's MESHQ_APP_TIMEOUT.
 
         Raises:
             ValueError: An argument is malformed, or the name is in use.
@@ -134,6 +138,7 @@ class Service(FastAPI):
             subscription_name,
             dict(filter or {}),
             replay_start,
+            None if timeout is None else parse_app_timeout(to_seconds(timeout)),
         )
 
         def register(function: F) -> F:

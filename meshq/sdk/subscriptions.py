@@ -48,6 +48,7 @@ class EventHandler(NamedTuple):
     """The subscription's name if the application chose one, otherwise ""."""
     filter: Mapping[str, str]
     start: str | int | None
+    timeout: float | None
     function: Function
 
 
@@ -92,7 +93,12 @@ class Subscription:
             "events" if self.pattern.has_wildcard else "event": str(self.pattern),
             "path": self.path,
         }
-        optional_fields = {"mode": handler.mode.value, "filter": dict(handler.filter) or None, "from": handler.start}
+        optional_fields = {
+            "mode": handler.mode.value,
+            "filter": dict(handler.filter) or None,
+            "from": handler.start,
+            "timeout": handler.timeout,
+        }
         return body | {key: value for key, value in optional_fields.items() if value is not None}
 
     def endpoint(self) -> Function:

@@ -11,17 +11,15 @@ from urllib.parse import unquote, urlsplit
 
 from meshq.core import names
 from meshq.core.blobs import parse_blob_url
+from meshq.core.delivery.timeouts import DEFAULT_CONSUMER_TIMEOUT_SECONDS, parse_app_timeout
 from meshq.core.names import Version, parse_event
 from meshq.core.registry.route_policy_codec import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
-from meshq.core.subscriptions.parser import parse_subscriptions
+from meshq.core.subscriptions.parser import parse_subscriptions, validate_path
 from meshq.core.traffic.sinks import parse_sinks, parse_workers
-from meshq.core.units import format_duration_ms, parse_duration_ms, parse_size
+from meshq.core.units import parse_duration_ms, parse_size
 from meshq.core.validation import parse_each
 from meshq.settings.model import InvalidSettingsError, SettingError, Settings
-
-MAX_APP_TIMEOUT_SECONDS = 20 * 60.0
-"""The upper bound of MESHQ_APP_TIMEOUT, so that messages are settled within RabbitMQ's 30-minute timeout."""
 
 BROKER_SCHEMES = ("amqp", "amqps", "embedded")
 REGISTRY_SCHEMES = (
@@ -84,17 +82,15 @@ def _integer_parser(minimum: int, maximum: int) -> Callable[[Any], int]:
     return parse_value
 
 
-def _duration_rule(maximum: float = math.inf) -> SettingRule:
-    bound_text = f" up to {format_duration_ms(round(maximum * 1000))}" if maximum < math.inf else ""
-
+def _duration_rule() -> SettingRule:
     def parse_value(value: Any) -> float:
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         seconds = float(value) if is_number else parse_duration_ms(str(value)) / 1000
-        if not 0 < seconds <= maximum or seconds == math.inf:
-            raise ValueError(f"expected a duration above 0{bound_text and ','}{bound_text}")
+        if not 0 < seconds < math.inf:
+            raise ValueError("expected a duration above 0")
         return seconds
 
-    return SettingRule("duration" + bound_text, parse_value)
+    return SettingRule("duration", parse_value)
 
 
 def _size_rule(minimum: str = "", maximum: str = "") -> SettingRule:
@@ -179,6 +175,32 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
     return intercepts
 
 
+def _parse_path_timeouts(value: Any) -> dict[str, float]:
+    """Parse `/convert=2h,/reports=10m` or `{/convert: 2h}` into seconds by path prefix."""
+    if isinstance(value, str):
+        pairs = [item.strip().rpartition("=")[::2] for item in value.split(",") if item.strip()]
+    elif isinstance(value, Mapping):
+        pairs = [(str(path), timeout) for path, timeout in value.items()]
+    else:
+        pairs = [("", "")]
+    timeouts: dict[str, float] = {}
+    for path, timeout in pairs:
+        if not path.startswith("/") or "?" in path or "*" in path:
+            raise ValueError("expected path prefixes and durations such as /convert=2h, without wildcards or queries")
+        prefix = validate_path(path).rstrip("/") or "/"
+        if prefix in timeouts:
+            raise ValueError(f"path {prefix} is listed twice")
+        timeouts[prefix] = parse_app_timeout(timeout)
+    return timeouts
+
+
+def _parse_consumer_timeout(value: Any) -> float:
+    seconds: float = _duration_rule().parse(value)
+    if seconds < DEFAULT_CONSUMER_TIMEOUT_SECONDS:
+        raise ValueError("expected at least 30m: raise consumer_timeout in rabbitmq.conf to 1800000 or more")
+    return seconds
+
+
 def _parse_headers(value: Any) -> tuple[tuple[str, str], ...]:
     """Parse lines or a list of `Name: value` into pairs. The separator is not a comma, which values may contain."""
 
@@ -231,7 +253,9 @@ SETTING_RULES = {
     "app_host": _pattern_rule(r"[A-Za-z0-9._\[\]:-]{0,255}", "a host such as shop.example or shop.example:8000"),
     "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(1, 10_000)),
     "app_max_open": SettingRule("number from 1 to 100000", _integer_parser(1, 100_000)),
-    "app_timeout": _duration_rule(MAX_APP_TIMEOUT_SECONDS),
+    "app_timeout": SettingRule("duration up to 24h", parse_app_timeout),
+    "path_timeouts": SettingRule("map of path to duration", _parse_path_timeouts),
+    "broker_consumer_timeout": SettingRule("duration", _parse_consumer_timeout),
     "mesh": _pattern_rule(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "at most 40 lower-case letters, digits and hyphens"),
     "port": _LISTEN_PORT_RULE,
     "admin_port": _LISTEN_PORT_RULE,

@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, DEFAULT_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.names import EventAddress, Version
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.traffic.sinks import EventSink, ExternalWorker
 
+DEFAULT_APP_CONCURRENCY = 16
 DEFAULT_DNS_PORT = 3602
 """The default of MESHQ_DNS_PORT."""
 
@@ -87,7 +89,7 @@ class Settings:
     """The `Host` header of requests and probes to the app, for an app that accepts only one host name. By default,
     requests carry the caller's `Host`, and probes `localhost:<port>`.
     """
-    app_concurrency: int = 16
+    app_concurrency: int = DEFAULT_APP_CONCURRENCY
     """The maximum number of concurrent requests to the app. Set it to the app's number of threads or workers: with a
     higher value, requests queue inside the app.
     """
@@ -96,8 +98,18 @@ class Settings:
     toward `MESHQ_APP_CONCURRENCY`. At this limit, further calls stay in the queue. Set it to the number of streams that
     the app can produce concurrently.
     """
-    app_timeout: float = 60.0
-    """The time that the app has to start its response. Set it slightly above that of the slowest successful request."""
+    app_timeout: float = DEFAULT_APP_TIMEOUT_SECONDS
+    """The time that the app has to start its response. Set it slightly above that of the slowest successful request. A
+    request-reply call also ends at its deadline, and after 20 minutes at most.
+    """
+    path_timeouts: Mapping[str, float] = field(default_factory=dict)
+    """Timeouts that replace `MESHQ_APP_TIMEOUT` for path prefixes, such as `/convert=2h,/reports=10m`. The longest prefix
+    that matches whole path segments applies.
+    """
+    broker_consumer_timeout: float = DEFAULT_CONSUMER_TIMEOUT_SECONDS
+    """RabbitMQ's `consumer_timeout`. Before RabbitMQ 3.12, and for an external queue, it must exceed the app's longest
+    timeout by 10 minutes. Otherwise the sidecar does not consume the queue and is not ready.
+    """
     mesh: str = "default"
     """The name of the mesh, used as the prefix of its registry keys. On the broker, a mesh is the virtual host in the
     broker URL.
@@ -250,3 +262,10 @@ class Settings:
     def served_majors(self) -> tuple[int, ...]:
         """The major versions that the app serves, whether on `app_port` or over the SDK's link."""
         return tuple(sorted({self.service_version.major, *self.serves}))
+
+
+def find_longest_timeout(
+    app_timeout: float, path_timeouts: Mapping[str, float], subscriptions: tuple[Subscription, ...]
+) -> float:
+    """Return the most time that these settings give the app for one message, in seconds."""
+    return max([app_timeout, *path_timeouts.values(), *(subscription.timeout or 0 for subscription in subscriptions)])

@@ -88,6 +88,10 @@ _SUBSCRIPTION = _object_schema(
         "description": "How instances share the messages.",
     },
     filter=_optional_schema("object", "Header names and the value that each must have."),
+    timeout={
+        "type": ["string", "number", "null"],
+        "description": "The time that the app has for one message, up to 24h. Default: the timeout of `path`.",
+    },
     method={"enum": [*parser.SUPPORTED_METHODS, None], "description": "The HTTP method for external messages."},
     replies=_optional_schema("boolean", "Whether the response is published to the `reply_to` of an external message."),
     celery=_CELERY,
@@ -136,6 +140,7 @@ _SCHEMAS_BY_KIND: dict[str, Schema] = {
     "list of events and exchanges": _list_or_text(_SINK),
     "list of services and queues": _list_or_text(_WORKER),
     "map": {"type": ["object", "string"], "additionalProperties": {"type": "string"}},
+    "map of path to duration": {"type": ["object", "string"], "additionalProperties": {"type": ["string", "number"]}},
     "attempts and delays": _object_schema("Retry", tuple(_RETRY_KEYS), [], **_RETRY_KEYS)
     | {"type": ["object", "string", "integer"]},
 }

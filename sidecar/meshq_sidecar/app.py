@@ -19,6 +19,7 @@ from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
 from meshq.adapters.snapshot_cache import SnapshotCache, get_cache_dir
 from meshq.core import names
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.protocol.topology import is_partition_queue
 from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
@@ -36,6 +37,7 @@ from meshq.messaging.durable_publisher import DurablePublisher
 from meshq.messaging.events import EventPublisher
 from meshq.messaging.sender import Sender
 from meshq.settings import Settings
+from meshq.settings.model import DEFAULT_APP_CONCURRENCY
 from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.api import access_log
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
@@ -49,6 +51,7 @@ from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.capacity import CALL_PREFETCH_FACTOR, CapacityController, CapacityThrottle, compute_prefetch
+from meshq_sidecar.inbound.durable.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.durable.result_writer import ResultWriter
 from meshq_sidecar.inbound.durable.stored_bodies import StoredBodies
@@ -248,7 +251,7 @@ class Sidecar:
             self._clock,
             self.metrics,
             max_concurrency,
-            settings.app_timeout,
+            AppTimeouts(settings.app_timeout, settings.path_timeouts),
             settings.app_token,
             settings.app_host,
             settings.app_max_open,
@@ -299,11 +302,16 @@ class Sidecar:
             broker.secret,
             verifies_callers=self._verifies_callers,
         )
-        # The SDK declares its concurrency, so an app without a port starts at the maximum limit.
+        # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
+        # long jobs whose concurrency is configured, because its first measurement could take hours.
+        app_timeouts = self._app_client.timeouts
+        is_concurrency_known = self._http_client is None or (
+            app_timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS and max_concurrency != DEFAULT_APP_CONCURRENCY
+        )
         concurrency_limit = AdaptiveConcurrencyLimit(
             max_concurrency,
             settings.app_timeout,
-            initial_limit=max_concurrency if self._http_client is None else INITIAL_LIMIT,
+            initial_limit=max_concurrency if is_concurrency_known else INITIAL_LIMIT,
         )
         self.durable_pipeline = DurablePipeline(
             context,
@@ -314,6 +322,7 @@ class Sidecar:
             concurrency_limit,
             compute_prefetch(max_concurrency, None),
             self._rng,
+            ConsumerTimeoutCheck(broker, app_timeouts, settings.broker_consumer_timeout),
         )
         self._service_queues = ServiceQueues(
             broker,
@@ -331,6 +340,7 @@ class Sidecar:
             max_concurrency,
             clock,
             self._intake_budget,
+            self.durable_pipeline.long_jobs,
         )
         if self._http_client is not None:
             self._http_client.on_limit_change = self._update_connection_limit
@@ -413,6 +423,7 @@ class Sidecar:
             self._tasks,
             receives_events=settings.app_port is not None,
             durable_enabled=settings.durable,
+            drain_timeout=settings.drain_timeout,
         )
         pause_states = self._membership.app_pause, self._membership.operator_pause
         self_api = SelfApi(self._status.as_json, *pause_states, self.registration, self._capacity_throttle.set_limit)

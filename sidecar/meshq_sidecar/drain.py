@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import parse_qs
 
+from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.units import parse_duration_ms
@@ -20,7 +21,8 @@ from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 
 logger = logging.getLogger(__name__)
 
-MAX_WAIT_SECONDS = 3600.0
+MAX_WAIT_SECONDS = QUEUE_CONSUMER_TIMEOUT_SECONDS
+"""The longest wait for a drain. No message stays in flight for longer."""
 DEFAULT_WAIT_SECONDS = 30.0
 DRAIN_START_SECONDS = 8.0
 """How long the app's preStop hook waits for a drain to begin.

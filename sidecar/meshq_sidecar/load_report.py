@@ -22,6 +22,7 @@ class LoadReporter:
     def build_report(self) -> LoadReport:
         status = self.status
         slots = min(status.get_load().capacity, status.settings.app_max_open)
+        slots = min(slots, status.drain_controller.durable_pipeline.long_jobs.concurrency_limit or slots)
         count_unacked_streams = status.drain_controller.request_reply_pipeline.count_unacked_streams
         report = LoadReport(
             inbound_stats={

@@ -116,6 +116,9 @@ class Handler(BaseHTTPRequestHandler):
                 time.sleep(WORK_SECONDS)
             case ["slow"]:
                 time.sleep(5)
+            case ["job", seconds]:
+                time.sleep(int(seconds))
+                document["attempt"] = self.headers["Meshq-Attempt"]
             case ["deliver", key]:  # the caller records deliveries, because this pod may be deleted
                 status = 200 if send(f"{CALL_URL}/shop/delivered/{key}")["status"] == 200 else 503
             case ["delivered", key] if Handler.load:

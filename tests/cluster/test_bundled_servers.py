@@ -71,6 +71,7 @@ MAX_FAILED_POSTS = 5
 """A POST that was in flight on the lost node cannot be retried, because it may have been processed."""
 SLOW_CALL_SECONDS = 2
 """A call normally takes 0.3 s. The margin allows for a busy machine."""
+LONG_JOB_SECONDS = 300
 EXTERNAL_METRICS_API = "apiservice/v1beta1.external.metrics.k8s.io"
 EXTERNAL_METRICS_VALUES = {"signals.apiService": "true"}
 
@@ -260,12 +261,34 @@ def test_sidecar_does_not_delay_restart_after_failed_liveness_probe(
         wait_for(lambda: installations.count_restarts(namespace, "app=flaky"), f"a restart in {namespace}")
         return time.monotonic() - started
 
-    deploy(undo, *make_app("flaky"), *make_app("flaky", OUTSIDE))
+    service, deployment = make_app("flaky")
+    deployment["spec"]["template"]["metadata"]["annotations"] = {"meshq.io/app-timeout": "1h"}  # a long grace period
+    deploy(undo, service, deployment, *make_app("flaky", OUTSIDE))
     with_sidecar, without_sidecar = measure_restart(SHOP), measure_restart(OUTSIDE)
 
     report(f"restarted after {with_sidecar:.0f} s, and after {without_sidecar:.0f} s without a sidecar")
     assert with_sidecar <= without_sidecar + 10
     assert shop.call("flaky").status == 200
+
+
+def test_long_job_survives_scale_down_of_its_deployment(mesh: None, undo: ExitStack, report: Report) -> None:
+    service, deployment = make_app("ocr")
+    deployment["spec"]["template"]["metadata"]["annotations"] = {"meshq.io/path-timeouts": "/job=1h"}
+    deploy(undo, service, deployment)
+    pod_name = shop.wait_for_call("ocr").json()["pod"]
+    accepted = shop.send(f"{CALL_URL}/ocr/job/{LONG_JOB_SECONDS}", method="POST", headers={"Prefer": "respond-async"})
+    status_url = f"http://localhost:3600/v1/requests/{accepted.json()['id']}"
+    wait_for(lambda: Client(SHOP, "ocr").send("http://localhost:3600/v1/self").json()["inFlight"], "the job to start")
+
+    kubectl("scale", "-n", SHOP, "deployment/ocr", "--replicas=0")
+    started = time.monotonic()
+
+    result = wait_for(
+        lambda: shop.send(status_url), "the result", lambda response: response.status != 202, LONG_JOB_SECONDS + 120
+    )
+    assert (result.status, result.json()["pod"], result.json()["attempt"]) == (200, pod_name, "1"), result
+    wait_until_empty(lambda: [get_name(pod) for pod in list_pods(SHOP, "app=ocr")], "the pod to end after its job")
+    report(f"the pod ended {time.monotonic() - started:.0f} s after the scale-down")
 
 
 # --- MeshService ------------------------------------------------------------------------------------------------------

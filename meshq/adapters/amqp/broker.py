@@ -125,13 +125,18 @@ def detect_priority_support(server_properties: Mapping[str, object]) -> Priority
     Args:
         server_properties: The server properties from the AMQP handshake.
     """
-    version_match = re.match(r"(\d+)\.(\d+)", _to_text(server_properties.get("version")))
-    if version_match is None or _to_text(server_properties.get("product")) != "RabbitMQ":
-        return PrioritySupport.IGNORED
-    version = int(version_match[1]), int(version_match[2])
+    version = _parse_rabbitmq_version(server_properties)
     if version >= (4, 3):
         return PrioritySupport.STRICT
     return PrioritySupport.TWO_LEVELS if version >= (4, 0) else PrioritySupport.IGNORED
+
+
+def _parse_rabbitmq_version(server_properties: Mapping[str, object]) -> tuple[int, int]:
+    """Return the broker's major and minor version, or (0, 0) for an unknown version or product."""
+    version_match = re.match(r"(\d+)\.(\d+)", _to_text(server_properties.get("version")))
+    if version_match is None or _to_text(server_properties.get("product")) != "RabbitMQ":
+        return 0, 0
+    return int(version_match[1]), int(version_match[2])
 
 
 def _to_text(value: object) -> str:
@@ -199,6 +204,7 @@ class AmqpBroker:
         self._declare_attempted = asyncio.Event()
         """Set after each attempt to declare the topology."""
         self.priority_support: PrioritySupport | None = None
+        self.has_queue_consumer_timeouts: bool | None = None
         self._browsers: dict[str, QueueBrowser] = {}
         """The `QueueBrowser` for each browsed queue on the current connection, by queue name."""
         self._consumer_manager = ConsumerManager(name, self.user, self._desired_topology, self._desired_state_changed)
@@ -456,6 +462,7 @@ class AmqpBroker:
 
     async def _run_consume_session(self, connection: FastConnection) -> None:
         self.priority_support = detect_priority_support(connection.server_properties or {})
+        self.has_queue_consumer_timeouts = _parse_rabbitmq_version(connection.server_properties or {}) >= (3, 12)
         declarer = TopologyDeclarer(connection, self.user)
         self._declared_topology = None
         waiters: list[asyncio.Future[None]] = []

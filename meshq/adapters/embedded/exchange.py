@@ -210,7 +210,8 @@ def _describe_queue_mismatch(existing_spec: QueueSpec, desired_spec: QueueSpec) 
     mismatches = [
         f"{name} is {existing_arguments.get(name, 'unset')} and should be {desired_arguments.get(name, 'unset')}"
         for name in sorted(existing_arguments.keys() | desired_arguments.keys())
-        if existing_arguments.get(name) != desired_arguments.get(name)
+        # RabbitMQ does not compare the consumer timeout either.
+        if existing_arguments.get(name) != desired_arguments.get(name) and name != "x-consumer-timeout"
     ]
     if existing_spec.durable != desired_spec.durable:
         mismatches.append(f"durable is {existing_spec.durable} and should be {desired_spec.durable}")

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
@@ -61,6 +62,12 @@ OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
 
 It is used for messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block
 other queues when full.
+"""
+CONSUMER_TIMEOUT = ("x-consumer-timeout", int(QUEUE_CONSUMER_TIMEOUT_SECONDS * 1000))
+"""The consumer timeout of the queues whose messages can be long jobs.
+
+It covers the longest possible app timeout, so that a service can raise its timeout without recreating its queues.
+RabbitMQ ignores the argument before 3.12, and also when the queue already exists.
 """
 
 
@@ -204,6 +211,7 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
                 DELIVERY_LIMIT,
                 *_at_least_once_dead_lettering(DEAD_LETTER_EXCHANGE),
                 dead_letter_key_argument,
+                CONSUMER_TIMEOUT,
             ),
         ),
         bindings=(
@@ -222,7 +230,7 @@ def _key_queue_topology(name: str, key: str) -> Topology:
     The queue has no dead-letter exchange, because expired request-reply calls must be discarded, not dead-lettered.
     Durable messages do not expire in this queue, and the sidecar itself dead-letters those that fail.
     """
-    queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, SINGLE_ACTIVE_CONSUMER)
+    queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT, SINGLE_ACTIVE_CONSUMER)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _delay_return_binding(name, name)))
 
 
@@ -231,7 +239,7 @@ def results_topology(service: str) -> Topology:
 
     All versions of the service share this queue.
     """
-    queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
+    queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT)
     binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
     return Topology(queues=(queue,), bindings=(binding, _delay_return_binding(queue.name, queue.name)))
 
@@ -264,6 +272,7 @@ def subscription_topology(
         queue,
         UNLIMITED_DELIVERIES,
         OVERFLOW_REJECT_PUBLISH,
+        CONSUMER_TIMEOUT,
         *([SINGLE_ACTIVE_CONSUMER] if single_active_consumer else []),
     )
     return Topology(queues=(spec,), bindings=(*bindings, _delay_return_binding(queue, queue)))
@@ -275,7 +284,8 @@ def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> To
     The queue is deleted when its connection closes, and retries that are still delayed then go to `LOST_QUEUE`. A full
     queue drops its oldest message, so that a slow instance does not block the others.
     """
-    queue = QueueSpec(broadcast_queue(topic, name, instance), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    arguments = (OVERFLOW_DROP_HEAD, CONSUMER_TIMEOUT)
+    queue = QueueSpec(broadcast_queue(topic, name, instance), arguments, durable=False, exclusive=True)
     bindings = [*event_bindings(queue.name, pattern), _delay_return_binding(queue.name, queue.name)]
     return Topology(queues=(queue,), bindings=tuple(bindings))
 

@@ -7,7 +7,7 @@ consumers never see a message that meshq wrote.
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, Literal, NamedTuple
@@ -24,6 +24,7 @@ from meshq.core.protocol.declarations import (
     subscription_topology,
 )
 from meshq.core.protocol.message import Request
+from meshq.core.units import format_duration_ms
 
 MULTI_LABEL_WILDCARDS = ("**", "#")
 """The wildcards that match any number of dot-separated labels in an event name."""
@@ -95,6 +96,8 @@ class Subscription:
     filter: tuple[tuple[str, str], ...] = ()
     """Lower-case header names and values. The app receives only events that match them all."""
     start: ReplayStart = "first"
+    timeout: float | None = field(default=None, kw_only=True)
+    """The time that the app has for one message, in seconds. None uses the sidecar's timeout for `path`."""
     method: str = "POST"
     """The HTTP method of the requests to the app.
 
@@ -133,6 +136,8 @@ class Subscription:
         body = {"name": self.name, **source_json, "path": self.path, "mode": self.mode.value}
         if self.filter:
             body["filter"] = dict(self.filter)
+        if self.timeout is not None:
+            body["timeout"] = format_duration_ms(round(self.timeout * 1000))
         if self.method != "POST":
             body["method"] = self.method
         if not self.sends_replies:

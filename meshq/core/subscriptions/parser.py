@@ -9,6 +9,7 @@ from typing import NoReturn
 from zlib import crc32
 
 from meshq.core import names
+from meshq.core.delivery.timeouts import parse_app_timeout
 from meshq.core.http import are_valid_header_names, is_valid_path
 from meshq.core.interop.amqp_mapping import PathTemplate
 from meshq.core.names import InvalidNameError, parse_event
@@ -40,6 +41,7 @@ SUBSCRIPTION_KEYS = (
     "mode",
     "filter",
     "from",
+    "timeout",
     "method",
     "replies",
     "celery",
@@ -71,6 +73,7 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
     mode = read_key("mode", parse_mode, SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
     header_filter = read_key("filter", parse_filter, _NO_FILTER)
     replay_start = read_key("from", _parse_offset if is_external else parse_replay_start, None)
+    timeout = read_key("timeout", parse_app_timeout, None)
     method = read_key("method", parse_method if is_external else _reject_method, "POST")
     sends_replies = read_key("replies", parse_flag if is_external else _reject_external_option, True)
     is_celery = read_key("celery", parse_flag if is_external else _reject_external_option, False)
@@ -105,6 +108,7 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
         sends_replies,
         is_celery,
         dead_letter_destination,
+        timeout=timeout,
     )
 
 

@@ -66,6 +66,8 @@ class SidecarStatus:
             checks["app"] = "" if self.health_monitor.is_healthy else self.health_monitor.unhealthy_reason
         if error := self.subscription_manager.error:
             checks["subscriptions"] = error
+        if error := self.drain_controller.durable_pipeline.consumers.timeout_error:
+            checks["consumerTimeout"] = error
         if self.drain_controller.is_draining:
             checks["drain"] = "draining"
         return checks

@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import logging
 import math
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.http import (
     READ_METHODS,
@@ -25,6 +27,8 @@ from meshq.tasks import BackgroundTasks
 from meshq_sidecar.subscriptions.manager import SubscriptionConflictError, SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
+logger = logging.getLogger(__name__)
+
 PATH = b"/v1/subscriptions"
 
 
@@ -35,6 +39,7 @@ class SubscriptionsApi:
     Attributes:
         receives_events: Whether an app is connected that can receive events.
         durable_enabled: Whether the service accepts durable messages (MESHQ_DURABLE).
+        drain_timeout: MESHQ_DRAIN_TIMEOUT, in seconds.
     """
 
     subscription_manager: SubscriptionManager
@@ -42,6 +47,7 @@ class SubscriptionsApi:
     tasks: BackgroundTasks
     receives_events: bool
     durable_enabled: bool = True
+    drain_timeout: float = math.inf
 
     def __post_init__(self) -> None:
         self._pending_change_count = 0
@@ -104,6 +110,13 @@ class SubscriptionsApi:
             previous_record, subscription_json = await self.subscription_manager.put(subscription)
         except SubscriptionConflictError as error:
             return conflict_response(str(error))
+        if (timeout := subscription.timeout or 0.0) > max(self.drain_timeout, DEFAULT_APP_TIMEOUT_SECONDS):
+            # Injection cannot see a timeout that the app sets at run time.
+            logger.warning(
+                "subscription %s has a timeout of %g s, but a shutdown interrupts its messages after %g s: raise "
+                "MESHQ_DRAIN_TIMEOUT, which in Kubernetes follows terminationGracePeriodSeconds",
+                name, timeout, self.drain_timeout,
+            )  # fmt: skip
         self.orphan_cleaner.on_subscription_changed()
         if previous_record is not None and previous_record.subscription.source != subscription.source:
             await self.orphan_cleaner.on_subscription_removed(previous_record, replaced=True)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from meshq.core.delivery.timeouts import MAX_CALL_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
@@ -54,7 +55,7 @@ class AppClient:
         clock: Clock used to time requests.
         metrics: Records request metrics.
         limit: Maximum number of concurrent requests.
-        timeout: Time allowed for one request, in seconds.
+        timeouts: Time allowed for one request, by path.
         token: Value of `Meshq-App-Token`, with which the app authenticates its sidecar. Empty to omit the header.
         host: Replacement for the caller's `Host` header. Empty to keep the caller's.
         max_open: Maximum number of open requests, including those whose response is being streamed.
@@ -66,7 +67,7 @@ class AppClient:
         clock: Clock,
         metrics: Metrics,
         limit: int,
-        timeout: float,
+        timeouts: AppTimeouts,
         token: str = "",
         host: str = "",
         max_open: int = sys.maxsize,
@@ -75,7 +76,7 @@ class AppClient:
         self._clock = clock
         self._metrics = metrics
         self.limiter = ConcurrencyLimiter(limit, max_open)
-        self.timeout = timeout
+        self.timeouts = timeouts
         self._app_token = token.encode()
         self._host_override = host.encode()
         self.inbound_counters = InboundCounters()
@@ -93,6 +94,11 @@ class AppClient:
         The app may reuse such a key for several outbound messages.
         """
         return self._received_idempotency_keys.get(hash(key)) is not None
+
+    def get_timeout(self, request: Request, source: QueueSource) -> float:
+        """Return the time that the app has for a message, in seconds."""
+        timeout = source.timeout or self.timeouts.find(source.path or request.target)
+        return timeout if request.durable else min(timeout, MAX_CALL_TIMEOUT_SECONDS)
 
     def send(
         self,
@@ -128,7 +134,7 @@ class AppClient:
         on_outcome = partial(
             self._on_outcome, source.topic, message_topic, self._clock.monotonic(), request.durable, on_done
         )
-        return self._client.request(http_request, self.timeout, on_outcome)
+        return self._client.request(http_request, self.get_timeout(request, source), on_outcome)
 
     def _on_outcome(
         self,

@@ -1,7 +1,7 @@
 """Controls the app's concurrency limit and the consumers' prefetch.
 
 The sidecar prefetches only about a second of work and leaves the rest to other instances. A small prefetch also avoids
-the broker's consumer timeout, which requeues messages that are not settled within 30 minutes.
+the broker's consumer timeout, which requeues messages that are not settled in time.
 
 The concurrency limit is lowered when the app requests it (`PATCH /v1/self`), and temporarily after a health check
 returns 429.
@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
+from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS
 from meshq.interfaces import Clock
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
-from meshq_sidecar.inbound.recent_messages import CONSUMER_TIMEOUT_SECONDS
 
 CAPACITY_RECOVERY_STEPS = 16
 """Number of successful health checks over which a throttled app's concurrency limit is fully restored."""
@@ -123,13 +123,18 @@ def compute_prefetch(
     return min(MAX_PREFETCH, capacity + int(capacity * extra_messages_per_slot))
 
 
-def max_unstarted_seconds(app_timeout: float) -> float:
-    """Return how long a fetched message may wait to start and still be settled within the broker's consumer timeout.
+MAX_UNSTARTED_SECONDS = CONSUMER_TIMEOUT_MARGIN_SECONDS / 2
+"""How long a fetched message may wait to start and still be settled within the broker's consumer timeout."""
 
-    The result is half of the available time, because the consumer of an ordered queue can be cancelled only when none
-    of its messages is in flight, and waiting for that can take equally long.
-    """
-    return (CONSUMER_TIMEOUT_SECONDS - app_timeout) / 2
+
+class LongJobTracker(Protocol):
+    """The part of `LongJobs` that the `CapacityController` uses."""
+
+    on_change: Callable[[], None]
+
+    @property
+    def occupies_all_slots(self) -> bool: ...
+    def update(self, service_time_seconds: float) -> None: ...
 
 
 class CapacityController:
@@ -146,6 +151,7 @@ class CapacityController:
         max_concurrency: int,
         clock: Clock,
         intake_budget: IntakeBudget,
+        long_jobs: LongJobTracker,
     ) -> None:
         self._limiter = app_client.limiter
         self._prefetch_states = [
@@ -155,7 +161,8 @@ class CapacityController:
         self._max_concurrency = max_concurrency
         self._counters = app_client.inbound_counters
         self._clock = clock
-        self._max_unstarted_seconds = max_unstarted_seconds(app_client.timeout)
+        self._long_jobs = long_jobs
+        long_jobs.on_change = self._update_prefetch
         self._service_time_seconds: float | None = None
         """Estimated processing time per message; None until the first sample."""
         self._busy_seconds, self._handled_count = app_client.inbound_counters.totals
@@ -227,9 +234,10 @@ class CapacityController:
             self._last_progress_at = now
         self._intake_budget.tick()
         self._busy_seconds, self._handled_count = busy_seconds, handled_count
+        self._long_jobs.update(self._service_time_seconds or 0.0)
         self._update_prefetch()
         for prefetch_state in self._prefetch_states:
-            prefetch_state.consumer.requeue_older_than(now - self._max_unstarted_seconds)
+            prefetch_state.consumer.requeue_older_than(now - MAX_UNSTARTED_SECONDS)
 
     def _apply_concurrency_limit(self) -> None:
         self._limiter.set_limit(
@@ -246,8 +254,9 @@ class CapacityController:
     def _update_prefetch(self) -> None:
         for prefetch_state in self._prefetch_states:
             max_prefetch = min(MAX_PREFETCH, prefetch_state.prefetch_factor * self._max_concurrency)
+            is_blocked = prefetch_state.is_request_reply and self._long_jobs.occupies_all_slots
             desired_prefetch = prefetch_state.desired_prefetch(
-                self.current_capacity, self._service_time_seconds, self._intake_budget.max_prefetch
+                0 if is_blocked else self.current_capacity, self._service_time_seconds, self._intake_budget.max_prefetch
             )
             if should_resubscribe(
                 prefetch_state.prefetch, desired_prefetch, max_prefetch, self._service_time_seconds or 0.0
@@ -266,12 +275,12 @@ class _PrefetchState:
 
     def __init__(self, consumer: PrefetchingConsumer, max_concurrency: int, *, is_request_reply: bool) -> None:
         self.consumer = consumer
-        self._is_request_reply = is_request_reply
+        self.is_request_reply = is_request_reply
         self.prefetch_factor = CALL_PREFETCH_FACTOR if is_request_reply else DURABLE_PREFETCH_FACTOR
         self.prefetch = self.desired_prefetch(max_concurrency, None, MAX_PREFETCH)
 
     def desired_prefetch(self, capacity: int, service_time_seconds: float | None, max_messages: int) -> int:
-        if self._is_request_reply:
+        if self.is_request_reply:
             return compute_prefetch(
                 capacity,
                 service_time_seconds

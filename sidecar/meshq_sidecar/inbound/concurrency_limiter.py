@@ -43,6 +43,10 @@ class ConcurrencyLimiter:
         self.set_limit(self._configured_limit)
 
     @property
+    def limit(self) -> int:
+        return self._limit
+
+    @property
     def has_capacity(self) -> bool:
         return self.in_flight < self._limit
 

@@ -77,6 +77,7 @@ class ClaimToken(NamedTuple):
     owner: str
     message_id: str
     attempt: int
+    is_long_job: bool = False
 
 
 class ClaimAcquired(NamedTuple):
@@ -145,6 +146,7 @@ class IdempotencyGuard:
         on_result: Callable[[ClaimResult], None],
         subscriber: str = "",
         is_claim_needed: ClaimNeededPredicate = lambda: True,
+        is_long_job: bool = False,
     ) -> None:
         """Try to claim the request's idempotency key in the background.
 
@@ -156,10 +158,17 @@ class IdempotencyGuard:
                 the store's latency.
             subscriber: The subscriber, if the request is an event.
             is_claim_needed: If this returns False, `on_result` is not called and any acquired claim is released.
+            is_long_job: Whether to give up, with `unavailable`, once the key's current owner is known to be alive.
+                Otherwise the message would occupy the prefetch for as long as that job runs.
         """
         key = build_key(request, caller, topic, subscriber)
         token = ClaimToken(
-            key, hash_credentials(request.headers), next(self._claim_owner_name_generator), request.id, request.attempt
+            key,
+            hash_credentials(request.headers),
+            next(self._claim_owner_name_generator),
+            request.id,
+            request.attempt,
+            is_long_job,
         )
         acquire_coroutine = self._acquire_claim(
             token, on_result, is_claim_needed, request.durable, request.key_generated
@@ -255,6 +264,7 @@ class IdempotencyGuard:
         """Poll the store until no other delivery holds the idempotency key.
 
         Stops early when `is_needed()` returns False or, unless `wait_indefinitely` is set, after one lease period.
+        For a long job, it also stops when the other delivery renews its claim.
 
         Returns:
             The state of the claim: RUNNING if polling stopped early.
@@ -285,6 +295,7 @@ class IdempotencyGuard:
                     claim.state is not ClaimState.RUNNING
                     or not is_claim_needed()
                     or (not wait_indefinitely and get_time() >= deadline)
+                    or (token.is_long_job and claim_expiry_ms not in (0, claim.expires_at_ms))
                 ):
                     return claim
                 if claim.expires_at_ms != claim_expiry_ms:

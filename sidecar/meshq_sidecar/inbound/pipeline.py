@@ -12,6 +12,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from meshq.core.delivery.decisions import StartAttempt, get_remaining_ms
 from meshq.core.delivery.idempotency import should_deduplicate
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
 from meshq.core.diagnostics.journal import Journal, matches_id
 from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse, RequestFailure
@@ -160,6 +161,8 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
                 on_result,
                 job.source.subscriber,
                 is_claim_needed,
+                job.request.durable
+                and self._app_client.get_timeout(job.request, job.source) > DEFAULT_APP_TIMEOUT_SECONDS,
             )
         else:
             self._send_to_app(job)

@@ -51,6 +51,8 @@ class QueueSource(NamedTuple):
 
     Resubscribing to such a queue would hand it to another instance.
     """
+    timeout: float | None = None
+    """The subscription's own app timeout, in seconds."""
 
     @property
     def enforces_delivery_limit(self) -> bool:
@@ -59,6 +61,11 @@ class QueueSource(NamedTuple):
         Ordered queues count attempts in the store instead (see `AttemptRecorder`).
         """
         return bool(self.subscriber) and not (self.ordered or self.retry_queue)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether another instance can take over a message for the app that this instance has not started."""
+        return not (self.ordered or self.exclusive or self.holds_results)
 
     @property
     def external_queue(self) -> str:

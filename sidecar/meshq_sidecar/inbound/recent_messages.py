@@ -6,8 +6,7 @@ from collections.abc import Hashable
 
 from meshq.interfaces import Clock
 
-CONSUMER_TIMEOUT_SECONDS = 30 * 60.0
-"""The broker's consumer timeout, as set in broker-config/rabbitmq.conf."""
+RETENTION_SECONDS = 30 * 60.0
 MAX_RECENT_MESSAGES = 10_000
 """Maximum size of the cache of recent messages.
 
@@ -19,7 +18,7 @@ queues).
 class RecentMessages:
     """A bounded cache for recognizing messages that are redelivered because their acknowledgement was lost.
 
-    Entries expire after `CONSUMER_TIMEOUT_SECONDS`. Above `MAX_RECENT_MESSAGES`, the oldest entries are evicted.
+    Entries expire after `RETENTION_SECONDS`. Above `MAX_RECENT_MESSAGES`, the oldest entries are evicted.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -30,12 +29,12 @@ class RecentMessages:
     @property
     def history_seconds(self) -> float:
         """The length of the most recent period from which no entry has expired or been evicted."""
-        return min(self._clock.monotonic() - self._complete_since, CONSUMER_TIMEOUT_SECONDS)
+        return min(self._clock.monotonic() - self._complete_since, RETENTION_SECONDS)
 
     def put(self, key: Hashable, value: int = 1) -> None:
-        self._entries[key] = value, self._clock.monotonic() + CONSUMER_TIMEOUT_SECONDS
+        self._entries[key] = value, self._clock.monotonic() + RETENTION_SECONDS
         if len(self._entries) > MAX_RECENT_MESSAGES:
-            added_at = self._entries.popitem(last=False)[1][1] - CONSUMER_TIMEOUT_SECONDS
+            added_at = self._entries.popitem(last=False)[1][1] - RETENTION_SECONDS
             self._complete_since = max(self._complete_since, added_at)
 
     def get(self, key: Hashable) -> int | None:

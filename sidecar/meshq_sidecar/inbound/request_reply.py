@@ -533,7 +533,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 outcome,
                 0 if token is None else self._intake_budget.max_body_bytes,
                 self._recording_budget,
-                self._app_client.timeout,
+                self._app_client.get_timeout(job.request, job.source),
                 noop if token is None else partial(self._store_recording, job, token),
             )
             decision = outcome._replace(stream=recorder.forwarded_body)

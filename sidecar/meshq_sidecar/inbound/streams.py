@@ -7,6 +7,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import cast
 
+from meshq.core.delivery.timeouts import DEFAULT_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import ErrorReply, FrameType, Response
@@ -18,9 +19,8 @@ from meshq.messaging.streams import Stream, StreamEndpoint
 from meshq.tasks import noop
 from meshq_sidecar.inbound.caller_monitor import CallerMonitor
 from meshq_sidecar.inbound.job import Job
-from meshq_sidecar.inbound.recent_messages import CONSUMER_TIMEOUT_SECONDS
 
-MAX_UNACKED_SECONDS = CONSUMER_TIMEOUT_SECONDS / 6
+MAX_UNACKED_SECONDS = DEFAULT_CONSUMER_TIMEOUT_SECONDS / 6
 """How long a call with a stream may stay unacknowledged. It may have waited and run for much longer before."""
 UPLOAD_DIGEST_HEADER = b"meshq-upload-digest"
 """In a stored response, the hash of the streamed request body. Like any `Meshq-*` header, it is never forwarded."""

@@ -528,7 +528,9 @@ class SubscriptionManager:
         source = QueueSource(
             queue, self.topic, path, compile_filter(subscription), ordered, subscriber, event_splitter=event_splitter
         )
-        source = source._replace(exclusive=subscription.mode is SubscriptionMode.EXCLUSIVE)
+        source = source._replace(
+            exclusive=subscription.mode is SubscriptionMode.EXCLUSIVE, timeout=subscription.timeout
+        )
         if isinstance(subscription.events, ExternalSource):
             source = source._replace(
                 path=None,

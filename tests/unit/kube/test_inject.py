@@ -224,6 +224,50 @@ def test_drain_timeout_fits_within_termination_grace_period() -> None:
     assert get_sidecar_env(get_pod_spec(inject(text, SidecarDefaults())))["MESHQ_DRAIN_TIMEOUT"] == "85s"
 
 
+@pytest.mark.parametrize(
+    ("annotations", "drain_timeout", "grace_seconds"),
+    [
+        ({"app_timeout": "24h"}, "86405s", 86410),
+        ({"app_timeout": "10s", "path_timeouts": "/convert=1h"}, "3605s", 3610),
+        ({"subscribe": '[{\\"event\\": \\"a.b\\", \\"path\\": \\"/b\\", \\"timeout\\": \\"2m\\"}]'}, "125s", 130),
+        ({"app_timeout": "1h", "drain_timeout": "90s"}, "90s", 95),
+        ({"app_timeout": "25s"}, "25s", None),
+        ({"app_concurrency": "2"}, "25s", None),
+    ],
+)
+def test_explicit_long_timeout_raises_the_grace_period_and_the_drain_timeout(
+    annotations: dict[str, str], drain_timeout: str, grace_seconds: int | None
+) -> None:
+    pod = get_pod_spec(inject(with_annotations(**annotations), SidecarDefaults()))
+    assert get_sidecar_env(pod)["MESHQ_DRAIN_TIMEOUT"] == drain_timeout
+    assert pod["containers"][0]["lifecycle"]["preStop"]["httpGet"]["path"] == f"/drained?timeout={drain_timeout}"
+    assert pod.get("terminationGracePeriodSeconds") == grace_seconds
+
+
+@pytest.mark.parametrize(
+    ("field", "original_seconds"), [("hostname: a", 30), ("terminationGracePeriodSeconds: 45", 45)]
+)
+def test_raised_grace_period_does_not_apply_to_failed_probes_and_is_restored(field: str, original_seconds: int) -> None:
+    probes = (
+        "        livenessProbe:\n          tcpSocket: {port: http}\n"
+        "        startupProbe:\n          tcpSocket: {port: http}\n          terminationGracePeriodSeconds: 3\n"
+    )
+    text = with_pod_field(field, with_annotations(app_timeout="1h")).replace(
+        "        ports:\n", f"{probes}        ports:\n"
+    )
+
+    result = inject(text, SidecarDefaults())
+
+    pod = get_pod_spec(result)
+    assert [
+        container[probe].get("terminationGracePeriodSeconds")
+        for container in (pod["initContainers"][0], pod["containers"][0])
+        for probe in ("livenessProbe", "startupProbe", "readinessProbe")
+    ] == [original_seconds, original_seconds, None, original_seconds, 3, None]
+    assert inject(result.text, SidecarDefaults()).text == result.text
+    assert uninject(result.text).text == text
+
+
 def test_inject_adds_sysctl_for_privileged_ports_and_volume_for_spool() -> None:
     pod = get_pod_spec(inject(with_annotations(host_ports="80", spool_dir="/spool"), SidecarDefaults()))
     assert pod["securityContext"] == {"sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "80"}]}

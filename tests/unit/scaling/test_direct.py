@@ -308,7 +308,7 @@ async def _drain_timeout_scenario(folder: Path) -> None:
 def test_pod_is_removed_after_drain_timeout_with_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_drain_timeout_scenario(tmp_path))
     assert [line for line in warnings(caplog) if line.startswith("drain of instance orders-0")] == [
-        "drain of instance orders-0-aaaaaa timed out with 2 messages in flight after 21 min; removing its pod, and the messages will be redelivered to other replicas"
+        "drain of instance orders-0-aaaaaa timed out with 2 messages in flight after 21 min; removing its pod, and the messages can still finish within its termination grace period"
     ]
 
 

@@ -213,6 +213,12 @@ def test_abandoned_subscription_is_excluded_from_backlog() -> None:
     assert driver.sample([queue(WORK, 1, consumers=1), queue(EVENT, 100, consumers=1)]).waiting == 101
 
 
+def test_subscription_is_not_abandoned_while_long_jobs_keep_instances_from_consuming_it() -> None:
+    driver = BuilderDriver(make_snapshot(instance("a")))
+    queues = [queue(CALL, 0, consumers=1), queue(WORK, 0, consumers=0), queue(EVENT, 100, consumers=0)]
+    assert [driver.sample(queues).waiting for _ in range(3)] == [100] * 3
+
+
 def test_external_queue_is_counted_only_once_the_service_starts_consuming_it() -> None:
     """The queue's past deliveries and existing backlog must not appear as a burst."""
     driver, takes = (

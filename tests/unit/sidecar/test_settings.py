@@ -174,6 +174,38 @@ async def test_app_timeout_ends_a_request_that_takes_longer(harness: Harness) ->
     assert request.disconnected
 
 
+@pytest.mark.parametrize(
+    ("path", "seconds"),
+    [("/convert", 90), ("/convert/pdf?a=1", 90), ("/convert/preview/1", 2), ("/converter", 7), ("/?/convert", 7)],
+)
+async def test_path_timeouts_apply_the_longest_matching_prefix(harness: Harness, path: str, seconds: int) -> None:
+    orders = await harness.start(
+        "orders", MESHQ_APP_TIMEOUT="7s", MESHQ_PATH_TIMEOUTS="/convert=90s,/convert/preview/=2s", MESHQ_RETRY="1"
+    )
+    checkout = await harness.start_client("checkout")
+    await checkout.send("orders", f"POST {path}")
+    request = await orders.app.next_request()
+    await asyncio.sleep(seconds - 0.2)
+    assert not request.disconnected
+    await asyncio.sleep(0.4)
+    assert request.disconnected
+
+
+@pytest.mark.parametrize(("stated", "is_ready"), [("", False), ("69m", False), ("70m", True)])
+async def test_broker_consumer_timeout_must_cover_the_timeout_of_an_external_queue(
+    harness: Harness, stated: str, is_ready: bool
+) -> None:
+    await (await harness.broker_client()).declare(Topology(queues=(QueueSpec("scans", ()),)))
+    subscription = {"from": {"queue": "scans"}, "path": "/scan", "timeout": "1h"}
+    orders = harness.create("orders", MESHQ_SUBSCRIBE=json.dumps([subscription]), MESHQ_BROKER_CONSUMER_TIMEOUT=stated)
+    await orders.app.start()
+    await orders.start()
+    await asyncio.sleep(5)
+    assert await orders.is_ready() is is_ready
+    assert [stats.consumers for stats in await harness.list_queues() if stats.queue == "scans"] == [is_ready]
+    assert is_ready or "MESHQ_BROKER_CONSUMER_TIMEOUT=70m" in (await orders.status())["checks"]["consumerTimeout"]
+
+
 async def test_drain_timeout_bounds_the_shutdown(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_DRAIN_TIMEOUT="7s")
     checkout = await harness.start_client("checkout")

@@ -57,7 +57,8 @@ class AttemptRecorder:
             description = f"failed: {outcome.detail}"
         if isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
             description = (
-                "exceeded MESHQ_APP_TIMEOUT and will be retried, although the app may still complete it; "
+                f"exceeded its timeout of {job.timeout:g} s (MESHQ_APP_TIMEOUT, unless its path or subscription has one) "
+                "and will be retried, although the app may still complete it; "
                 f"the concurrency limit for durable messages is now {concurrency_limit}"
             )
         logger.warning(

@@ -20,9 +20,10 @@ from meshq.core.delivery.key_queues import KeyQueues
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.interop.celery import wants_result
 from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
-from meshq.interfaces import Broker, ConsumerHandle, Delivery, Metrics
+from meshq.interfaces import Broker, BrokerState, ConsumerHandle, Delivery, Metrics
 from meshq.tasks import TimerGroup
 from meshq_sidecar.inbound.capacity import compute_prefetch
+from meshq_sidecar.inbound.durable.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.message_parser import hash_content
@@ -46,6 +47,8 @@ class QueueConsumer:
         """Jobs that have not started, in arrival order. The dict serves as an ordered set."""
         self.active_job_count = 0
         """Number of jobs that are in flight or being settled."""
+        self.timeout_error = ""
+        """Why the queue must not be consumed, from `ConsumerTimeoutCheck`."""
         self.stopping = False
         """Whether the consumer of this ordered queue will be cancelled once its active jobs finish.
 
@@ -69,6 +72,8 @@ class DurableJob(Job):
     """Whether the job was returned to the broker."""
     concurrency_at_start: int = 0
     """Number of in-flight requests when this job started, including this one."""
+    timeout: float = 0.0
+    """The time that the app has for the current attempt, in seconds."""
     decode_error: str = ""
     """Why this native AMQP message could not be decoded. If set, the job is dead-lettered."""
     body_decision: Completion | RetryAfterDelay | SendToDeadLetters | None = None
@@ -144,6 +149,7 @@ class DurableConsumers:
         prefetch: Initial prefetch of each queue.
         on_delivery: Called with each delivery.
         requeue: Called to return an unstarted job to the broker.
+        timeout_check: Finds the queues whose consumer timeout is too short. They are not consumed.
     """
 
     def __init__(
@@ -154,6 +160,7 @@ class DurableConsumers:
         prefetch: int,
         on_delivery: Callable[[QueueConsumer, Delivery], None],
         requeue: Callable[[DurableJob], None],
+        timeout_check: ConsumerTimeoutCheck,
     ) -> None:
         self.consumers: dict[str, QueueConsumer] = {}
         self.circuit_breaker = CircuitBreaker()
@@ -176,7 +183,37 @@ class DurableConsumers:
         self._stopped = False
         self._is_trial_message_in_flight = False
         """Whether the trial message of the half-open circuit is in flight."""
+        self._free_slots: int | None = None
+        """The number of slots that long jobs leave free; None if it does not limit the prefetch."""
+        self._timeout_check = timeout_check
+        self._logged_timeout_error = ""
         self._timers = TimerGroup()
+        broker.on_state_change(self._on_broker_state)
+
+    @property
+    def timeout_error(self) -> str:
+        """Why a queue is not consumed because of its consumer timeout, or "" if no such queue is known."""
+        if self._broker.has_queue_consumer_timeouts is None:
+            return ""
+        return next((consumer.timeout_error for consumer in self.consumers.values() if consumer.timeout_error), "")
+
+    def _on_broker_state(self, state: BrokerState) -> None:
+        if state.can_consume and self._check_timeouts():
+            self._start_consumers()
+
+    def _check_timeouts(self) -> bool:
+        """Stop the consumers whose consumer timeout is too short, and return whether any result has changed."""
+        has_changed = False
+        for consumer in list(self.consumers.values()):
+            if (error := self._timeout_check.find_error(consumer.source)) != consumer.timeout_error:
+                consumer.timeout_error, has_changed = error, True
+                if error:
+                    self._stop_consumer(consumer)
+        if (error := self.timeout_error) != self._logged_timeout_error:
+            self._logged_timeout_error = error
+            if error:
+                logger.error("durable messages stay in their queue: %s", error)
+        return has_changed
 
     @property
     def consumer_count(self) -> int:
@@ -197,6 +234,7 @@ class DurableConsumers:
         self.consumers[source.queue] = QueueConsumer(
             source, self._results_intake_budget if source.holds_results else self._intake_budget
         )
+        self._check_timeouts()
         self._start_consumers()
 
     def remove(self, queue: str) -> None:
@@ -235,8 +273,19 @@ class DurableConsumers:
                     self._requeue_excess_jobs(consumer, 0)
             elif not prefetch:
                 self._stop_consumer(consumer)
-            elif consumer.key_queues is None and not consumer.source.exclusive:
+            elif consumer.source.is_shared:
                 self._resubscribe(consumer)
+        self._start_consumers()
+
+    def limit_prefetch(self, free_slots: int | None) -> None:
+        """Fetch at most `free_slots` further messages from each shared queue, or lift that limit with None.
+
+        Each consumer is replaced, because its in-flight messages count toward its prefetch.
+        """
+        self._free_slots = free_slots
+        for consumer in self.consumers.values():
+            if consumer.source.is_shared:
+                self._stop_consumer(consumer)
         self._start_consumers()
 
     def apply_backpressure(self) -> None:
@@ -314,6 +363,8 @@ class DurableConsumers:
                 and not consumer.intake_budget.is_full
                 and consumer.subscription is None
                 and not consumer.stopping
+                and not consumer.timeout_error
+                and not (self._free_slots == 0 and consumer.source.is_shared)
             ):
                 self._subscribe(consumer)
 
@@ -327,6 +378,8 @@ class DurableConsumers:
             prefetch = 1
         else:
             prefetch = self._fixed_prefetch if source.exclusive else self._prefetch
+        if self._free_slots and source.is_shared:
+            prefetch = min(prefetch, self._free_slots)
         prefetch = min(prefetch, consumer.intake_budget.max_prefetch)
         consumer.subscription = self._broker.subscribe(
             source.queue, prefetch, partial(self._on_delivery, consumer), in_order=source.ordered

@@ -24,6 +24,7 @@ from meshq.core.delivery.decisions import (
     get_retry_state,
 )
 from meshq.core.delivery.key_queues import KeyQueues
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.interop import celery
@@ -43,6 +44,7 @@ from meshq.tasks import BackgroundTasks, TimerGroup
 from meshq_sidecar.inbound.app_client import CRASH_WINDOW_SECONDS, AppCrash
 from meshq_sidecar.inbound.batch_delivery import is_unbatched
 from meshq_sidecar.inbound.durable.attempts import AttemptRecorder
+from meshq_sidecar.inbound.durable.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.durable.consumers import (
     DEFERRED_RETRY_DELAY_SECONDS,
     DurableConsumers,
@@ -50,6 +52,7 @@ from meshq_sidecar.inbound.durable.consumers import (
     QueueConsumer,
 )
 from meshq_sidecar.inbound.durable.decoder import DeliveryDecoder
+from meshq_sidecar.inbound.durable.long_jobs import LongJobs
 from meshq_sidecar.inbound.durable.native_replies import build_native_failure_replies, build_native_reply
 from meshq_sidecar.inbound.durable.stored_bodies import StoredBodies
 from meshq_sidecar.inbound.message_parser import get_stable_message_id, unwrap_celery_task
@@ -87,6 +90,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         concurrency_limit: Adaptive limit on concurrent durable messages.
         prefetch: Initial prefetch of each queue.
         rng: Returns a random number between 0 and 1, for retry jitter.
+        timeout_check: Finds the queues whose consumer timeout is too short for the app's timeouts.
     """
 
     def __init__(
@@ -99,12 +103,20 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         concurrency_limit: AdaptiveConcurrencyLimit,
         prefetch: int,
         rng: Callable[[], float],
+        timeout_check: ConsumerTimeoutCheck,
     ) -> None:
         super().__init__(context)
         self.decoder = DeliveryDecoder(context, self)
         self.consumers = DurableConsumers(
-            self._broker, self._metrics, self._intake_budget, prefetch, self.decoder.on_delivery, self.requeue
+            self._broker,
+            self._metrics,
+            self._intake_budget,
+            prefetch,
+            self.decoder.on_delivery,
+            self.requeue,
+            timeout_check,
         )
+        self.long_jobs = LongJobs(self.consumers, concurrency_limit, self._app_client.limiter, self._clock)
         self._request_reply_pipeline = request_reply_pipeline
         self._store = store
         self._store_result = store_result
@@ -383,6 +395,9 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self.consumers.on_job_start()
         self._concurrency_limit.on_start()
         job.concurrency_at_start = self._app_client.limiter.in_flight + 1
+        job.timeout = self._app_client.get_timeout(job.request, job.source)
+        if job.timeout > DEFAULT_APP_TIMEOUT_SECONDS:
+            self.long_jobs.on_start(job)
         super()._send_to_app(job)
 
     def _send_request(self, job: DurableJob, request: Request) -> None:
@@ -390,7 +405,9 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
 
     def _on_outcome(self, job: DurableJob, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, HttpResponse):
-            self._concurrency_limit.on_finish(job.concurrency_at_start, self._clock.monotonic() - job.started_at)
+            # The limit is based on one timeout, so scale the duration of a job that has another.
+            seconds = (self._clock.monotonic() - job.started_at) * self._app_client.timeouts.default / job.timeout
+            self._concurrency_limit.on_finish(job.concurrency_at_start, seconds)
         elif outcome.kind is FailureKind.TIMEOUT:
             self._concurrency_limit.on_finish(job.concurrency_at_start, None)
         else:
@@ -408,6 +425,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         else:
             super()._on_outcome(job, outcome)
         self.consumers.on_job_outcome(outcome)
+        if job.timeout > DEFAULT_APP_TIMEOUT_SECONDS:
+            self.long_jobs.on_finish(job)
 
     def _on_connection_reset(self, job: DurableJob, outcome: RequestFailure, crash: AppCrash) -> None:
         self._complete_attempt(

@@ -200,7 +200,7 @@ class StoredBodies:
         self, job: DurableJob, response: HttpResponse, stream: BodyStream
     ) -> HttpResponse | RequestFailure:
         """Buffer a streamed response up to MESHQ_MAX_BODY, and store a larger one, which keeps its `stream`."""
-        timeout = self._app_client.timeout
+        timeout = self._app_client.get_timeout(job.request, job.source)
         first_chunks: list[bytes] = []
 
         async def read_all() -> AsyncIterator[bytes]:

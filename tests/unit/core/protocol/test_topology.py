@@ -30,7 +30,8 @@ from meshq.core.subscriptions.model import SubscriptionMode
 from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import topic_matches
 
-WORK_QUEUE_ARGUMENTS = {
+CONSUMER_TIMEOUT = {"x-consumer-timeout": 25 * 3_600_000}
+WORK_QUEUE_ARGUMENTS = CONSUMER_TIMEOUT | {
     "x-queue-type": "quorum",
     "x-delivery-limit": 50,
     "x-dead-letter-exchange": "meshq.dead",
@@ -40,7 +41,8 @@ WORK_QUEUE_ARGUMENTS = {
 }
 """Arguments of a queue whose messages are handled at least once."""
 REJECT_PUBLISH_ARGUMENTS = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
-SINGLE_CONSUMER_ARGUMENTS = REJECT_PUBLISH_ARGUMENTS | {"x-single-active-consumer": True}
+CONSUMED_QUEUE_ARGUMENTS = REJECT_PUBLISH_ARGUMENTS | CONSUMER_TIMEOUT
+SINGLE_CONSUMER_ARGUMENTS = CONSUMED_QUEUE_ARGUMENTS | {"x-single-active-consumer": True}
 DEAD_LETTER_BINDING = ("meshq.dead", "meshq.orders.v2.dead", "meshq.orders.v2.dead")
 SETTLED = topology.subscription_queue("orders", "settled", "payments.settled.v1")
 BITS = "*." * 20
@@ -104,7 +106,7 @@ def test_ordered_service_has_eight_partition_queues() -> None:
 
 def test_results_queue_is_shared_by_all_versions_of_a_service() -> None:
     declared = results_topology("orders")
-    assert queue_arguments(declared) == {"meshq.orders.results": REJECT_PUBLISH_ARGUMENTS}
+    assert queue_arguments(declared) == {"meshq.orders.results": CONSUMED_QUEUE_ARGUMENTS}
     assert binding_tuples(declared) == {
         ("meshq.replies", "orders.results", "meshq.orders.results"),
         ("meshq.return", f"{BITS}meshq.orders.results", "meshq.orders.results"),
@@ -113,7 +115,7 @@ def test_results_queue_is_shared_by_all_versions_of_a_service() -> None:
 
 @pytest.mark.parametrize(
     ("mode", "arguments"),
-    [(SubscriptionMode.SHARED, REJECT_PUBLISH_ARGUMENTS), (SubscriptionMode.EXCLUSIVE, SINGLE_CONSUMER_ARGUMENTS)],
+    [(SubscriptionMode.SHARED, CONSUMED_QUEUE_ARGUMENTS), (SubscriptionMode.EXCLUSIVE, SINGLE_CONSUMER_ARGUMENTS)],
 )
 def test_unordered_subscription_binds_every_partition(mode: SubscriptionMode, arguments: dict[str, str | int]) -> None:
     declared = subscription_topology("orders", "settled", "payments.*.v1", mode)
@@ -150,7 +152,7 @@ def test_broadcast_queue_is_exclusive_and_transient() -> None:
     (queue,) = [q for q in declared.queues if q.exclusive]
     assert (queue.name, queue.arguments, queue.durable) == (
         "meshq.orders.v2.on.caches.i-1",
-        (OVERFLOW_DROP_HEAD,),
+        (OVERFLOW_DROP_HEAD, *CONSUMER_TIMEOUT.items()),
         False,
     )
     assert len([b for b in declared.bindings if b.destination == queue.name]) == 3
@@ -159,7 +161,7 @@ def test_broadcast_queue_is_exclusive_and_transient() -> None:
 def test_queue_of_replay_mode_subscription_has_no_event_binding() -> None:
     declared = subscription_topology("orders", "audit", "payments.settled.v1", SubscriptionMode.REPLAY)
     name = topology.subscription_queue("orders", "audit", "payments.settled.v1")
-    assert queue_arguments(declared)[name] == REJECT_PUBLISH_ARGUMENTS
+    assert queue_arguments(declared)[name] == CONSUMED_QUEUE_ARGUMENTS
     assert binding_tuples(declared) == {("meshq.return", BITS + name, name)}
 
 

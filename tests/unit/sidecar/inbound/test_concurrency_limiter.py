@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.adapters.clock import ManualClock
+from meshq.core.delivery.timeouts import AppTimeouts
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.capacity import CapacityController
 from meshq_sidecar.inbound.concurrency_limiter import ConcurrencyLimiter
@@ -38,8 +39,8 @@ def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     connections: int | None, capacity: int, limit: int
 ) -> None:
     # Not on the harness: the sidecar learns the number of connections from the kernel's accept queue.
-    app = AppClient(Mock(), ManualClock(), Mock(), 16, 60.0)
-    limiter = CapacityController(app, Mock(), Mock(), 16, ManualClock(), IntakeBudget(2**26, 1))
+    app = AppClient(Mock(), ManualClock(), Mock(), 16, AppTimeouts(60.0))
+    limiter = CapacityController(app, Mock(), Mock(), 16, ManualClock(), IntakeBudget(2**26, 1), Mock())
 
     limiter.set_connection_limit(1)
     limiter.set_capacity(capacity)

@@ -1,0 +1,54 @@
+"""The time that an app has for a message, and how it must relate to the broker's consumer timeout.
+
+RabbitMQ redelivers a message that stays unacknowledged for longer than its consumer timeout, even if the app is still
+processing it. See docs/internals/broker-topology.md, "Consumer timeout".
+"""
+
+from collections.abc import Mapping
+
+from meshq.core.units import parse_duration_ms
+
+DEFAULT_APP_TIMEOUT_SECONDS = 60.0
+"""The default of MESHQ_APP_TIMEOUT. A durable message with a longer timeout is a long job."""
+MAX_APP_TIMEOUT_SECONDS = 24 * 3600.0
+DEFAULT_CONSUMER_TIMEOUT_SECONDS = 30 * 60.0
+"""RabbitMQ's default `consumer_timeout`, which broker-config/rabbitmq.conf also sets."""
+QUEUE_CONSUMER_TIMEOUT_SECONDS = 25 * 3600.0
+"""The consumer timeout of meshq's queues for durable messages, on a broker that supports one per queue."""
+CONSUMER_TIMEOUT_MARGIN_SECONDS = 10 * 60.0
+"""The part of the consumer timeout that is reserved for a message's wait in the sidecar, and for its settlement."""
+MAX_CALL_TIMEOUT_SECONDS = DEFAULT_CONSUMER_TIMEOUT_SECONDS - CONSUMER_TIMEOUT_MARGIN_SECONDS
+"""The most time that an app has for a request-reply call, whatever the settings allow."""
+
+
+def parse_app_timeout(value: object) -> float:
+    """Parse a duration such as `2h`, or a number of seconds. Raise ValueError if it is invalid or out of range."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    seconds = float(str(value)) if is_number else parse_duration_ms(str(value)) / 1000
+    if not 0.001 <= seconds <= MAX_APP_TIMEOUT_SECONDS:
+        raise ValueError("expected a duration above 0, up to 24h")
+    return seconds
+
+
+class AppTimeouts:
+    """The app's timeouts by request path.
+
+    Args:
+        default: The timeout of a path that no prefix matches, in seconds (MESHQ_APP_TIMEOUT).
+        by_prefix: Path prefix to timeout in seconds (MESHQ_PATH_TIMEOUTS).
+    """
+
+    def __init__(self, default: float, by_prefix: Mapping[str, float] | None = None) -> None:
+        self.default = default
+        prefixes = {prefix.rstrip("/").encode() + b"/": seconds for prefix, seconds in (by_prefix or {}).items()}
+        self._prefixes = sorted(prefixes.items(), reverse=True)  # a prefix sorts after the prefixes that it extends
+        self.longest = max([default, *prefixes.values()])
+
+    def find(self, target: bytes) -> float:
+        """Return the timeout of the longest prefix that matches whole segments of a request target, in seconds."""
+        if self._prefixes:
+            path = target.partition(b"?")[0] + b"/"
+            for prefix, seconds in self._prefixes:
+                if path.startswith(prefix):
+                    return seconds
+        return self.default

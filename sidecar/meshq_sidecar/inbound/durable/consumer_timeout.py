@@ -1,0 +1,43 @@
+"""Detects queues on which the broker would redeliver a long job that is still running."""
+
+from dataclasses import dataclass
+
+from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS, AppTimeouts
+from meshq.core.units import format_duration_ms
+from meshq.interfaces import Broker
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerTimeoutCheck:
+    """Compares the app's timeouts with the consumer timeout of a queue.
+
+    Attributes:
+        broker_timeout: The consumer timeout, in seconds, of a queue for which meshq cannot set one
+            (MESHQ_BROKER_CONSUMER_TIMEOUT).
+    """
+
+    broker: Broker
+    app_timeouts: AppTimeouts
+    broker_timeout: float
+
+    def find_error(self, source: QueueSource) -> str:
+        """Return why the queue must not be consumed, and the fix, or "" if its consumer timeout is long enough."""
+        timeout = source.timeout or (
+            self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)
+        )
+        required_seconds = timeout + CONSUMER_TIMEOUT_MARGIN_SECONDS
+        if required_seconds <= self.broker_timeout or source.holds_results:
+            return ""
+        if source.external_queue:
+            cause = f"meshq cannot set the consumer timeout of the external queue {source.queue}"
+        elif self.broker.has_queue_consumer_timeouts:
+            return ""
+        else:  # also before the first connection
+            cause = "this broker has no consumer timeout per queue, which needs RabbitMQ 3.12"
+        required_ms = round(required_seconds * 1000)
+        return (
+            f"the broker could redeliver a running job whose timeout is {format_duration_ms(round(timeout * 1000))}, "
+            f"because {cause}: set consumer_timeout = {required_ms} or more in rabbitmq.conf, "
+            f"and MESHQ_BROKER_CONSUMER_TIMEOUT={format_duration_ms(required_ms)} to match"
+        )

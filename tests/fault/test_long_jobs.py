@@ -1,0 +1,67 @@
+"""Long jobs and RabbitMQ's consumer timeout."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.pods import http_request, running_process_mesh
+from tests.support.servers.find import dedicated_rabbitmq
+from tests.support.servers.rabbitmq import Cluster
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
+
+JOB_SECONDS = 300
+REPORTS = 20
+API = {"Meshq-Api": "1"}
+
+
+def has_queue_consumer_timeouts(cluster: Cluster) -> bool:
+    version = cluster.management.request("GET", "overview")["rabbitmq_version"]
+    return tuple(map(int, version.split(".")[:2])) >= (3, 12)
+
+
+@pytest.mark.timeout(JOB_SECONDS + 600)
+def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_across_a_drain(
+    redis_url: str, tmp_path: Path
+) -> None:
+    """The broker checks its timeout once a minute, so the job outlasts it both before and after the drain."""
+    with dedicated_rabbitmq(1, "consumer_timeout = 60000") as cluster:
+        if not has_queue_consumer_timeouts(cluster):
+            pytest.skip("needs RabbitMQ 3.12 or later")
+        with running_process_mesh(cluster.url(cluster.new_vhost()), redis_url, tmp_path / "mesh") as mesh:
+            busy, shop = mesh.pod("ocr", app_timeout="2h"), mesh.sidecar("shop")
+            busy.sidecar.wait_ready()
+            shop.wait_ready().wait_for_instances("ocr", 1)
+            job_id = json.loads(shop.call("ocr", "/hold/job", "POST", {"Prefer": "respond-async"}).body)["id"]
+            busy.app.wait_handled("/hold/job")
+            mesh.pod("ocr", app_timeout="2h").sidecar.wait_ready()  # it would receive a redelivery
+
+            for report in range(REPORTS):
+                if report == REPORTS // 2:
+                    assert http_request(busy.sidecar.port, "/v1/self/drain", "POST", API).status == 202
+                time.sleep(JOB_SECONDS / REPORTS)
+            assert http_request(busy.sidecar.admin_port, "/drained?timeout=100ms").status == 504
+            busy.app.release("job")
+
+            assert http_request(busy.sidecar.admin_port, "/drained?timeout=1m").status == 200
+            shop.wait(lambda: http_request(shop.port, f"/v1/requests/{job_id}").status == 200, "the result")
+            assert len(busy.app.handled("/hold/job")) == 1
+
+
+def test_long_timeout_needs_a_stated_consumer_timeout_only_before_rabbitmq_3_12(
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+) -> None:
+    with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
+        worker, shop = mesh.pod("ocr", app_timeout="2h"), mesh.sidecar("shop")
+        shop.wait_ready().wait_for_instances("ocr", 1)
+        assert shop.call("ocr", "/job", "POST", {"Prefer": "respond-async"}).status == 202
+        if not has_queue_consumer_timeouts(fault_cluster):
+            assert shop.call("ocr").status == 200
+            assert "MESHQ_BROKER_CONSUMER_TIMEOUT=130m" in worker.sidecar.checks()["consumerTimeout"]
+            assert not worker.app.handled("/job")
+            worker = mesh.pod("ocr", app_timeout="2h", broker_consumer_timeout="130m")
+
+        worker.sidecar.wait_ready()
+        worker.app.wait_handled("/job")
