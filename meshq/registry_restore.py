@@ -1,7 +1,7 @@
-"""Writes lost route policies and versions back to the registry.
+"""Writes lost route policies, pauses and versions back to the registry.
 
-Running instances register again by themselves, but policies and versions without an instance survive only in cached
-snapshots. Every process with write permission restores them. Newer data is never overwritten.
+Running instances register again by themselves, but policies, service pauses and versions without an instance survive
+only in cached snapshots. Every process with write permission restores them. Newer data is never overwritten.
 """
 
 import logging
@@ -12,7 +12,9 @@ from meshq.interfaces import Registry, RegistryPermissionError, RegistryUnavaila
 
 logger = logging.getLogger(__name__)
 
-NO_PERMISSION_HINT = "`meshq control` restores the data if it has a copy; otherwise use `meshq route set`"
+NO_PERMISSION_HINT = (
+    "`meshq control` restores the data if it has a copy; otherwise use `meshq route set` or `meshq pause`"
+)
 """The hint that is logged if this process lacks permission to write to the registry."""
 
 
@@ -36,7 +38,7 @@ class RegistryRestorer:
             try:
                 if lost_data.current_version_record is not None:
                     await self._registry.put_current_version(service, lost_data.current_version_record)
-                if lost_data.majors or lost_data.policy_updated_ms:
+                if lost_data.majors or lost_data.policy_updated_ms or lost_data.pauses:
                     await self._registry.restore(service, lost_data)
             except RegistryUnavailableError as error:
                 reason = NO_PERMISSION_HINT if isinstance(error, RegistryPermissionError) else str(error)
@@ -55,5 +57,6 @@ class RegistryRestorer:
 
 def _describe_lost_data(service: str, lost_data: LostServiceData) -> str:
     parts = ["the route policy"] if lost_data.policy_updated_ms else []
+    parts += ["the pause state"] if lost_data.pauses else []
     parts += ["the current major version"] if lost_data.current_version_record is not None else []
     return f"{' and '.join([*parts, *(f'v{major}' for major in lost_data.majors)])} of {service}"

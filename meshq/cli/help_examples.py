@@ -38,7 +38,11 @@ EXAMPLES = {
     "scale simulate": ("scale simulate monday.csv",),
     "subscriptions": ("subscriptions orders", "subscriptions remove orders receipts --dry-run"),
     "retire": ("retire orders@1 --dry-run", "retire orders@1"),
-    "pause": ("pause orders-7d9f-k3m2qa --for 10m --reason 'new disk'", "pause orders@2"),
+    "pause": (
+        "pause orders-7d9f-k3m2qa --for 10m --reason 'new disk'",
+        "pause orders --reason migration",
+        "pause orders@2",
+    ),
     "resume": ("resume orders-7d9f-k3m2qa",),
     "drain": ("drain orders-7d9f-k3m2qa --wait",),
     "gc": ("gc --dry-run",),

@@ -141,7 +141,9 @@ def _format_version_note(row: dict[str, Any]) -> str:
     is_current = "weights" not in service and row["topic"] == f"{service['name']}.v{service.get('current')}"
     shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
     notes = ("current" if is_current else "", f"the weight is for all of {row['topic']}" if shares_topic else "")
-    return "; ".join(filter(None, notes))
+    addresses = (service["name"], f"{service['name']}@{row['version'].partition('.')[0]}")
+    pauses = [_format_pause(pause, None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
+    return "; ".join(filter(None, (*pauses, *notes)))
 
 
 def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
@@ -333,10 +335,11 @@ def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
     return sanitize_line((instance.get("metadata") or {}).get("error", ""))
 
 
-def _format_pause(pause: dict[str, Any], now: datetime) -> str:
+def _format_pause(pause: dict[str, Any], now: datetime | None) -> str:
     paused_by = "by an operator" if pause["by"] == "operator" else "by its app"
     reason = f": {sanitize_line(pause['reason'])}" if pause["reason"] else ""
-    return f"paused {paused_by} {format_pause_duration(pause, now)}{reason}"
+    scope = f"{pause['address']} is " if "address" in pause else ""
+    return f"{scope}paused {paused_by} {format_pause_duration(pause, now)}{reason}"
 
 
 def sanitize_line(text: str) -> str:

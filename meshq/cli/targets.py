@@ -27,6 +27,10 @@ class Target:
     def __str__(self) -> str:
         return self.service if self.major is None else topic_name(self.service, self.major)
 
+    @property
+    def address(self) -> str:
+        return self.service if self.major is None else f"{self.service}@{self.major}"
+
     def matches(self, row: Mapping[str, Any]) -> bool:
         """Return whether a control API record, such as an instance, a queue or a service, belongs to the target."""
         service = row.get("service") or row.get("name") or (row["topic"] or "").rpartition(".v")[0]

@@ -15,7 +15,15 @@ from typing import NamedTuple
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.control.registry_cache import RegistryCache
 from meshq.core.errors import Code, problem_error
-from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceState, Snapshot, visible_state
+from meshq.core.registry.instances import (
+    LEASE_TTL_MS,
+    Instance,
+    InstanceState,
+    Snapshot,
+    last_ending_pause,
+    select_pauses,
+    visible_state,
+)
 from meshq.interfaces import FencedError
 
 MAX_INSTANCES_PER_SERVICE = 5000
@@ -104,9 +112,12 @@ async def _renew_lease(
     except FencedError:
         return None
     now_ms = heartbeat.now_ms
+    service_pauses = select_pauses(
+        cache.snapshot.pauses.get(existing_instance.service, ()), existing_instance.pausable_majors
+    )
     state = visible_state(
         requested_instance.state,
-        existing_instance.pause,
+        last_ending_pause((existing_instance.pause, *service_pauses.values())),
         existing_instance.commands,
         now_ms,
         expired=False,

@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from meshq.control.errors import UnavailableError
+from meshq.control.errors import NotFoundError, UnavailableError
+from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import SnapshotRecovery
@@ -252,3 +253,14 @@ class RegistryCache:
             if self.snapshot is EMPTY_SNAPSHOT:
                 raise
             self.snapshot = replace(self.snapshot, stale=True)
+
+
+def resolve_majors(snapshot: Snapshot, service: str, major: int | None) -> list[int]:
+    """Return `[major]`, or all major versions of the service if it is None. Raise `NotFoundError` if it is unknown."""
+    record = snapshot.services.get(service)
+    if record is None:
+        raise NotFoundError(f"no service named {service} is registered{suggest_name(service, snapshot.services)}")
+    majors = sorted({*record.majors, *(instance.version.major for instance in record.instances)})
+    if major is not None and major not in majors:
+        raise NotFoundError(f"{service} has no v{major}; it has {', '.join(f'v{known}' for known in majors)}")
+    return majors if major is None else [major]

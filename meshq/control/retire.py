@@ -28,7 +28,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.protocol.topology import parse_subscription_queue
-from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot, select_pauses
 from meshq.interfaces import Broker, Clock, QueueStats
 
 DEFAULT_IDLE_MS = 3_600_000
@@ -111,6 +111,13 @@ class VersionRetirer:
         queues += [stats.queue for stats in forwarding_queues if stats.queue.endswith(f".v{version.major}")]
         return Retirement(version, False, reasons, queues, format_delay_warning(all_queues))
 
+    async def _end_pauses(self, retired_version: ServiceMajor) -> None:
+        """End the pauses of a retired version, and of a service that is gone, so that no later deployment gets them."""
+        snapshot, service = await self.registry_cache.fetch(), retired_version.service
+        for major in select_pauses(snapshot.pauses.get(service, ()), [retired_version.major]):
+            if major is not None or service not in snapshot.services:
+                await self.registry_cache.registry.resume_service(service, major)
+
     async def retire(
         self, version: ServiceMajor, min_idle_ms: int = DEFAULT_IDLE_MS, *, force: bool = False
     ) -> Retirement:
@@ -128,6 +135,7 @@ class VersionRetirer:
         if not is_unused:
             new_obstacle = Obstacle("instances", version.topic, "an instance has registered meanwhile")
             return Retirement(version, False, [*preview.reasons, new_obstacle], preview.queues)
+        await self._end_pauses(version)
         undeleted_queues = [
             Obstacle("messages", name, reason) for name, reason in (await self.delete_queues(preview.queues)).items()
         ]

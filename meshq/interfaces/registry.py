@@ -10,6 +10,7 @@ from meshq.core.registry.instances import (
     Instance,
     InstanceLoad,
     InstanceState,
+    ServicePause,
     Snapshot,
 )
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
@@ -126,6 +127,19 @@ class Registry(Protocol):
             False if the instance is unknown.
         """
 
+    async def pause_service(self, service: str, major: int | None, reason: str, duration_ms: int | None) -> None:
+        """Start or replace the pause of a major version or, if `major` is None, of the whole service.
+
+        It is independent of all other pauses, and applies to every instance, including those that register later. The
+        revision increases now, and again when the pause expires. A `duration_ms` of None lasts until `resume_service`.
+        """
+
+    async def resume_service(self, service: str, major: int | None) -> None:
+        """End the pause that `pause_service` started with the same `major`."""
+
+    async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
+        """Return one service's entry of `Snapshot.pauses`, without the cost of a snapshot."""
+
     async def request_drain(self, service: str, instance: str) -> bool:
         """Send a drain command to the process that is currently registered with this instance ID.
 
@@ -156,7 +170,7 @@ class Registry(Protocol):
         """
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
-        """Write back data that the registry has lost, without overwriting existing data or newer policies."""
+        """Write back data that the registry has lost, without overwriting existing data or newer records."""
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
         """Store the service's current major version and increase the revision, unless a newer record exists."""

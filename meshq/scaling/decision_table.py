@@ -66,7 +66,8 @@ class DecisionTable:
                 )
                 row = _TopicState(workload, policy, sample, at_ms, history)
             row.workload, row.policy, row.sample, row.at_ms, row.was_activated = workload, policy, sample, at_ms, False
-            row.history, row.decision = recommender.recommend(row.history, sample, policy)
+            decide = recommender.hold if workload.is_paused else recommender.recommend
+            row.history, row.decision = decide(row.history, sample, policy)
             row.startup_times.record(sample.at, row.decision.desired, sample.ready)
             rows[workload.name] = row
         self._rows, self._rows_by_served_topic = rows, {}
@@ -75,12 +76,16 @@ class DecisionTable:
                 self._rows_by_served_topic.setdefault(name, []).append(row)
 
     def activate(self, topic: str, now: float, at_ms: int) -> str | None:
-        """Scale from zero the workloads that consume `topic`.
+        """Scale from zero the workloads that consume `topic`, unless they are paused.
 
         Returns:
             The name of the first activated workload, or None if none was scaled to zero.
         """
-        inactive_rows = [row for row in self._rows_by_served_topic.get(topic, ()) if not row.history.desired_replicas]
+        inactive_rows = [
+            row
+            for row in self._rows_by_served_topic.get(topic, ())
+            if not (row.history.desired_replicas or row.workload.is_paused)
+        ]
         for row in inactive_rows:
             row.history, row.decision = recommender.activate(row.history, now, row.policy)
             row.at_ms, row.was_activated = at_ms, True

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TypeVar
 
 from meshq.core import names
-from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
@@ -250,6 +250,8 @@ class Sampler:
             for topic in (
                 subscriber for name in requested_names for subscriber in get_subscriber_topics(name) or [name]
             ):
+                if await self._is_paused(topic):
+                    continue
                 activated_workload_name = self._decision_table.activate(
                     topic, self.clock.monotonic(), self.clock.mesh_ms()
                 )
@@ -257,6 +259,13 @@ class Sampler:
                     logger.info("scaling %s from zero because a message arrived", topic)
                     self._notify(activated_workload_name)
                     await self._replicator.publish(self._decision_table.get_fresh_decisions())
+
+    async def _is_paused(self, topic: str) -> bool:
+        """Query the registry, because the pause may be newer than the last sample. Return False if that fails."""
+        if (signal := self._decision_table.get_signal(topic)) is not None:
+            with suppress(RegistryUnavailableError):
+                return bool(select_pauses(await self.registry.get_service_pauses(signal.service), [signal.major]))
+        return False
 
     def _get_policy(self, workload: Workload) -> ScalingPolicy:
         policy = self.snapshot.get_policy(workload.service)

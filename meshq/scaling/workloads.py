@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 from meshq.core import names
 from meshq.core.names import Version
 from meshq.core.registry.current_version import current_major, get_rollout_majors
-from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import Instance, InstanceState, ServicePause, ServiceRecord, Snapshot, select_pauses
 from meshq.core.scaling.model import Sample
 
 REPLICA_STATES = frozenset(
@@ -33,17 +33,21 @@ class Workload(NamedTuple):
     """
     is_primary: bool = True
     """Whether work that belongs to the whole service, such as its durable calls' results, counts for this workload."""
+    is_paused: bool = False
+    """Whether an operator has paused the service, or a major version that this workload serves."""
 
 
 def list_workloads(snapshot: Snapshot) -> list[Workload]:
     """Return one workload for each major version of each service, sorted by service and version."""
     workloads: list[Workload] = []
     for name, service in sorted(snapshot.services.items()):
-        workloads += _list_service_workloads(service, snapshot.get_policy(name).current)
+        workloads += _list_service_workloads(service, snapshot.get_policy(name).current, snapshot.pauses.get(name, ()))
     return workloads
 
 
-def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) -> Iterable[Workload]:
+def _list_service_workloads(
+    service: ServiceRecord, pinned_major: int | None, pauses: Sequence[ServicePause]
+) -> Iterable[Workload]:
     """Yield the workloads of a service. `pinned_major` is the route policy's `current`, if set."""
     replicas = [instance for instance in service.instances if instance.state in REPLICA_STATES and instance.majors]
     serving_majors = {major: _get_serving_major(service, major, replicas) for major in sorted(service.majors)}
@@ -60,6 +64,7 @@ def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) ->
             for served_major, serving_major in serving_majors.items()
             if serving_major == major
         )
+        majors = {major, *(served for served, serving in serving_majors.items() if serving == major)}
         yield Workload(
             service.name,
             major,
@@ -68,6 +73,7 @@ def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) ->
             instances,
             served_topics,
             major == primary_major,
+            bool(select_pauses(pauses, majors.union(*(instance.majors for instance in instances)))),
         )
 
 
@@ -119,7 +125,11 @@ def _build_aggregate(snapshot: Snapshot, name: str, workloads: list[Workload]) -
     (current_workload,) = (workload for workload in parts if workload.major == current_major_version)
     instances = tuple(instance for part in parts for instance in part.instances)
     served_topics = tuple(workload for part in parts for workload in part.served_topics)
-    return current_workload._replace(name=name, instances=instances, served_topics=served_topics), parts
+    is_paused = any(part.is_paused for part in parts)
+    aggregate = current_workload._replace(
+        name=name, instances=instances, served_topics=served_topics, is_paused=is_paused
+    )
+    return aggregate, parts
 
 
 class SampleAggregator:

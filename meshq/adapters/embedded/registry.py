@@ -1,8 +1,9 @@
 """An in-process registry for `meshq dev` and tests, which behaves like the Redis registry.
 
-An optional JSON file persists major versions (even without instances), route policies and subscriptions: `{"majors":
-{service: {major: version}}, "policies": {service: policy}, "policyMs": {service: update time}, "subscriptions":
-{service: [subscription]}}`. Instances are not persisted, because they register again.
+An optional JSON file persists major versions (even without instances), route policies, subscriptions and service
+pauses: `{"majors": {service: {major: version}}, "policies": {service: policy}, "policyMs": {service: update time},
+"subscriptions": {service: [subscription]}, "pauses": {service: [ServicePause]}}`. Instances are not persisted, because
+they register again.
 """
 
 import asyncio
@@ -28,6 +29,7 @@ from meshq.core.registry.instances import (
     InstanceState,
     OperatorCommands,
     Pause,
+    ServicePause,
     ServiceRecord,
     Snapshot,
     lowest_ready_version,
@@ -36,6 +38,7 @@ from meshq.core.registry.load_reports import InstanceReport, LoadReport
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.registry.snapshot_codec import decode_service_pauses
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
 from meshq.tasks import wait_for_event
@@ -74,6 +77,7 @@ class EmbeddedRegistry:
         """The known major versions by service. A service that has had an instance may have an empty entry."""
         self._policies: dict[str, Policy] = {}
         self._policy_updated_ms: dict[str, int] = {}
+        self._pauses: dict[str, tuple[ServicePause, ...]] = {}
         self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
         """Subscription records with the time of their latest report, by service and then by record key."""
         self._path = path
@@ -137,6 +141,31 @@ class EmbeddedRegistry:
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         return self._set_pause(service, instance, None, generation)
 
+    async def pause_service(self, service: str, major: int | None, reason: str, duration_ms: int | None) -> None:
+        until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
+        self._set_service_pause(service, major, Pause(reason, until_ms))
+
+    async def resume_service(self, service: str, major: int | None) -> None:
+        self._set_service_pause(service, major, None)
+
+    async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
+        self._apply_due_changes()
+        return self._pauses.get(service, ())
+
+    def _set_service_pause(self, service: str, major: int | None, pause: Pause | None, updated_ms: int = 0) -> None:
+        """Store a pause record. `updated_ms` is the original time of a restored record, or 0 for a new one."""
+        now = self._apply_due_changes()
+        records = {record.major: record for record in self._pauses.get(service, ())}
+        stored_ms = records[major].updated_ms if major in records else 0
+        if (updated_ms := updated_ms or max(now, stored_ms + 1)) > stored_ms:
+            self._pauses[service] = tuple({**records, major: ServicePause(major, pause, updated_ms)}.values())
+            self._note_change()
+
+    @property
+    def _next_pause_end_ms(self) -> float:
+        ends = (record.pause.end_ms for records in self._pauses.values() for record in records if record.pause)
+        return min(ends, default=NEVER_MS)
+
     async def request_drain(self, service: str, instance: str) -> bool:
         lease = self._get_lease(service, instance, None)
         if lease is not None:
@@ -148,18 +177,25 @@ class EmbeddedRegistry:
         services = {name: self._build_service_record(name, majors) for name, majors in sorted(self._majors.items())}
         return Snapshot(
             self._revision,
-            MappingProxyType({name: s for name, s in services.items() if s.majors or s.instances}),
+            MappingProxyType(
+                {
+                    name: s.with_pauses(self._pauses.get(name, ()))
+                    for name, s in services.items()
+                    if s.majors or s.instances
+                }
+            ),
             policies=MappingProxyType(dict(sorted(self._policies.items()))),
             policy_updated_ms=MappingProxyType(dict(self._policy_updated_ms)),
             epoch=self._epoch,
             self_preservation=self._leases.self_preservation,
+            pauses=MappingProxyType(dict(self._pauses)),
         )
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while self._apply_due_changes() and self._revision == revision:
-                    next_change_ms = self._leases.next_change_ms
+                    next_change_ms = min(self._leases.next_change_ms, self._next_pause_end_ms)
                     await wait_for_event(
                         self._changed,
                         None if next_change_ms == NEVER_MS else max(1, next_change_ms - self._clock.mesh_ms()) / 1000,
@@ -179,6 +215,8 @@ class EmbeddedRegistry:
         self._apply_due_changes()
         if lost_data.policy_updated_ms > self._policy_updated_ms.get(service, 0):
             self._store_policy(service, lost_data.policy, lost_data.policy_updated_ms)
+        for record in lost_data.pauses:
+            self._set_service_pause(service, *record)
         if lost_data.majors:
             self._majors[service] = {**lost_data.majors, **self._majors.get(service, {})}
         self._note_change()
@@ -283,6 +321,11 @@ class EmbeddedRegistry:
         changed_services = self._leases.advance(now)
         if changed_services or was_self_preserving is not self._leases.self_preservation:
             self._note_change(*changed_services)
+        if self._pauses and now >= self._next_pause_end_ms:
+            self._pauses = {
+                name: tuple(record.without_expired(now) for record in records) for name, records in self._pauses.items()
+            }
+            self._note_change()
         return now
 
     def _get_lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
@@ -371,11 +414,12 @@ class EmbeddedRegistry:
                 name: {record.record_key: (record, now) for record in map(parse_record, entries)}
                 for name, entries in content.get("subscriptions", {}).items()
             }
+            pauses = dict(decode_service_pauses(content.get("pauses", {})))
         except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
             log.warning("ignoring the registry file %s: %s", self._path, error)
             return
         self._saved_content, self._majors, self._policies = content, majors, policies
-        self._policy_updated_ms, self._subscriptions = policy_updated_ms, subscriptions
+        self._policy_updated_ms, self._subscriptions, self._pauses = policy_updated_ms, subscriptions, pauses
 
     def _save(self) -> None:
         """Write the registry file. A failure is only logged, because the file is not needed until the next start."""
@@ -390,6 +434,7 @@ class EmbeddedRegistry:
             "policies": {name: policy_as_json(policy) for name, policy in self._policies.items()},
             "policyMs": self._policy_updated_ms.copy(),
             "subscriptions": {name: records for name, records in subscriptions.items() if records},
+            "pauses": self._pauses.copy(),
         }
         if content == self._saved_content:
             return

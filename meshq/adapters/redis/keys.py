@@ -33,7 +33,8 @@ class RegistryKeys:
         return [f"mq:{{{self._mesh_name}:{service}}}:{name}" for name in names]
 
     def service_and_policy_keys(self, service: str) -> list[str]:
-        return [*self.service_keys(service), f"mq:{{{self._mesh_name}:{service}}}/policy"]
+        operator_keys = (f"mq:{{{self._mesh_name}:{service}}}/{name}" for name in ("policy", "pauses"))
+        return [*self.service_keys(service), *operator_keys]
 
     def caller_keys(self, service: str) -> list[str]:
         return [f"mq:{{{self._mesh_name}:{service}}}:callers"]

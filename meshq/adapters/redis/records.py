@@ -16,6 +16,7 @@ from meshq.core.registry.instances import (
     InstanceState,
     OperatorCommands,
     Pause,
+    ServicePause,
     visible_state,
 )
 from meshq.core.registry.route_policy import Policy
@@ -25,6 +26,8 @@ from meshq.core.subscriptions.records import SubscriptionRecord
 
 CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
 """Maps each flag name stored in Redis to the corresponding boolean field of `CurrentVersionRecord`."""
+WHOLE_SERVICE = "all"
+"""The field of the hash `pauses` for the pause of the whole service. The other fields are major versions."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 T = TypeVar("T")
 
@@ -271,6 +274,16 @@ def _decode_pause(content: Any) -> Pause | None:
         return None
     until_ms = content.get("until")
     return Pause(str(content["reason"]), None if until_ms is None else parse_int(until_ms))
+
+
+def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePause:
+    """Decode an entry of the hash `pauses`. A malformed entry can raise any exception."""
+    content, scope = _unpack_map(packed), field.decode()
+    return ServicePause(
+        None if scope == WHOLE_SERVICE else parse_major(scope),
+        _decode_pause(content) if "reason" in content else None,
+        parse_int(content["updated"]),
+    ).without_expired(now_ms)
 
 
 def _unpack_map(packed: bytes) -> dict[Any, Any]:

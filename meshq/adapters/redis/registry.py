@@ -36,6 +36,8 @@ from meshq.core.registry.instances import (
     Instance,
     InstanceLoad,
     InstanceState,
+    Pause,
+    ServicePause,
     Snapshot,
 )
 from meshq.core.registry.load_reports import InstanceReport, LoadReport, decode_report, encode_report
@@ -180,6 +182,22 @@ class RedisRegistry:
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         return await self._update_instance("resume", service, instance, generation)
 
+    async def pause_service(self, service: str, major: int | None, reason: str, duration_ms: int | None) -> None:
+        await self._put_pause(service, major, Pause(reason), duration_ms=duration_ms)
+
+    async def resume_service(self, service: str, major: int | None) -> None:
+        await self._put_pause(service, major, None)
+
+    async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
+        return await self._snapshot_reader.read_pauses(service)
+
+    async def _put_pause(
+        self, service: str, major: int | None, pause: Pause | None, updated_ms: int = 0, duration_ms: int | None = None
+    ) -> None:
+        scope = records.WHOLE_SERVICE if major is None else major
+        args = (scope, records.encode_pause(pause), "" if duration_ms is None else duration_ms, updated_ms or "")
+        await self._update_service("put_pause", service, self._keys.service_and_policy_keys(service), *args)
+
     async def request_drain(self, service: str, instance: str) -> bool:
         return await self._update_instance("request_drain", service, instance, None)
 
@@ -240,6 +258,8 @@ class RedisRegistry:
         )
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
+        for record in lost_data.pauses:
+            await self._put_pause(service, *record)
         version_args = (arg for major, version in lost_data.majors.items() for arg in (major, str(version)))
         keys = self._keys.service_and_policy_keys(service)
         await self._update_service(
@@ -257,10 +277,10 @@ class RedisRegistry:
         )
 
     async def _update_service(self, script: str, service: str, keys: list[str], *args: object) -> None:
-        """Run a script that updates service-level data, and log the change."""
-        now, has_unlogged_change = await self._script_runner.run(f"service/{script}", keys, args)
+        """Run a script that updates service-level data, and log the change and any expiry time that it returns."""
+        now, has_unlogged_change, *due_ms = await self._script_runner.run(f"service/{script}", keys, args)
         if has_unlogged_change:
-            await self._change_log.append_change(_CHANGE_LOG_OP_BY_SCRIPT.get(script, script), f"{service}/")
+            await self._change_log.append_change(_CHANGE_LOG_OP_BY_SCRIPT.get(script, script), f"{service}/", *due_ms)
             await self._mark_change_logged(service, now)
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:

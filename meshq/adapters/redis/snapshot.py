@@ -28,7 +28,13 @@ from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.leases import LeaseSweeper
 from meshq.adapters.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
 from meshq.core.names import Version, parse_major, parse_version
-from meshq.core.registry.instances import CurrentVersionRecord, ServiceRecord, Snapshot, should_self_preserve
+from meshq.core.registry.instances import (
+    CurrentVersionRecord,
+    ServicePause,
+    ServiceRecord,
+    Snapshot,
+    should_self_preserve,
+)
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
@@ -56,11 +62,12 @@ class ServiceSnapshot(NamedTuple):
     lease_recovered_at_ms: int
     """When an expired lease was last renewed, or 0 if never."""
     cache: records.RecordCache
+    pauses: tuple[ServicePause, ...]
 
     @property
     def has_data(self) -> bool:
-        """Whether the service has major versions, instances or a route policy, rather than just a listed name."""
-        return bool(self.service.majors or self.service.instances or self.policy_updated_ms)
+        """Whether the service has major versions, instances, a route policy or pauses, rather than just a listed name."""
+        return bool(self.service.majors or self.service.instances or self.policy_updated_ms or self.pauses)
 
 
 class ServiceDecoder:
@@ -85,7 +92,9 @@ class ServiceDecoder:
             instance_ids: For an incremental read, the instances that were requested; the others are copied from
                 `previous`. None for a full read.
         """
-        now, fields, leases, evicted_entries, service_fields, raw_policy = msgpack.unpackb(packed_reply, raw=True)
+        now, fields, leases, evicted_entries, service_fields, raw_policy, raw_pauses = msgpack.unpackb(
+            packed_reply, raw=True
+        )
         instance_data, lease_expiries = records.pairs_to_dict(fields), records.pairs_to_dict(leases)
         cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
         entries: list[records.InstanceEntry] = []
@@ -99,6 +108,7 @@ class ServiceDecoder:
         service_data = records.pairs_to_dict(service_fields)
         policy_updated_ms, policy = self._decode_policy(name, raw_policy or b"", cache)
         majors, current_version = self._decode_majors(name, service_data)
+        pauses = tuple(self._decode_pauses(name, records.pairs_to_dict(raw_pauses), now))
         instances = [entry.instance for entry in entries]
         if previous_snapshot is not None and instance_ids is not None:
             updated_ids = set(instance_ids)
@@ -111,7 +121,12 @@ class ServiceDecoder:
         if previous_snapshot is not None and instance_ids is not None:
             created_at = service_data.get(b"born", b"")
             return previous_snapshot._replace(
-                service=service, policy=policy, policy_updated_ms=policy_updated_ms, created_at=created_at, cache=cache
+                service=service,
+                policy=policy,
+                policy_updated_ms=policy_updated_ms,
+                created_at=created_at,
+                cache=cache,
+                pauses=pauses,
             )
         return ServiceSnapshot(
             service,
@@ -124,6 +139,7 @@ class ServiceDecoder:
             service_data.get(b"born", b""),
             _parse_lease_recovery_time(service_data.get(b"returned", b""), now),
             cache,
+            pauses,
         )
 
     def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> tuple[int, Policy | None]:
@@ -144,6 +160,13 @@ class ServiceDecoder:
                 *(name, reason, name),
             )
         return updated_at_ms, policy
+
+    def _decode_pauses(self, name: str, fields: dict[bytes, bytes], now_ms: int) -> Iterator[ServicePause]:
+        for field, packed in sorted(fields.items()):
+            try:
+                yield records.decode_service_pause(field, packed, now_ms)
+            except Exception as error:  # noqa: BLE001 - as above
+                self._warn_unreadable(name, "pause", packed, error)
 
     def _decode_majors(
         self, name: str, fields: dict[bytes, bytes]
@@ -310,6 +333,10 @@ class SnapshotReader:
         self._read_duration = clock() - started_at
         return _build_snapshot(state, services)
 
+    async def read_pauses(self, service: str) -> Sequence[ServicePause]:
+        (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_read_call(service, [])])
+        return () if reply is None else self._decoder.decode(service, reply, None, []).pauses
+
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
         # Read the registry revision first. A change during the read is then seen twice, but never missed.
         previous_services, last_state = self._services, self._last_state
@@ -395,7 +422,7 @@ def _has_lost_data(
 
 def _build_snapshot(state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:
     service_records: dict[str, ServiceRecord] = {
-        name: entry.service
+        name: entry.service.with_pauses(entry.pauses)
         for name, entry in sorted(services.items())
         if entry.service.majors or entry.service.instances
     }
@@ -409,4 +436,5 @@ def _build_snapshot(state: MeshState, services: Mapping[str, ServiceSnapshot]) -
         ),
         epoch=state.epoch,
         self_preservation=state.self_preservation,
+        pauses=MappingProxyType({name: entry.pauses for name, entry in services.items() if entry.pauses}),
     )

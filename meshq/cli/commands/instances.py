@@ -1,6 +1,5 @@
-"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands that control instances."""
+"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands for instances, versions and services."""
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -11,9 +10,9 @@ from meshq.cli.connect import build_request, open_client, quote_segment, request
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ineffective_options
 from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, write_summary
-from meshq.cli.targets import Target, describe_unknown, fetch_majors, normalize_address, parse_target
+from meshq.cli.targets import Target, fetch_majors, normalize_address, parse_target
 from meshq.core.diagnostics.findings import suggest_name
-from meshq.core.units import parse_duration_ms
+from meshq.core.units import parse_duration_ms, pluralize
 
 if TYPE_CHECKING:
     from meshq.interfaces import Clock
@@ -69,10 +68,12 @@ def pause(
     A paused instance stays registered and finishes its in-flight messages, but receives no new ones. The pause ends
     after the --for duration or with `meshq resume`; the app itself cannot end it.
 
-    For a version or a service, each of its current instances is paused. Instances that start later are not.
+    The pause of a version or a service also applies to instances that start later, and the autoscaler keeps the replica
+    count while it lasts. An instance receives messages only while neither it, its version nor its service is paused.
     """
     body = {key: value for key, value in (("reason", reason), ("for", duration)) if value is not None}
-    _run_on_instances(control, name, service, "pause", body, _format_pause_result, output)
+    status = _send_pause_command(control, name, service, "pause", body)
+    write_summary(status, _format_pause_result(status), output)
 
 
 def resume(
@@ -83,9 +84,11 @@ def resume(
 ) -> None:
     """Resume a paused instance, version or service.
 
-    Ends a pause that was set with `meshq pause`. A pause that the app requested itself remains in effect.
+    Ends the pause that `meshq pause` set with the same name, and lists any other pauses that still apply: those of the
+    service, of a version or of an instance, including a pause that the app requested itself.
     """
-    _run_on_instances(control, name, service, "resume", {}, _format_resume_result, output)
+    status = _send_pause_command(control, name, service, "resume", {})
+    write_summary(status, _format_resume_result(status), output)
 
 
 def drain(
@@ -118,44 +121,21 @@ def drain(
     write_summary(status, f"{_format_instance_name(status)} {outcome}", output)
 
 
-def _run_on_instances(
-    control: str | None,
-    name: str,
-    service: Target | None,
-    command: str,
-    body: dict[str, str],
-    format_result: Callable[[dict[str, Any]], str],
-    output: OutputFormat,
-) -> None:
-    """Send a command to the instance with the ID `name`, or else to each instance of that service or version."""
+def _send_pause_command(
+    control: str | None, name: str, service: Target | None, command: str, body: dict[str, str]
+) -> Any:
+    """Send a command to the instance with the ID `name`, or else to that service or version, and return its status."""
     with open_client(control) as mesh_client:
         instances = [] if service else request_json(mesh_client, build_request("GET", "/v1/instances"))
         if service or any(row["id"] == name for row in instances):
-            status = _send_command(mesh_client, name, command, service.service if service else None, body)
-            write_summary(status, format_result(status), output)
-            return
-        statuses = [
-            _send_command(mesh_client, row["id"], command, row["service"], body)
-            for row in _select_instances(mesh_client, name, instances)
-        ]
-    write_summary(statuses, "\n".join(map(format_result, statuses)), output)
-
-
-def _select_instances(
-    mesh_client: client.MeshClient, name: str, instances: list[dict[str, Any]]
-) -> list[dict[str, Any]]:
-    """Return the instances of a service or version, except those that are down. Exit with code 1 if there are none."""
-    majors_by_service = fetch_majors(mesh_client)
-    if normalize_address(name).partition("@")[0] not in majors_by_service:
-        suggestion = suggest_name(name, [*majors_by_service, *(row["id"] for row in instances)])
-        exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{suggestion}")
-    target = parse_target(name)
-    rows = [row for row in instances if target.matches(row) and row["state"] != "down"]
-    if not rows:
-        exit_with_error(
-            EXIT_FAILURE, describe_unknown(target, majors_by_service) or f"{target} has no running instances"
+            return _send_command(mesh_client, name, command, service.service if service else None, body)
+        address, majors_by_service = normalize_address(name), fetch_majors(mesh_client)
+        if address.partition("@")[0] not in majors_by_service:
+            suggestion = suggest_name(name, [*majors_by_service, *(row["id"] for row in instances)])
+            exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{suggestion}")
+        return request_json(
+            mesh_client, build_request("POST", f"/v1/services/{parse_target(name).address}/{command}", body)
         )
-    return rows
 
 
 def _send_command(
@@ -172,17 +152,39 @@ def _format_instance_name(status: dict[str, Any]) -> str:
 
 
 def _format_pause_result(status: dict[str, Any]) -> str:
+    if "pauses" in status:
+        count = pluralize(len(status["instances"]), "running instance")
+        lines = [f"{pause['address']} is paused {tables.format_pause_duration(pause)}" for pause in status["pauses"]]
+        return "\n".join([*lines, f"this applies to {count}, and to instances that start later"])
     active_pause = status.get("pause")
     if active_pause is None:
         return f"{_format_instance_name(status)} is {status['state']}; the pause request was sent anyway"
-    return f"{_format_instance_name(status)} is paused {tables.format_pause_duration(active_pause)}"
+    scope = f" with all of {active_pause['address']}" if "address" in active_pause else ""
+    return f"{_format_instance_name(status)} is paused{scope} {tables.format_pause_duration(active_pause)}"
 
 
 def _format_resume_result(status: dict[str, Any]) -> str:
-    active_pause = status.get("pause")
-    if active_pause is None:
+    if "pauses" not in status:
+        if "pause" in status:
+            return _format_remaining_pause(_format_instance_name(status), status["pause"], status["id"])
         return f"{_format_instance_name(status)} is no longer paused by an operator; its state is {status['state']}"
-    return f"{_format_instance_name(status)} is still paused by its app, {tables.format_pause_duration(active_pause)}"
+    lines = [_format_remaining_pause(pause["address"], pause, pause["address"]) for pause in status["pauses"]]
+    lines += [
+        _format_remaining_pause(_format_instance_name(instance), pause, instance["id"])
+        for instance in status["instances"]
+        if (pause := instance.get("pause")) and pause not in status["pauses"]
+    ]
+    outcome = "has no pause of its own now, but:" if lines else "is no longer paused"
+    return "\n".join([f"{status['address']} {outcome}", *lines])
+
+
+def _format_remaining_pause(subject: str, pause: dict[str, Any], name: str) -> str:
+    """Describe a pause that still applies to `subject`. `name` is the argument that names `subject` in a command."""
+    duration, paused_name = tables.format_pause_duration(pause), pause.get("address", name)
+    if pause["by"] == "self":
+        return f"{subject} is still paused by its app, {duration}"
+    scope = "" if paused_name == name else f" with all of {paused_name}"
+    return f"{subject} is still paused{scope} {duration}: run `meshq resume {paused_name}`"
 
 
 def _wait_for_drain(

@@ -1,6 +1,7 @@
-"""Endpoints that list services and instances, and that pause, resume or drain an instance.
+"""Endpoints that list services and instances, pause and resume them, and drain an instance.
 
-An instance applies an operator's command at its next heartbeat. It cannot resume itself from an operator's pause.
+The pauses of an instance, of a major version and of a service are independent: an instance consumes messages only while
+none applies to it. An instance cannot resume itself from an operator's pause.
 """
 
 from contextlib import suppress
@@ -12,15 +13,23 @@ from pydantic import AfterValidator, Field
 from meshq.control.api import models
 from meshq.control.api.blocking import WatchedSnapshot
 from meshq.control.api.context import Mesh, get_context
-from meshq.control.api.parameters import YEAR_MS, Paging, ServiceFilter, seconds_or_duration_field
+from meshq.control.api.parameters import (
+    YEAR_MS,
+    Paging,
+    ServiceFilter,
+    ServiceOrVersion,
+    parse_service_or_version,
+    seconds_or_duration_field,
+)
 from meshq.control.api.routers import change_router, error_responses, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
+from meshq.control.registry_cache import resolve_majors
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_REASON_LENGTH
-from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, select_pauses
 from meshq.formats.model import StrictModel
 
 MAX_REPORT_AGE_SECONDS = 1.0
@@ -41,12 +50,12 @@ class NoOptions(StrictModel):
 
 
 class PauseOptions(StrictModel):
-    """Options for pausing an instance."""
+    """Options for pausing an instance, a major version or a service."""
 
     reason: Annotated[str, Field(max_length=MAX_REASON_LENGTH), AfterValidator(_check_reason)] | None = None
     """The reason for the pause, as one line of printable text."""
     for_ms: Annotated[int, seconds_or_duration_field(1, YEAR_MS, "1ms and 366d")] | None = Field(None, alias="for")
-    """The duration of the pause. Default: until the instance is resumed."""
+    """The duration of the pause. Default: until it is resumed."""
 
 
 @read_router.get("/v1/services", response_model=list[models.Service], responses=error_responses(429))
@@ -86,9 +95,40 @@ async def list_instances(snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh, 
 
 @read_router.get("/v1/instances/{instance}", response_model=models.Instance, responses=error_responses(404))
 async def get_instance(instance: str, mesh: Mesh, service: ServiceFilter = None) -> Any:
-    return (
-        await _add_not_ready_reasons(mesh, [views.instance_as_json(await _find_instance(mesh, instance, service))])
-    )[0]
+    return (await _add_not_ready_reasons(mesh, [await _fetch_instance_json(mesh, instance, service)]))[0]
+
+
+@change_router.post("/v1/services/{address}/pause", response_model=models.PauseStatus, responses=error_responses(404))
+async def pause_service(address: ServiceOrVersion, mesh: Mesh, options: PauseOptions | None = None) -> Any:
+    """Pause a service or a major version, including instances that start later. Replaces its earlier pause."""
+    (service, major), options = parse_service_or_version(address), options or PauseOptions.model_validate({})
+    resolve_majors(await mesh.registry_cache.fetch(), service, major)
+    await mesh.registry_cache.registry.pause_service(service, major, options.reason or "", options.for_ms)
+    return await _fetch_pause_status(mesh, address)
+
+
+@change_router.post("/v1/services/{address}/resume", response_model=models.PauseStatus, responses=error_responses(404))
+async def resume_service(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | None = None) -> Any:
+    """End the pause of exactly this service or major version. The response lists the pauses that still apply."""
+    (service, major), snapshot = parse_service_or_version(address), await mesh.registry_cache.fetch()
+    if major not in select_pauses(snapshot.pauses.get(service, ())):
+        resolve_majors(snapshot, service, major)
+    await mesh.registry_cache.registry.resume_service(service, major)
+    return await _fetch_pause_status(mesh, address)
+
+
+async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, Any]:
+    (service, major), snapshot = parse_service_or_version(address), await mesh.registry_cache.fetch()
+    pauses = snapshot.pauses.get(service, ())
+    return {
+        "address": address,
+        "pauses": views.service_pauses_as_json(service, pauses, None if major is None else [major]),
+        "instances": [
+            views.instance_as_json(instance, pauses)
+            for instance in snapshot.services.get(service, ServiceRecord(service, {})).instances
+            if instance.state is InstanceState.PAUSED and major in (None, *instance.pausable_majors)
+        ],
+    }
 
 
 @change_router.post("/v1/instances/{instance}/pause", response_model=models.Instance, responses=error_responses(404))
@@ -104,7 +144,7 @@ async def pause_instance(
 
 @change_router.post("/v1/instances/{instance}/resume", response_model=models.Instance, responses=error_responses(404))
 async def resume_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
-    """Resume an instance that an operator has paused."""
+    """End an operator's pause of this instance. A pause of its version or its service stays in effect."""
     target_instance = await _find_instance(mesh, instance, service)
     return await _fetch_updated_instance_json(
         mesh,
@@ -127,7 +167,12 @@ async def drain_instance(instance: str, mesh: Mesh, service: ServiceFilter = Non
 async def _fetch_updated_instance_json(mesh: ControlledMesh, instance: Instance, is_registered: bool) -> dict[str, Any]:
     if not is_registered:
         raise NotFoundError(f"{instance.service}/{instance.id} is no longer registered")
-    return views.instance_as_json(await _find_instance(mesh, instance.id, instance.service))
+    return await _fetch_instance_json(mesh, instance.id, instance.service)
+
+
+async def _fetch_instance_json(mesh: ControlledMesh, instance_id: str, service: str | None) -> dict[str, Any]:
+    instance = await _find_instance(mesh, instance_id, service)
+    return views.instance_as_json(instance, mesh.registry_cache.snapshot.pauses.get(instance.service, ()))
 
 
 async def _add_not_ready_reasons(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:

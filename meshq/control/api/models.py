@@ -43,12 +43,14 @@ class RestartedReplica(_Model):
 
 
 class Pause(_Model):
-    """An active pause of an instance."""
+    """An active pause of an instance, a major version or a service."""
 
     reason: str
     until: Timestamp | None
-    """When the pause expires. Null if it lasts until the instance is resumed."""
+    """When the pause expires. Null if it lasts until it is resumed."""
     by: Literal["operator", "self"] | None = optional_field()
+    address: str | None = optional_field()
+    """The paused service or major version, such as `orders` or `orders@2`. Absent for the pause of one instance."""
 
 
 class NotReadyReason(_Model):
@@ -94,6 +96,8 @@ class Service(_Model):
     """The major version that gets unversioned calls, if there are several."""
     weights: dict[str, int] | None = optional_field()
     """The route policy's weights by major version, if it has any. They take precedence over `current`."""
+    pauses: list[Pause] | None = optional_field()
+    """The pauses of the service and of its major versions, if there are any."""
     panic: bool | None = optional_field()
     """Present if all instances are unhealthy (panic mode)."""
 
@@ -102,6 +106,16 @@ class ServiceWithInstances(Service):
     """A registered service with its instances."""
 
     instances: list[Instance]
+
+
+class PauseStatus(_Model):
+    """The pauses that apply to a service or a major version."""
+
+    address: str
+    pauses: list[Pause]
+    """The pauses of the service and of its major versions that affect `address`."""
+    instances: list[Instance]
+    """The instances of `address` that are paused, for any reason."""
 
 
 class InstanceCommands(_Model):

@@ -12,6 +12,7 @@ from pydantic import GetPydanticSchema, PlainValidator, WithJsonSchema
 from meshq.control.dead_letters.views import parse_since
 from meshq.core import names
 from meshq.core.errors import Code, as_problem_error
+from meshq.core.names import parse_major, validate_service_name
 from meshq.core.registry.instance_updates import coerce_duration_ms
 from meshq.core.selectors import MAX_COMPARATORS
 from meshq.formats.types import duration_pattern, number_range_pattern
@@ -174,3 +175,15 @@ async def _get_paginator(
 
 
 Paging = Annotated[Paginator, Depends(_get_paginator)]
+
+
+ServiceOrVersion = Annotated[
+    str, string_param(f"{SERVICE_PATTERN}(@{MAJOR_PATTERN})?", examples=["orders", "orders@2"])
+]
+
+
+def parse_service_or_version(text: str) -> tuple[str, int | None]:
+    """Return the service and the major version, if any, of `orders` or `orders@2`."""
+    service, at_sign, major = text.partition("@")
+    with as_problem_error(Code.BAD_ADDRESS):
+        return validate_service_name(service), parse_major(major) if at_sign else None

@@ -20,7 +20,14 @@ from meshq.control.api.routers import error_responses, registration_router
 from meshq.core import names
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES, merge_metadata
-from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceLoad, InstanceState
+from meshq.core.registry.instances import (
+    LEASE_TTL_MS,
+    Instance,
+    InstanceLoad,
+    InstanceState,
+    last_ending_pause,
+    select_pauses,
+)
 from meshq.formats.model import StrictModel
 from meshq.formats.types import integer, number_range_pattern
 
@@ -153,7 +160,8 @@ async def register_instance(
     )
     registered_instance, now_ms, is_new = await registration.register(mesh.registry_cache, requested_instance)
     response.status_code = 201 if is_new else 200
-    pause = registered_instance.commands.pause
+    service_pauses = select_pauses(mesh.registry_cache.snapshot.pauses.get(service, ()), [body.version.major])
+    pause = last_ending_pause((registered_instance.commands.pause, *service_pauses.values()))
     return {
         "id": instance,
         "service": service,

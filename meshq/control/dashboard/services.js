@@ -76,6 +76,7 @@ export function servicesPage(render) {
 
 export function servicePage(render, name) {
   const instances = instancesSection(render, name);
+  const drawPauseControls = pauseControls(render, name, () => instances.refresh(true));
   const policy = policyEditor(render, name);
   const scaling = scalingSection(render, name);
   const drawVersions = createTable(render, "Versions", [
@@ -103,6 +104,7 @@ export function servicePage(render, name) {
       return [
         ...header,
         h("p.subtitle", null, drawDependencies(name)),
+        drawPauseControls(record),
         problemList(
           getProblems((problem) => problem.service === name || live.state.topics[problem.topic]?.service === name),
         ),
@@ -144,6 +146,36 @@ function drawDependencies(name) {
   ];
 }
 
+// Returns a function that draws a Pause or Resume button for the service and, if it has several, each major version.
+function pauseControls(render, name, onChange) {
+  let error = "";
+  const sendCommand = async (address, command) => {
+    const text = "Running and future instances receive no new messages, and the autoscaler keeps the replica count.";
+    const options = command === "pause" ? await promptForPauseOptions(address, text) : {};
+    if (options === null) return;
+    try {
+      await request("POST", `/v1/services/${address}/${command}`, options);
+      error = "";
+    } catch (failure) {
+      error = failure.message;
+    }
+    onChange();
+    render();
+  };
+  return ({ versions, pauses = [] }) => {
+    const paused = pauses.map(({ address }) => address);
+    const majors = new Set(versions.map(({ version }) => `${name}@${parseInt(version, 10)}`));
+    const drawButton = (address) => {
+      const [command, label] = paused.includes(address) ? ["resume", "Resume"] : ["pause", "Pause"];
+      return [h("button", { type: "button", onclick: () => sendCommand(address, command) }, `${label} ${address}`), " "];
+    };
+    return [
+      h("p", null, [...new Set([name, ...(majors.size > 1 ? majors : []), ...paused])].map(drawButton)),
+      error && h("p.error", { role: "alert" }, error),
+    ];
+  };
+}
+
 // --- Instances ---
 
 const MIN_POLL_INTERVAL_MS = 2000;
@@ -176,7 +208,7 @@ function instancesSection(render, name) {
   const sendCommand = async (instance, command) => {
     const options =
       command === "pause"
-        ? await promptForPauseOptions(instance)
+        ? await promptForPauseOptions(instance.id, "The instance finishes its in-flight messages and accepts no new ones.")
         : command === "drain"
           ? await confirmDrain(instance)
           : {};
@@ -219,7 +251,7 @@ function instancesSection(render, name) {
       {
         name: "Actions",
         cell: (instance) => [
-          instance.pause?.by === "operator"
+          instance.pause?.by === "operator" && !instance.pause.address
             ? commandButton(instance, "resume", "Resume")
             : commandButton(instance, "pause", "Pause"),
           " ",
@@ -247,6 +279,7 @@ const drawInstanceState = ({ state, pause, error }) => [
     h(
       "span.muted",
       null,
+      pause.address && ` with all of ${pause.address}${pause.reason && ":"}`,
       ` ${pause.reason || `by ${pause.by}`}`,
       pause.until && [" until ", formatTimestamp(pause.until)],
     ),
@@ -254,10 +287,10 @@ const drawInstanceState = ({ state, pause, error }) => [
 ];
 
 // Resolves to the body of the pause request, or to null if the user cancels.
-async function promptForPauseOptions(instance) {
+async function promptForPauseOptions(name, text) {
   const formData = await openDialog({
-    title: `Pause ${instance.id}`,
-    text: "The instance finishes its in-flight messages and accepts no new ones.",
+    title: `Pause ${name}`,
+    text,
     fields: [
       h("label", { for: "reason" }, "Reason (shown to other operators)"),
       h("input", { id: "reason", name: "reason", maxlength: "200", autocomplete: "off" }),

@@ -51,6 +51,11 @@ def find_problems(overview: Overview) -> list[MeshProblem]:
     ]
     kinds = [(problem.name.partition(":")[0], problem.topic) for problem in problems]
     superseded_kinds = {(_SUPERSEDES.get(kind), topic) for kind, topic in kinds}
+    # The backlog and the missing consumers of a paused version are intended, and its pause is reported instead.
+    for name, service in overview["services"].items():
+        for pause in service.get("pauses", ()):
+            topics = _get_paused_topics(name, pause, overview)
+            superseded_kinds |= {(kind, topic) for kind in ("no-consumers", "not-ready", "backlog") for topic in topics}
     return [problem for problem, kind in zip(problems, kinds, strict=True) if kind not in superseded_kinds]
 
 
@@ -258,9 +263,36 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
         for version in service["versions"]:
             yield from _find_version_problems(name, version)
             yield from _find_slow_failures(name, version, overview["topics"].get(version["topic"], {}))
+        yield from (_pause_problem(name, pause, overview) for pause in service.get("pauses", ()))
         yield from _find_reported_errors(name, service)
         yield from _find_missed_heartbeats(name, service)
         yield from _find_slow_version(name, service)
+
+
+def _get_paused_topics(service: str, pause: Mapping[str, Any], overview: Overview) -> list[str]:
+    return [
+        name
+        for name, topic in overview["topics"].items()
+        if topic["service"] == service and pause["address"] in (service, name.replace(".v", "@"))
+    ]
+
+
+def _pause_problem(service: str, pause: Mapping[str, Any], overview: Overview) -> MeshProblem:
+    address = pause["address"]
+    counts = [overview["topics"][topic]["waiting"] for topic in _get_paused_topics(service, pause, overview)]
+    sentences = (
+        pause["reason"] and f"Reason: {pause['reason']}",
+        f"The pause ends at {pause['until']}" if pause["until"] else "The pause has no time limit",
+        "" if None in counts else _format_waiting(sum(counts), "message"),
+    )
+    return MeshProblem(
+        f"paused:{address}",
+        WARNING,
+        f"{address} is paused by an operator.",
+        " ".join(map(_as_sentence, filter(None, sentences))),
+        f"Resume it on the service's page or with `meshq resume {address}`.",
+        service,
+    )
 
 
 def _find_version_problems(service_name: str, version: Mapping[str, Any]) -> Iterator[MeshProblem]:

@@ -13,7 +13,6 @@ from meshq.core import names
 from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.request_stats import estimate_percentile
-from meshq.core.registry.route_policy import Policy
 from meshq.core.units import round_finite
 
 Records = dict[str, dict[str, Any]]
@@ -45,10 +44,7 @@ def build_overview(
     """
     return {
         "mesh": {"mesh": mesh_info},
-        "services": {
-            name: _service_record(record, snapshot.policies.get(name), stats)
-            for name, record in snapshot.services.items()
-        },
+        "services": {name: _service_record(record, snapshot, stats) for name, record in snapshot.services.items()},
         "topics": build_topic_records(snapshot, queue_rows),
         "calls": build_call_records(stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
@@ -69,8 +65,8 @@ def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, 
     return changes
 
 
-def _service_record(service: ServiceRecord, policy: Policy | None, stats: GoldenMetrics) -> dict[str, Any]:
-    service_json = views.service_as_json(service, policy)
+def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMetrics) -> dict[str, Any]:
+    service_json = views.service_as_json(service, snapshot)
     for version in service_json["versions"]:
         attempts = stats.attempts_by_version.get(VersionKey(version["topic"] or "", version["version"]), Traffic())
         version["rate"] = round_finite(attempts.rate, 2)

@@ -13,10 +13,11 @@ self-preservation.
 `ReadinessInputs`.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
+from math import inf
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -72,7 +73,37 @@ class Pause(NamedTuple):
     """The end of the pause by the registry's clock, or None to pause until resumed."""
 
     def is_active(self, now_ms: int) -> bool:
-        return self.until_ms is None or now_ms < self.until_ms
+        return now_ms < self.end_ms
+
+    @property
+    def end_ms(self) -> float:
+        """`until_ms`, or infinity if the pause lasts until it is resumed."""
+        return inf if self.until_ms is None else self.until_ms
+
+
+class ServicePause(NamedTuple):
+    """An operator's pause of a service or of one major version. It also applies to instances that start later."""
+
+    major: int | None
+    """The paused major version, or None for the whole service."""
+    pause: Pause | None
+    """None once the pause has ended. The record stays, so that no cached copy restores the pause after a data loss."""
+    updated_ms: int
+    """When the operator paused or resumed, by the registry's clock. Of two records, the newer one wins."""
+
+    def without_expired(self, now_ms: int) -> "ServicePause":
+        return self if self.pause is None or self.pause.is_active(now_ms) else self._replace(pause=None)
+
+
+def select_pauses(records: Iterable[ServicePause], majors: Collection[int] | None = None) -> dict[int | None, Pause]:
+    """Return the pauses that affect any of `majors` (default: all), by major version; None is the whole service."""
+    return {
+        major: pause for major, pause, _ in records if pause and (majors is None or major is None or major in majors)
+    }
+
+
+def last_ending_pause(pauses: Iterable[Pause | None]) -> Pause | None:
+    return max(filter(None, pauses), key=lambda pause: pause.end_ms, default=None)
 
 
 class OperatorCommands(NamedTuple):
@@ -113,6 +144,11 @@ class Instance:
     inbox: int = 0
     """A random number that identifies the sidecar's process to callers; 0 if it does not support start permits."""
 
+    @property
+    def pausable_majors(self) -> tuple[int, ...]:
+        """The major versions whose pause applies to this instance: its own, and all that it serves."""
+        return (self.version.major, *self.majors)
+
 
 class CurrentVersionRecord(NamedTuple):
     """The registry's record of a service's current major version (see core/registry/current_version.py)."""
@@ -149,6 +185,18 @@ class ServiceRecord:
 
     def get_instances(self, major: int) -> list[Instance]:
         return [i for i in self.instances if major in i.majors]
+
+    def with_pauses(self, records: Collection[ServicePause]) -> "ServiceRecord":
+        """Return the record with the state `paused` for each running instance that one of the pauses applies to."""
+        if not select_pauses(records):
+            return self
+        instances = (
+            replace(i, state=InstanceState.PAUSED)
+            if i.state not in (InstanceState.DOWN, InstanceState.DRAINING) and select_pauses(records, i.pausable_majors)
+            else i
+            for i in self.instances
+        )
+        return replace(self, instances=tuple(instances))
 
     def first_ready_instance_id(self, major: int | None = None) -> str:
         """Return the lowest id of a ready instance, or "". That instance acts as the leader for singleton tasks."""
@@ -189,6 +237,8 @@ class Snapshot:
     """
     self_preservation: bool = False
     """Whether evictions are suspended because many leases expired together. Those instances stay `suspect`."""
+    pauses: Mapping[str, tuple[ServicePause, ...]] = field(default_factory=lambda: MappingProxyType({}))
+    """The pauses of each service and its major versions, including those that have ended (see `select_pauses`)."""
 
     @cached_property
     def instance_count(self) -> int:

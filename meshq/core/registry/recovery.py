@@ -1,7 +1,8 @@
 """Preserves the contents of the registry snapshot when the registry loses data.
 
 Redis may restart empty, with data that is some minutes old, or without one shard of a cluster. Instances must not
-disappear just because the registry lost them, and a route policy stays in effect until a newer one replaces it.
+disappear just because the registry lost them, and a route policy or a service's pause stays in effect until a newer one
+replaces it.
 """
 
 import math
@@ -11,7 +12,15 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from meshq.core.names import Version
-from meshq.core.registry.instances import EMPTY_SNAPSHOT, LEASE_TTL_MS, CurrentVersionRecord, ServiceRecord, Snapshot
+from meshq.core.registry.instances import (
+    EMPTY_SNAPSHOT,
+    LEASE_TTL_MS,
+    CurrentVersionRecord,
+    ServicePause,
+    ServiceRecord,
+    Snapshot,
+    select_pauses,
+)
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
@@ -35,6 +44,8 @@ class LostServiceData(NamedTuple):
     """When the policy was set or removed, or 0 if the registry has the newest policy."""
     current_version_record: CurrentVersionRecord | None = None
     """The current-version record to restore, or None if the registry has the latest one."""
+    pauses: tuple[ServicePause, ...] = ()
+    """The pause records that are newer than the registry's."""
 
 
 class SnapshotRecovery:
@@ -46,7 +57,7 @@ class SnapshotRecovery:
         self._registry_snapshot: Snapshot = EMPTY_SNAPSHOT
         """The latest snapshot as the registry returned it."""
         self._policy_snapshot: Snapshot = EMPTY_SNAPSHOT
-        """A snapshot with the newest known policies."""
+        """A snapshot with the newest known policies and pauses."""
         self._pre_loss_snapshot: Snapshot | None = None
         """The last snapshot before a loss; None once the re-registration window has ended."""
         self.recovery_deadline = math.inf
@@ -61,8 +72,8 @@ class SnapshotRecovery:
     def seed(self, cached_snapshot: Snapshot) -> None:
         """Initialise the recovery state from a snapshot that an earlier process cached on disk.
 
-        The cached route policies stay in effect until there are newer ones, unless the registry was reset in the
-        meantime.
+        The cached route policies and pauses stay in effect until there are newer ones, unless the registry was reset
+        in the meantime.
         """
         self._policy_snapshot = cached_snapshot
         self._current_version_records = _latest_current_version_records({}, cached_snapshot)
@@ -93,7 +104,9 @@ class SnapshotRecovery:
             self._policy_snapshot, self._current_version_records = EMPTY_SNAPSHOT, {}
         self._registry_snapshot = snapshot
         self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
-        self._policy_snapshot = _with_newer_policies(snapshot, self._policy_snapshot)
+        self._policy_snapshot = _with_newer_pauses(
+            _with_newer_policies(snapshot, self._policy_snapshot), self._policy_snapshot
+        )
         self.snapshot = _with_lost_majors(self._policy_snapshot, self._lost_majors)
         if self._pre_loss_snapshot is not None:
             self.snapshot = _carry_over_instances(self._pre_loss_snapshot, self.snapshot)
@@ -125,6 +138,12 @@ class SnapshotRecovery:
             ):
                 lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData({}))._replace(
                     current_version_record=current_version_record
+                )
+        for name, records in self._policy_snapshot.pauses.items():
+            stored_pauses = select_pauses(self._registry_snapshot.pauses.get(name, ()))
+            if lost_pauses := tuple(record for record in records if record.pause != stored_pauses.get(record.major)):
+                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData({}))._replace(
+                    pauses=lost_pauses
                 )
         return lost_data_by_service
 
@@ -163,6 +182,17 @@ def _with_newer_policies(snapshot: Snapshot, previous_snapshot: Snapshot) -> Sna
         policies=MappingProxyType(policies),
         policy_updated_ms=MappingProxyType({**snapshot.policy_updated_ms, **newer_update_times}),
     )
+
+
+def _with_newer_pauses(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:
+    if previous_snapshot.pauses == snapshot.pauses:
+        return snapshot
+    pauses = dict(snapshot.pauses)
+    for name, previous_records in previous_snapshot.pauses.items():
+        # The registry's record wins a tie, because it shows whether the pause has expired.
+        records = sorted((*previous_records, *pauses.get(name, ())), key=lambda record: record.updated_ms)
+        pauses[name] = tuple({record.major: record for record in records}.values())
+    return replace(snapshot, pauses=MappingProxyType(pauses))
 
 
 def _with_lost_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersions]) -> Snapshot:

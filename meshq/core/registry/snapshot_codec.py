@@ -7,7 +7,8 @@ The file consists of:
     msgpack             {"saved", "revision", "epoch", "services": [[name, [[major, version]...], [instance...]]...],
                         "policies": {service: route policy as JSON}, "policyMs": {service: when it was set},
                         "current": {service: CurrentVersionRecord},
-                        "subscriptions": {service: [SubscriptionDeclaration as text]}}
+                        "subscriptions": {service: [SubscriptionDeclaration as text]},
+                        "pauses": {service: [ServicePause]}}
 
 An instance is a row in the order of `_INSTANCE_COLUMNS`. The file is a cache: it is read as a whole or not at all.
 """
@@ -27,6 +28,7 @@ from meshq.core.registry.instances import (
     InstanceState,
     OperatorCommands,
     Pause,
+    ServicePause,
     ServiceRecord,
     Snapshot,
 )
@@ -62,6 +64,7 @@ def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
         "policyMs": snapshot.policy_updated_ms,
         "current": {service.name: service.current for service in snapshot.services.values() if service.current},
         "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in snapshot.services.items()},
+        "pauses": snapshot.pauses,
     }
     packed_snapshot: bytes = msgpack.packb(content, default=_to_msgpack, strict_types=True)
     return _MAGIC + hashlib.sha256(packed_snapshot).digest() + packed_snapshot
@@ -88,6 +91,7 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
                 {str(name): int(updated_ms) for name, updated_ms in content["policyMs"].items()}
             ),
             epoch=str(content["epoch"]),
+            pauses=decode_service_pauses(content.get("pauses", {})),
         )
         return CachedSnapshot(snapshot, int(content["saved"]))
     except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, InvalidNameError) as error:
@@ -117,6 +121,16 @@ def _to_msgpack(value: Any) -> Any:
             return list(value)
         case _:
             return dict(value)
+
+
+def decode_service_pauses(content: Mapping[str, Any]) -> Mapping[str, tuple[ServicePause, ...]]:
+    """Rebuild `Snapshot.pauses` from its plain form, in which the tuples are lists."""
+    return MappingProxyType(
+        {
+            name: tuple(ServicePause(major, _decode_pause(pause), int(updated_ms)) for major, pause, updated_ms in rows)
+            for name, rows in content.items()
+        }
+    )
 
 
 def _decode_pause(row: list[Any] | None) -> Pause | None:

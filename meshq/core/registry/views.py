@@ -5,18 +5,25 @@ None, never 0.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
-from math import inf
 from typing import Any
 
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse, json_response
 from meshq.core.names import Version, topic_name
 from meshq.core.registry.current_version import current_major
-from meshq.core.registry.instances import Instance, InstanceState, Pause, ServiceRecord, Snapshot, is_in_panic_mode
+from meshq.core.registry.instances import (
+    Instance,
+    InstanceState,
+    Pause,
+    ServicePause,
+    ServiceRecord,
+    Snapshot,
+    is_in_panic_mode,
+    select_pauses,
+)
 from meshq.core.registry.load_reports import InstanceReport
-from meshq.core.registry.route_policy import Policy
 from meshq.core.units import parse_duration_ms
 
 MAX_BLOCKING_WAIT_SECONDS = 600.0
@@ -54,7 +61,7 @@ def parse_blocking_query(query: Mapping[str, str], default_seconds: float) -> tu
 
 
 def services_as_json(snapshot: Snapshot) -> list[dict[str, Any]]:
-    return [service_as_json(snapshot.services[name], snapshot.policies.get(name)) for name in sorted(snapshot.services)]
+    return [service_as_json(snapshot.services[name], snapshot) for name in sorted(snapshot.services)]
 
 
 def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
@@ -62,20 +69,23 @@ def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
     service = snapshot.services.get(name)
     if service is None:
         raise problem_error(Code.UNKNOWN_SERVICE, f"service {name[:60]!r} was never registered")
-    return {**service_as_json(service, snapshot.policies.get(name)), "instances": instances_as_json(snapshot, name)}
+    return {**service_as_json(service, snapshot), "instances": instances_as_json(snapshot, name)}
 
 
-def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
+def service_as_json(service: ServiceRecord, snapshot: Snapshot) -> dict[str, Any]:
     """Return a service as JSON.
 
     The key `current` is present only if the service has several major versions, `weights` only if its route policy has
-    weights, and `panic` only in panic mode.
+    weights, `pauses` only if the service or a version is paused, and `panic` only in panic mode.
     """
+    policy = snapshot.policies.get(service.name)
     result: dict[str, Any] = {"name": service.name, "versions": versions_as_json(service)}
     if len(service.majors) > 1:
         result["current"] = current_major(service, None if policy is None else policy.current)
     if policy is not None and policy.weights:
         result["weights"] = {str(major): weight for major, weight in policy.weights.items()}
+    if pauses := service_pauses_as_json(service.name, snapshot.pauses.get(service.name, ())):
+        result["pauses"] = pauses
     return {**result, "panic": True} if is_in_panic_mode(service) else result
 
 
@@ -102,14 +112,14 @@ def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
 
 def instances_as_json(snapshot: Snapshot, service_name: str | None = None) -> list[dict[str, Any]]:
     return [
-        instance_as_json(instance)
+        instance_as_json(instance, snapshot.pauses.get(name, ()))
         for name in sorted(snapshot.services)
         if service_name is None or name == service_name
         for instance in sorted(snapshot.services[name].instances, key=lambda i: i.id)
     ]
 
 
-def instance_as_json(instance: Instance) -> dict[str, Any]:
+def instance_as_json(instance: Instance, service_pauses: Iterable[ServicePause] = ()) -> dict[str, Any]:
     """Return an instance as JSON. The keys `endpoints` and `pause` are omitted if the instance has none."""
     result: dict[str, Any] = {
         "id": instance.id,
@@ -124,7 +134,7 @@ def instance_as_json(instance: Instance) -> dict[str, Any]:
     }
     if instance.endpoints:
         result["endpoints"] = dict(instance.endpoints)
-    if instance.state is InstanceState.PAUSED and (pause := _latest_pause_as_json(instance)):
+    if instance.state is InstanceState.PAUSED and (pause := _latest_pause_as_json(instance, service_pauses)):
         result["pause"] = pause
     return result
 
@@ -142,18 +152,25 @@ def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable
             row["error"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}
 
 
-def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
-    """Return the operator's pause or the instance's own as JSON, whichever ends later; None if it has neither."""
+def _latest_pause_as_json(instance: Instance, service_pauses: Iterable[ServicePause]) -> dict[str, Any] | None:
+    """Return the pause that ends last among those that apply to the instance, as JSON; None if none applies."""
     pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
     candidates = [
-        (inf if pause.until_ms is None else pause.until_ms, author, pause)
-        for author, pause in pauses
-        if pause is not None
+        *({**pause_as_json(pause), "by": author} for author, pause in pauses if pause is not None),
+        *service_pauses_as_json(instance.service, service_pauses, instance.pausable_majors),
     ]
-    if not candidates:
-        return None
-    _, author, last_ending_pause = max(candidates, key=lambda candidate: candidate[0])
-    return {**pause_as_json(last_ending_pause), "by": author}
+    return max(candidates, key=lambda pause: (pause["until"] is None, pause["until"] or ""), default=None)
+
+
+def service_pauses_as_json(
+    service: str, records: Iterable[ServicePause], majors: Collection[int] | None = None
+) -> list[dict[str, Any]]:
+    """Return the active pauses of a service and of its major versions (only `majors`, if given) as JSON."""
+    pauses = (
+        {**pause_as_json(pause), "by": "operator", "address": service if major is None else f"{service}@{major}"}
+        for major, pause in select_pauses(records, majors).items()
+    )
+    return sorted(pauses, key=lambda pause: pause["address"])
 
 
 def pause_as_json(pause: Pause) -> dict[str, Any]:

@@ -31,6 +31,11 @@ def build_stale_decision(replicas: int, sample: Sample) -> Decision:
     )
 
 
+def build_paused_decision(replicas: int, sample: Sample) -> Decision:
+    reason = "paused by an operator: keeping the current replica count"
+    return Decision(replicas, reason, "paused", terms=_sample_terms(sample))
+
+
 def build_activation_decision(replicas: int) -> Decision:
     return Decision(replicas, "a message arrived while scaled to zero")
 

@@ -142,7 +142,8 @@ class Decision:
     limited_by: str = ""
     """The rule that overrode the computed replica count, or empty if none did.
 
-    One of `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`, `not-idle`, `max`, `min` and `single`.
+    One of `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`, `not-idle`, `max`, `min`, `single` and
+    `paused`.
     """
     stale: bool = False
     """Whether statistics are missing or too old, which prevents scaling down."""

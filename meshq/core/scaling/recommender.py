@@ -97,6 +97,19 @@ def recommend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) ->
     return _decide(_add_sample(history, sample), sample, policy)
 
 
+def hold(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
+    """Keep the replica count of a paused workload, whose backlog no number of replicas would reduce.
+
+    The sample is not added and a scale-up trial is abandoned, because the pause would look like lost throughput.
+    """
+    current_replicas = _get_current_replicas(history, sample)
+    if current_replicas is None:
+        return history, explain.build_unknown_decision(sample)
+    replicas = _clamp_replicas(current_replicas, policy)
+    history = replace(history, desired_replicas=replicas, scale_up_trial=None)
+    return history, explain.build_paused_decision(replicas, sample)
+
+
 def _has_fresh_counts(sample: Sample) -> bool:
     return (
         sample.counted_at is not None

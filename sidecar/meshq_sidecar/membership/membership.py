@@ -23,6 +23,8 @@ from meshq.core.registry.instances import (
     Snapshot,
     evaluate_readiness,
     is_in_panic_mode,
+    last_ending_pause,
+    select_pauses,
 )
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.traffic.routing import find_unready_addresses
@@ -145,6 +147,9 @@ class Membership:
         own_record = next((instance for instance in instances if instance.id == self._settings.instance), None)
         if own_record is not None:  # the previous commands stay in effect while the instance is unregistered
             self._apply_commands(own_record, snapshot.stale)
+        # A service's pause must apply before this instance has registered, so it is read from the snapshot itself.
+        service_pauses = select_pauses(snapshot.pauses.get(self._settings.service, ()), self._settings.served_majors)
+        self.operator_pause.apply_command(last_ending_pause((self.operator_commands.pause, *service_pauses.values())))
         self._set_panic_mode(service is not None and is_in_panic_mode(service))
         if self.missing_dependencies:
             self.missing_dependencies = find_unready_addresses(self._settings.wait_for, snapshot)
@@ -159,7 +164,6 @@ class Membership:
         self.operator_commands = own_record.commands._replace(drain=should_drain)
         if not stale:  # apply stale commands, but do not write them back over possibly newer ones
             self.registration.set_commands(self.operator_commands)
-        self.operator_pause.apply_command(self.operator_commands.pause)
         if should_drain:
             self._begin_drain()
 

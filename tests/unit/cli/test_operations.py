@@ -41,7 +41,7 @@ async def test_commands_accept_a_service_an_address_and_a_topic(harness: Harness
     for name in ("orders@1", "orders.v2"):
         await run(harness, f"call {name} / --async")
 
-    for command in ("instances", "dead list", "pause", "resume"):
+    for command in ("instances", "dead list"):
         counts = [len(await run_json(harness, command, name)) for name in ("orders", "orders@1", "orders.v2")]
         assert counts == [2, 1, 1], command
     assert {row["topic"] for row in await run_json(harness, "queues orders@1")} == {"orders.v1"}
@@ -118,6 +118,60 @@ async def test_paused_instance_receives_no_calls_until_it_is_resumed(harness: Ha
 
     await run(harness, "resume orders-1")
     assert (await call).status == 200
+
+
+async def test_paused_service_is_reported_and_its_later_instances_receive_nothing(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    shop = await harness.start_client("shop")
+    assert (await run(harness, "pause orders --reason migration")).startswith("orders is paused until it is resumed")
+    await shop.send("orders")
+
+    with harness.faults.outage("registry", method="register"):  # the pause must not depend on the registration
+        orders = harness.create("orders", "2.2.0")
+        orders.app.respond_with(200)
+        await orders.app.start()
+        await orders.start()
+        await asyncio.sleep(10)
+    await asyncio.sleep(10)
+
+    assert orders.app.requests == []
+    for command in ("services orders", "instances orders"):
+        assert "orders is paused by an operator until it is resumed: migration" in await run(harness, command)
+    problems = (await harness.control("GET /v1/overview")).json()["overview"]["problems"]
+    assert [(name, problem["severity"]) for name, problem in problems.items()] == [("paused:orders", "warning")]
+    assert await run(harness, "resume orders") == "orders is no longer paused\n"
+    await harness.until(lambda: orders.app.requests)
+
+
+async def test_resume_ends_only_the_named_pause_and_lists_those_that_remain(harness: Harness) -> None:
+    pods = [await start_orders(harness, "1.4.0"), await start_orders(harness, "2.0.0")]
+
+    async def states() -> list[str]:
+        return [(await pod.status())["state"] for pod in pods]
+
+    await run(harness, "pause orders.v2")
+    assert await states() == ["ready", "paused"]
+    await run(harness, "pause orders")
+    await run(harness, "pause orders-1")
+    assert (await run(harness, "resume orders")).splitlines() == [
+        "orders has no pause of its own now, but:",
+        "orders@2 is still paused until it is resumed: run `meshq resume orders@2`",
+        "orders/orders-1 is still paused until it is resumed: run `meshq resume orders-1`",
+    ]
+    assert await run(harness, "resume orders-2") == (
+        "orders/orders-2 is still paused with all of orders@2 until it is resumed: run `meshq resume orders@2`\n"
+    )
+    assert await states() == ["paused", "paused"]
+    await run(harness, "resume orders@2")
+    assert await states() == ["paused", "ready"]
+    assert (await harness.cli("pause", "orders@3")).err.endswith("orders has no v3; it has v1, v2\n")
+
+
+async def test_retiring_a_service_ends_its_pauses(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    for command in ("pause orders", "pause orders@2", "retire orders@2"):
+        await run(harness, command)
+    assert (await (await start_orders(harness)).status())["state"] == "ready"
 
 
 async def test_pause_with_a_duration_ends_when_the_duration_expires(harness: Harness) -> None:

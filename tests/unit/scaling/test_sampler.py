@@ -145,6 +145,28 @@ async def test_scale_from_zero_requested_during_a_registry_outage_happens_after_
     assert desired(sampler) == 1
 
 
+@pytest.mark.parametrize("replicas", [0, 1])
+async def test_backlog_of_a_paused_service_adds_no_replica_until_it_is_resumed(harness: Harness, replicas: int) -> None:
+    orders, shop = await harness.start("orders", "2.1.0", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("shop")
+    orders.app.respond_with(200, after=10)
+    await shop.call("orders")
+    if not replicas:
+        await orders.terminate()
+    sampler, _ = await run_sampler(harness)
+    await asyncio.sleep(2 * SAMPLE_INTERVAL_SECONDS + 1)
+
+    await harness.control("POST /v1/services/orders/pause")  # between two evaluations
+    await harness.sync()
+    for _ in range(30):
+        await shop.send("orders")
+        await asyncio.sleep(1)
+        assert [sampler.get_signal(name).decision.desired for name in (TOPIC, "orders")] == [replicas] * 2
+
+    await harness.control("POST /v1/services/orders/resume")
+    await asyncio.sleep(2 * SAMPLE_INTERVAL_SECONDS)
+    assert desired(sampler) > replicas
+
+
 async def test_scale_from_zero_request_for_a_running_service_changes_nothing(harness: Harness) -> None:
     await start_orders(harness)
     sampler, changes = await run_sampler(harness)

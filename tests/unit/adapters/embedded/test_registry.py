@@ -9,6 +9,7 @@ import pytest
 import uvloop
 
 from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     LEASE_TTL_MS,
@@ -277,3 +278,14 @@ def test_invalid_registry_file_is_ignored(tmp_path: Path) -> None:
         assert hub.snapshot().services == {}
         hub.register(make_instance())
         assert set(EmbeddedRegistryHub(ManualClock(), path).snapshot().services) == {"orders"}
+
+
+def test_service_pause_survives_a_restart(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        clock, path = ManualClock(), tmp_path / "registry.json"
+        registry = EmbeddedRegistry(clock, path)
+        await registry.pause_service("orders", 2, "migration", 60_000)
+        restarted = EmbeddedRegistry(clock, path)
+        assert await restarted.get_service_pauses("orders") == await registry.get_service_pauses("orders")
+
+    uvloop.run(scenario())

@@ -2,7 +2,7 @@
 
 from meshq.core.names import parse_version
 from meshq.core.registry import views
-from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
 
 
 def make_instance(
@@ -62,8 +62,8 @@ def test_instances_view_is_sorted_and_filtered_by_service() -> None:
 
 def test_service_view_flags_panic_when_all_instances_are_unhealthy() -> None:
     unhealthy = ServiceRecord("orders", {}, (make_instance("a", "1.0.0", InstanceState.UNHEALTHY),))
-    assert views.service_as_json(unhealthy, None)["panic"] is True
-    assert "panic" not in views.service_as_json(ORDERS, None)
+    assert views.service_as_json(unhealthy, EMPTY_SNAPSHOT)["panic"] is True
+    assert "panic" not in views.service_as_json(ORDERS, EMPTY_SNAPSHOT)
 
 
 def test_unknown_timestamp_is_null() -> None:

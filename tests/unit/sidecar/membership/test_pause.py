@@ -165,6 +165,18 @@ async def test_operator_pause_is_restored_after_registry_data_loss(harness: Harn
     assert (await registration(harness))["pause"] == {"reason": "incident", "until": None, "by": "operator"}
 
 
+async def test_service_pause_is_restored_after_registry_data_loss_and_ends_on_time(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await harness.control("POST /v1/services/orders/pause", json={"for": "1m"})
+    await harness.sync()
+
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(30)
+    assert (await state(orders), (await registration(harness))["pause"]["address"]) == ("paused", "orders")
+    await asyncio.sleep(31)
+    assert (await state(orders), (await registration(harness))["state"]) == ("ready", "ready")
+
+
 async def test_restarted_instance_inherits_an_operator_pause_but_not_a_drain(harness: Harness) -> None:
     old = await harness.start("orders")
     await pause(harness, old, "operator")

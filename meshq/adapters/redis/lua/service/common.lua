@@ -11,7 +11,7 @@
 --   3 gone     zset    <id>, scored by eviction time.
 --   4 ready    zset    <major>:<version sort key>:<version>:<id> for each ready instance. All scores are 0, so members
 --                      sort by their bytes, and the first of each major version has the lowest version.
---   5 ends     zset    <id>, scored by the time at which its next pause expires.
+--   5 ends     zset    <id>, scored by the time at which its next pause expires; /<field of `pauses`> likewise.
 --   6 about    hash    <major>: the lowest ready version; retained while no instance is ready
 --                      run, run:at, run:since: see get_guard_end()
 --                      returned: when an expired lease was last renewed
@@ -28,6 +28,8 @@
 -- Additional keys, used by some scripts:
 --   policy         string  "<time set or removed> <route policy as JSON, or nothing>". The service's own user cannot
 --                          write this key (redis/keys.py).
+--   pauses         hash    <major>, or `all` for the whole service: msgpack of {updated, reason, until}; only `updated`
+--                          once it is resumed. The service's own user cannot write this key either.
 --   subscriptions  hash    <record key>: "<time of last report> <subscription>" (core/subscriptions/records.py)
 --   callers        hash    <major> <caller>: time of the last report
 --

@@ -1,5 +1,5 @@
 -- Reads the given instances and the service-level data, for an incremental snapshot update.
--- KEYS: see common.lua; KEYS[10] is the route policy.
+-- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: instance IDs.
 -- Returns: the same format as snapshot.lua.
 local fields, leases, evicted = {}, {}, {}
@@ -19,4 +19,5 @@ for _, id in ipairs(ARGV) do
 end
 return pack_reply({
   NOW, fields, leases, evicted, read_bounded_hash(SERVICE_INFO, MAX_ENTRIES), redis.call('GET', KEYS[10]),
+  read_bounded_hash(KEYS[11], MAX_ENTRIES),
 })

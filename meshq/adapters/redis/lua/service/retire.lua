@@ -1,6 +1,6 @@
 -- Removes a major version unless an instance still serves it.
 -- If no major versions or instances remain, also deletes the service's instance data.
--- KEYS: see common.lua; KEYS[10] is the route policy.
+-- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: the major version.
 -- Returns: {whether it is retired, whether the change must be logged, whether the service no longer exists, now}.
 local fields = read_bounded_hash(INSTANCES, 5 * MAX_ENTRIES)
@@ -38,4 +38,4 @@ end
 redis.call('DEL', INSTANCES, LEASES, EVICTED, READY, PAUSE_EXPIRIES, UNREPORTED, REPORTS, RETAINED_PAUSES)
 mark_unreported('')
 redis.call('HDEL', SERVICE_INFO, 'run', 'run:at', 'run:since', 'returned', 'born')
-return {1, 1, 1 - redis.call('EXISTS', KEYS[10]), NOW}
+return {1, 1, redis.call('EXISTS', KEYS[10], KEYS[11]) == 0 and 1 or 0, NOW}

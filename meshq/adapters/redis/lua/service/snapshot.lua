@@ -1,7 +1,8 @@
 -- Reads a service's part of the registry snapshot.
--- KEYS: see common.lua; KEYS[10] is the route policy.
+-- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: none.
--- Returns: msgpack of {now, hash `inst`, zset `lease` with scores, zset `gone` with scores, hash `about`, policy}.
+-- Returns: msgpack of {now, hash `inst`, zset `lease` with scores, zset `gone` with scores, hash `about`, policy,
+--   hash `pauses`}.
 return pack_reply({
   NOW,
   read_bounded_hash(INSTANCES, 5 * MAX_ENTRIES),
@@ -9,4 +10,5 @@ return pack_reply({
   redis.call('ZRANGE', EVICTED, 0, MAX_ENTRIES - 1, 'WITHSCORES'),
   read_bounded_hash(SERVICE_INFO, MAX_ENTRIES),
   redis.call('GET', KEYS[10]),
+  read_bounded_hash(KEYS[11], MAX_ENTRIES),
 })

@@ -1,6 +1,6 @@
 -- Processes expired pauses and leases, deletes long-evicted instances, and lists eviction candidates.
 -- A change is returned by every sweep until mark_reported.lua clears it.
--- KEYS: see common.lua; KEYS[10] is the route policy.
+-- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: eviction guard period, retention of an evicted instance, retention of its operator pause after that (all in
 --   ms).
 -- Returns:
@@ -36,7 +36,7 @@ for _, id in ipairs(get_due_ids(PAUSE_EXPIRIES, NOW)) do
   if status then
     refresh_readiness(id, status)
   end
-  mark_unreported(id)
+  mark_unreported(string.sub(id, 1, 1) == '/' and '' or id) -- a slash marks the pause of a service or version
 end
 for _, id in ipairs(get_due_ids(EVICTED, NOW - retention_ms)) do
   retain_pause(id, tonumber(ARGV[3]))
@@ -90,5 +90,5 @@ local changed = redis.call('ZRANGEBYSCORE', UNREPORTED, '-inf', '+inf', 'LIMIT',
 local recovered_ms = tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0
 return {
   changed, redis.call('ZCARD', LEASES), #expired / 2, due_ms or -1, is_guarded, candidates, recovered_ms, NOW,
-  redis.call('EXISTS', INSTANCES, SERVICE_INFO, RETAINED_PAUSES, KEYS[10]),
+  redis.call('EXISTS', INSTANCES, SERVICE_INFO, RETAINED_PAUSES, KEYS[10], KEYS[11]),
 }
