@@ -46,7 +46,6 @@ from meshq.interfaces.registry import (
 from meshq.interfaces.spool import Spool, SpoolOutcome, SpoolRecord
 from meshq.interfaces.store import (
     ClaimState,
-    FailedAttempt,
     IdempotencyClaim,
     RequestRecord,
     Store,
@@ -72,7 +71,6 @@ __all__ = [
     "Clock",
     "ConsumerHandle",
     "Delivery",
-    "FailedAttempt",
     "FencedError",
     "HttpClient",
     "HttpExchange",

@@ -52,16 +52,6 @@ class RequestRecord(NamedTuple):
     """The HTTP status of a result that was not stored because it was too large or exceeded the quota."""
 
 
-class FailedAttempt(NamedTuple):
-    """The latest failed attempt at a durable call that will be retried."""
-
-    attempt: int
-    status: int | None
-    """The HTTP status of the app's response; None if the app did not respond."""
-    next_attempt_ms: int
-    """The earliest time of the next attempt, in mesh time."""
-
-
 class Store(Protocol):
     """State shared by the instances of a service.
 
@@ -109,11 +99,13 @@ class Store(Protocol):
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         """Record durable calls as accepted. Each record lasts for `ttl_seconds` or until a result replaces it."""
 
-    async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
-        """Store the result of a durable call for an hour, and a tombstone for another day.
+    async def put_result(
+        self, caller: str, message_id: str, callee: str, result: bytes, status: int, ttl_seconds: float | None = None
+    ) -> None:
+        """Store the result of a durable call for `ttl_seconds`, and a tombstone for another day.
 
-        The retention periods are defined in core/delivery/idempotency.py. An existing result is replaced only if it is
-        a failure (status 400 or above), because a failed call may be replayed.
+        An existing result is replaced only if it is a failure (status 400 or above), because a failed call may be
+        replayed.
 
         Args:
             caller: The calling service.
@@ -121,32 +113,11 @@ class Store(Protocol):
             callee: The called service.
             result: The encoded `Response` or `ErrorReply`.
             status: The HTTP status of the result.
+            ttl_seconds: The lifetime of the result. None selects `RetentionLimits.result_ttl`.
         """
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         """Return the record of a durable call, or None if the call is unknown."""
-
-    async def record_failed_attempt(
-        self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
-    ) -> None:
-        """Record a failed attempt. It lasts for `ttl_seconds`, or until a result or later attempt replaces it."""
-
-    async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
-        """Return the latest failed attempt, or None if no attempt has failed or the call is unknown."""
-
-    async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
-        """Mark durable calls as started, after which they cannot be cancelled.
-
-        Returns:
-            One value per message ID: False if that call was already cancelled.
-        """
-
-    async def cancel(self, callee: str, message_id: str) -> bool:
-        """Cancel a durable call that has not started.
-
-        Returns:
-            True if the call will never start; False if it has already started.
-        """
 
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0

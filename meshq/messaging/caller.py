@@ -66,7 +66,7 @@ class Caller:
         sender: The identity and connections of this instance.
         publisher: Publishes durable calls.
         tasks: Runs queue and route lookups in the background.
-        on_accepted: Called with the call ID and target service of each accepted durable call within the mesh.
+        on_accepted: Called with the request, target service and options of each accepted durable call within the mesh.
         activate: Called with each called topic that has no instance, to trigger scale from zero.
         has_app: Whether an app is connected that can receive callbacks.
         workers: Services that are external AMQP clients. Calls to them leave the mesh.
@@ -80,7 +80,7 @@ class Caller:
         publisher: DurablePublisher,
         tasks: BackgroundTasks,
         *,
-        on_accepted: Callable[[str, str], None] = lambda call_id, service: None,
+        on_accepted: Callable[[Request, str, DurableOptions], None] = lambda request, service, options: None,
         activate: Callable[[str], None] = lambda topic: None,
         has_app: bool = False,
         workers: Iterable[ExternalWorker] = (),
@@ -510,9 +510,9 @@ class Caller:
             )
             return
         call, mirror, request = durable_call.call, durable_call.route.mirror, durable_call.request
-        self._accepted_callback(durable_call.id, call.address.service)
         assert call.durable is not None
         assert request is not None
+        self._accepted_callback(request, call.address.service, call.durable)
         durable_call.request = durable_call.publication = None
         if durable_call.wait_seconds:  # the caller keeps waiting for the app's response
             durable_call.call = without_headers_and_body(call)

@@ -55,9 +55,17 @@ class ClaimCheck:
         service: Name of this service.
         store: The object store, which `close` closes; None if MESHQ_BLOB_URL is not set.
         idle_timeout: Seconds without data after which an upload fails (MESHQ_STREAM_IDLE_TIMEOUT).
+        result_ttl: The lifetime of a result, in seconds.
     """
 
-    def __init__(self, service: str = "", store: BlobStore | None = None, idle_timeout: float = 300.0) -> None:
+    def __init__(
+        self,
+        service: str = "",
+        store: BlobStore | None = None,
+        idle_timeout: float = 300.0,
+        result_ttl: float = RetentionLimits().result_ttl,
+    ) -> None:
+        self._result_ttl = result_ttl
         self._service = service
         self._store = store
         self.is_enabled = store is not None
@@ -214,7 +222,7 @@ class ClaimCheck:
 
     def delete_later(self, key: str) -> None:
         """Delete an object after the lifetime of a result."""
-        self._timers.call_later(RetentionLimits().result_ttl, self.delete_soon, key)
+        self._timers.call_later(self._result_ttl, self.delete_soon, key)
 
     def start_cleanup(self, cleanup: Coroutine[Any, Any, None]) -> None:
         """Run `cleanup` in the background. `close` waits briefly for it."""

@@ -83,7 +83,7 @@ def find_ineffective_settings(settings: Settings) -> Iterator[SettingError]:
         (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),
         (("app_health_headers",), bool(settings.app_health), "without MESHQ_APP_HEALTH"),
         (("blob_retention",), bool(settings.blob_url), "without MESHQ_BLOB_URL"),
-        (("retry",), settings.durable, "while MESHQ_DURABLE is off"),
+        (("retry", "result_ttl"), settings.durable, "while MESHQ_DURABLE is off"),
         (TLS_FIELDS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),
     ):
         if not is_effective:

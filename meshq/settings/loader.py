@@ -256,6 +256,7 @@ SETTING_RULES = {
     "app_timeout": SettingRule("duration up to 24h", parse_app_timeout),
     "path_timeouts": SettingRule("map of path to duration", _parse_path_timeouts),
     "broker_consumer_timeout": SettingRule("duration", _parse_consumer_timeout),
+    "result_ttl": _duration_rule(7 * 86400.0),
     "mesh": _pattern_rule(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "at most 40 lower-case letters, digits and hyphens"),
     "port": _LISTEN_PORT_RULE,
     "admin_port": _LISTEN_PORT_RULE,

@@ -110,6 +110,10 @@ class Settings:
     """RabbitMQ's `consumer_timeout`. Before RabbitMQ 3.12, and for an external queue, it must exceed the app's longest
     timeout by 10 minutes. Otherwise the sidecar does not consume the queue and is not ready.
     """
+    result_ttl: float = 3600.0
+    """How long the results of this service's durable calls can be read at their status URLs, up to `7d`. Set it on the
+    calling service or the gateway.
+    """
     mesh: str = "default"
     """The name of the mesh, used as the prefix of its registry keys. On the broker, a mesh is the virtual host in the
     broker URL.

@@ -44,6 +44,7 @@ PERIODIC_TASK_NAMES = frozenset(
         "move messages from stopped versions",
         "serve the app's links",
         "delete expired objects",
+        "watch jobs for cancellation",
     }
 )
 """The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""

@@ -43,6 +43,7 @@ from meshq_sidecar.api import access_log
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
 from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, has_ipv6_loopback
 from meshq_sidecar.api.probes import PodProbes
+from meshq_sidecar.api.progress import ProgressApi
 from meshq_sidecar.api.requests import RequestsApi
 from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
@@ -182,8 +183,8 @@ class Sidecar:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
         self._backlog_limiter = BacklogLimiter(broker, self.watcher)
         self._blob_store = blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
-        self._claim_check = ClaimCheck(settings.service, blob_store, settings.stream_idle_timeout)
-        self.requests_api = RequestsApi(self._store, settings.service, self._claim_check, broker.secret)
+        self._claim_check = ClaimCheck(settings.service, blob_store, settings.stream_idle_timeout, settings.result_ttl)
+        self.requests_api = RequestsApi(self._store, clock, settings.service, self._claim_check, broker.secret)
         self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
         self._spool_forwarder = (
             None
@@ -301,6 +302,7 @@ class Sidecar:
             settings.service,
             broker.secret,
             verifies_callers=self._verifies_callers,
+            result_ttl=settings.result_ttl,
         )
         # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
         # long jobs whose concurrency is configured, because its first measurement could take hours.
@@ -431,6 +433,9 @@ class Sidecar:
         api_router = ApiRouter(
             has_api_token=bool(settings.api_token),
             requests_handler=self.requests_api.handle,
+            progress_handler=ProgressApi(
+                (self.durable_pipeline, self.request_reply_pipeline), self.durable_pipeline.job_tracker.on_progress
+            ).handle,
             publish_handler=EventPublisher(
                 self._sender, self._durable_publisher, self._activate_topic, has_received_key, settings.publish
             ).handle,
@@ -613,6 +618,7 @@ class Sidecar:
         deadline = loop.time() + self.settings.drain_timeout
         await self.drain_inbound()
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
+        self.requests_api.abort_event_streams()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         if self._spool_forwarder is not None:
             await self._spool_forwarder.close(max(0.0, deadline - loop.time()))

@@ -1,12 +1,13 @@
 """An in-process store for `meshq dev` and tests, which behaves like the Redis store.
 
-With a file, long-lived entries survive a restart and use no memory: responses, durable call records, results, start and
-cancellation markers, and offsets. Claims and leases stay in memory, because their owners are in this process too.
+With a file, long-lived entries survive a restart and use no memory: responses, durable call records, results, job
+records and offsets. Claims and leases stay in memory, because their owners are in this process too. So does the index
+of the job history.
 Without a file, everything is in memory.
 
-An operation that guarantees durability returns only after its change is on disk. Start markers and offsets are written
-asynchronously, so that messages need not wait for them. Losing one does no more harm than a crash: a started call can
-be cancelled, or replayed events are copied again.
+An operation that guarantees durability returns only after its change is on disk. Job updates and offsets are written
+asynchronously, so that messages need not wait for them. Losing one does no more harm than a crash: a job's state is out
+of date, or replayed events are copied again.
 
 The SQLite file holds keys with values and expiry times. If a commit fails, the waiting callers receive the error, and
 the changes are retried. Only unwritten changes are held in memory; the event loop reads all other entries over a
@@ -47,7 +48,7 @@ from meshq.core.jobs import (
     build_listing,
     merge_update,
 )
-from meshq.interfaces import ClaimState, Clock, FailedAttempt, IdempotencyClaim, RequestRecord, StoreUnavailableError
+from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreUnavailableError
 from meshq.tasks import noop, resolve_future
 
 log = logging.getLogger(__name__)
@@ -164,16 +165,12 @@ _VALUE_TYPES: dict[str, type[Any]] = {
     "left": str,
     "req": _CallEntry,
     "result": bytes,
-    "claim": bool,
-    "try": FailedAttempt,
     "job": JobRecord,
     "gaps": HistoryGaps,
     "lead": str,
     "offset": int,
 }
-"""The value type for each key prefix. `left` holds the retry state for the next attempt with the same idempotency key.
-`claim` is True for a cancelled durable call, and False for a started one.
-"""
+"""The value type for each key prefix. `left` holds the retry state for the next attempt with the same idempotency key."""
 
 
 class EmbeddedStore:
@@ -281,22 +278,19 @@ class EmbeddedStore:
                 self._put(name, _CallEntry(callee), ttl_seconds, on_disk=True)
         await self._sync()
 
-    async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
+    async def put_result(
+        self, caller: str, message_id: str, callee: str, result: bytes, status: int, ttl_seconds: float | None = None
+    ) -> None:
         name, retention = f"req:{caller}:{message_id}", self._retention
+        result_ttl = ttl_seconds or retention.result_ttl
         existing_entry = self._get(name, _CallEntry)
         if existing_entry is None or existing_entry.status is None or existing_entry.status >= 400:
             self._drop(f"result:{caller}:{message_id}")
             if is_storable(result) and self._has_quota_for(result, caller, retention.max_bytes):
-                self._put(f"result:{caller}:{message_id}", result, retention.result_ttl, on_disk=True)
+                self._put(f"result:{caller}:{message_id}", result, result_ttl, on_disk=True)
             tombstone_seconds = retention.tombstone_ttl if self._tombstone_count < retention.max_tombstones else 0.0
-            until_ms = self._to_expiry_ms(retention.result_ttl)
-            self._put(
-                name, _CallEntry(callee, status, until_ms), retention.result_ttl + tombstone_seconds, on_disk=True
-            )
-        self._drop(f"try:{callee}:{message_id}")
-        marker_name = f"claim:{callee}:{message_id}"
-        if self._get(marker_name, bool) is False:
-            self._put(marker_name, False, retention.settled_ttl, on_disk=True)
+            until_ms = self._to_expiry_ms(result_ttl)
+            self._put(name, _CallEntry(callee, status, until_ms), result_ttl + tombstone_seconds, on_disk=True)
         await self._sync()
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
@@ -309,31 +303,6 @@ class EmbeddedStore:
             return RequestRecord(None, existing_entry.callee, expired=True)
         result = self._get(f"result:{caller}:{message_id}", bytes)
         return RequestRecord(result, existing_entry.callee, status=existing_entry.status if result is None else None)
-
-    async def record_failed_attempt(
-        self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
-    ) -> None:
-        self._put(f"try:{callee}:{message_id}", attempt, ttl_seconds, on_disk=True)
-
-    async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
-        return self._get(f"try:{callee}:{message_id}", FailedAttempt)
-
-    async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
-        return [self._mark_started(f"claim:{callee}:{message_id}") for message_id in message_ids]
-
-    def _mark_started(self, name: str) -> bool:
-        if self._get(name, bool):
-            return False
-        self._put(name, False, self._retention.started_ttl, on_disk=True)
-        return True
-
-    async def cancel(self, callee: str, message_id: str) -> bool:
-        name = f"claim:{callee}:{message_id}"
-        cancelled = self._get(name, bool)
-        if cancelled is None:
-            self._put(name, True, self._retention.cancelled_ttl, on_disk=True)
-        await self._sync()
-        return cancelled is not False
 
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0

@@ -7,8 +7,6 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     once:{<callee>}:<scope>:<id>:response    a large response, referenced from the key as `@<status>:<id>`
     req:{<caller>}:<id>                      the record of a durable call (record_accepted.lua)
     result:{<caller>}:<id>                   its result (put_result.lua)
-    claim:{<callee>}:<id>                    whether the call has started or was cancelled (mark_started.lua)
-    claim:{<callee>}:<id>:try                the last failed attempt: `<attempt> <status> <time of next attempt>`
     lead:{<name>}                            a leader lease (acquire_lease.lua)
     offset:{<name>}                          a stream offset
     spent:{<service>}:<name>                 a rate-limit bucket: the time at which it is empty (add_usage.lua)
@@ -46,7 +44,7 @@ from meshq.core.delivery.idempotency import (
     response_quota,
 )
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobUpdate
-from meshq.interfaces import ClaimState, FailedAttempt, IdempotencyClaim, RequestRecord, StoreUnavailableError
+from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -186,28 +184,26 @@ class RedisStore:
                 "record_accepted", caller, keys, [callee, _to_ms(ttl_seconds)] * len(message_ids), len(message_ids)
             )
 
-    async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
+    async def put_result(
+        self, caller: str, message_id: str, callee: str, result: bytes, status: int, ttl_seconds: float | None = None
+    ) -> None:
         retention = self._retention_limits
-        tombstone_ttl = retention.result_ttl + retention.tombstone_ttl
+        result_ttl = ttl_seconds or retention.result_ttl
+        tombstone_ttl = result_ttl + retention.tombstone_ttl
         quota_requests = [("tombstones", 1, tombstone_ttl, retention.max_tombstones)]
         if is_storable(result):
-            quota_requests.append((BYTES_QUOTA_KIND, len(result), retention.result_ttl, retention.max_bytes))
+            quota_requests.append((BYTES_QUOTA_KIND, len(result), result_ttl, retention.max_bytes))
         quota_grants = await self._reserve_quota(quota_requests, caller)
         payload = result if quota_grants[1:] == [True] else b""
         args = (
             callee,
             status,
             payload,
-            _to_ms(retention.result_ttl),
-            _to_ms(tombstone_ttl if quota_grants[0] else retention.result_ttl),
+            _to_ms(result_ttl),
+            _to_ms(tombstone_ttl if quota_grants[0] else result_ttl),
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
-        reply = call("put_result", caller, self._request_keys(caller, message_id), args)
-        marker_key = self._start_marker_key(callee, message_id)
-        self._batcher.call_nowait(
-            "settled", callee, [marker_key, f"{marker_key}:try"], (_to_ms(retention.settled_ttl),)
-        )
-        (is_stored,) = await reply
+        (is_stored,) = await call("put_result", caller, self._request_keys(caller, message_id), args)
         if not is_stored:
             self._release_quota(quota_requests, quota_grants, caller)
 
@@ -222,38 +218,6 @@ class RedisStore:
         if is_expired or result or status is False:
             return RequestRecord(result or None, callee.decode(), expired=is_expired)
         return RequestRecord(None, callee.decode(), status=status)
-
-    async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
-        if not message_ids:
-            return []
-        keys = [self._start_marker_key(callee, message_id) for message_id in message_ids]
-        return await self._batcher.call(
-            "mark_started",
-            callee,
-            keys,
-            [_to_ms(self._retention_limits.started_ttl)] * len(message_ids),
-            len(message_ids),
-        )
-
-    async def cancel(self, callee: str, message_id: str) -> bool:
-        args = (_to_ms(self._retention_limits.cancelled_ttl),)
-        (is_cancelled,) = await self._batcher.call("cancel", callee, [self._start_marker_key(callee, message_id)], args)
-        return bool(is_cancelled)
-
-    async def record_failed_attempt(
-        self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
-    ) -> None:
-        text = f"{attempt.attempt} {attempt.status or 0} {attempt.next_attempt_ms}"
-        await self._batcher.call(
-            "put", callee, [f"{self._start_marker_key(callee, message_id)}:try"], (text, _to_ms(ttl_seconds))
-        )
-
-    async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
-        (record,) = await self._batcher.call("get", callee, [f"{self._start_marker_key(callee, message_id)}:try"])
-        if not record:
-            return None
-        attempt, status, next_attempt_ms = map(int, record.split())
-        return FailedAttempt(attempt, status or None, next_attempt_ms)
 
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
@@ -326,9 +290,6 @@ class RedisStore:
         """Return the three Redis keys of an idempotency key: without and with the request digest, and retry state."""
         name = f"{self._key_prefix}:once:{{{key.service}}}:{key.scope}"
         return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
-
-    def _start_marker_key(self, callee: str, message_id: str) -> str:
-        return f"{self._key_prefix}:claim:{{{callee}}}:{message_id}"
 
     def _request_keys(self, caller: str, message_id: str) -> list[str]:
         return [f"{self._key_prefix}:{kind}:{{{caller}}}:{message_id}" for kind in ("req", "result")]

@@ -305,7 +305,6 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
         f"({' '.join(f'+{command}' for command in SHARED_KEY_COMMANDS)} ~mq:{{{mesh}}}:*)",
         *(f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("once", "req", "result", "spent")),
-        f"{store_key_prefix}:claim:*",  # of all services, to cancel calls; the key contains the call id
         *(  # the jobs that the service has received or sent
             f"{store_key_prefix}:{kind}:{{{history}}}:*"
             for kind in ("job", "jobs")

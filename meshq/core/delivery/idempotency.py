@@ -47,17 +47,11 @@ class RetentionLimits(NamedTuple):
     Set Redis's `maxmemory` higher than this, because idempotency keys and call records do not count against the quota.
     """
     result_ttl: float = 3600.0
-    """How long a result is stored."""
+    """How long a result is stored, unless the caller sets MESHQ_RESULT_TTL."""
     tombstone_ttl: float = DAY_SECONDS
     """How long the store keeps a tombstone, which lets it report a result as expired instead of unknown."""
     max_tombstones: int = 200_000
     """The maximum number of tombstones for expired results. An expired call without one is reported as unknown."""
-    started_ttl: float = DAY_SECONDS
-    """How long a call without a result stays marked as started, so that it cannot be cancelled."""
-    settled_ttl: float = 60.0
-    """How long a call stays marked as started after its result is stored, so that a late cancellation fails."""
-    cancelled_ttl: float = 26 * DAY_SECONDS
-    """How long a call's cancellation is stored. This must exceed the longest delivery delay plus all retries."""
     max_jobs: int = 200_000
     """The number of jobs in the history, shared by all services (see `job_history_share`)."""
     min_jobs_per_history: int = 1000

@@ -27,6 +27,7 @@ from meshq.core.http import (
     is_valid_path,
     split_headers,
 )
+from meshq.core.labels import parse_labels
 from meshq.core.names import InvalidNameError
 from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH, ErrorReply, Response
 from meshq.core.selectors import Address, Selector, parse_address, parse_selector
@@ -45,6 +46,8 @@ class DurableOptions(NamedTuple):
     """The path in the caller's app that receives the result, or b""."""
     wait_seconds: int = 0
     """How long the caller waits for the response before it receives 202 Accepted, in seconds."""
+    labels: str = ""
+    """The job's labels, as returned by `parse_labels`."""
 
 
 class Call(NamedTuple):
@@ -197,7 +200,7 @@ def parse_call(
         route,
         key,
         priority,
-        _parse_durable_options([] if transparent else headers, control_headers)
+        _parse_durable_options([] if transparent else headers, control_headers, request.headers)
         if control_headers or b"prefer" in inspected_headers
         else None,
         prefix,
@@ -221,21 +224,36 @@ def _parse_call_options(
     )
 
 
-def _parse_durable_options(headers: Headers, control_headers: dict[bytes, bytes]) -> DurableOptions | None:
+def _parse_durable_options(
+    headers: Headers, control_headers: dict[bytes, bytes], raw_headers: Headers
+) -> DurableOptions | None:
     preferences = parse_async_header(control_headers) or parse_prefer(
         b",".join([value for name, value in headers if name.lower() == b"prefer"])
     )
     if preferences.respond_async:
         return DurableOptions(
-            parse_delay_header(control_headers), parse_callback_header(control_headers), preferences.wait_seconds or 0
+            parse_delay_header(control_headers),
+            parse_callback_header(control_headers),
+            preferences.wait_seconds or 0,
+            _parse_label_headers(raw_headers) if b"meshq-label" in control_headers else "",
         )
-    for name in (b"meshq-delay", b"meshq-callback"):
+    for name in (b"meshq-delay", b"meshq-callback", b"meshq-label"):
         if name in control_headers:
             header_name = name.decode().title()
             raise problem_error(
                 Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1, because it applies only to durable calls"
             )
     return None
+
+
+def _parse_label_headers(raw_headers: Headers) -> str:
+    """Parse all Meshq-Label headers as one list (RFC 9110, section 5.3)."""
+    try:
+        return parse_labels(
+            b",".join([value for name, value in raw_headers if name.lower() == b"meshq-label"]).decode("latin-1")
+        )
+    except ValueError as error:
+        raise problem_error(Code.BAD_HEADER, f"Meshq-Label: {error}") from None
 
 
 MAX_WAIT_SECONDS = 24 * 3600

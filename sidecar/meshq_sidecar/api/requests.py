@@ -1,4 +1,4 @@
-"""`/v1/requests/<id>`: returns the outcome of a durable call, or cancels the call.
+"""`/v1/requests/<id>`: returns or streams the state of a durable call, returns its result, or cancels the call.
 
 Calls are recorded in the store, which all instances of the service share. Accepted calls are written in background
 batches, so that no call waits for the store. During a store outage, the sidecar can still report the calls that it
@@ -6,38 +6,45 @@ accepted itself as pending.
 """
 
 import asyncio
+import json
 import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import make_call_key
-from meshq.core.delivery.results import CANCELLED_REASON, as_result_response, get_result_blob
+from meshq.core.delivery.results import CANCELLED_PROBLEM, CANCELLED_REASON, as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     HttpResponse,
     SplitHeaders,
     conflict_response,
+    get_header,
     json_response,
     method_not_allowed_response,
     problem_response,
 )
-from meshq.core.protocol.message import ErrorReply, Response, is_valid_message_id
-from meshq.core.protocol.message_codec import DecodeError, decode, encode_error_reply
-from meshq.core.registry.views import format_unix_ms
+from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, JobUpdate, get_job_path, merge_update
+from meshq.core.protocol.call import DurableOptions
+from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
+from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.streams import BodyStream
 from meshq.interfaces import (
     BlobError,
     BlobMissingError,
     BlobUnavailableError,
-    FailedAttempt,
+    Clock,
     HttpExchange,
     RequestRecord,
     Store,
     StoreUnavailableError,
 )
 from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
+from meshq.stream_io import wait_writable
 from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -66,6 +73,11 @@ MAX_CONCURRENT_READS = 16
 
 A result can be megabytes in size, and on a gateway any external client can trigger a read.
 """
+MAX_EVENT_STREAMS = 1000
+"""Maximum number of status URLs that are streamed at once. Each costs four store reads per second."""
+EVENT_POLL_SECONDS = 0.5
+EVENT_KEEPALIVE_SECONDS = 15.0
+"""The interval of comments in an idle event stream, which keep proxies from closing it (HTML Standard, section 9.2.7)."""
 
 
 class RequestsApi:
@@ -75,13 +87,18 @@ class RequestsApi:
 
     Args:
         store: Holds the calls and their results.
+        clock: Provides the mesh time.
         service: Name of this service.
         claim_check: Provides the bodies that are in the object store.
         secret: The key from which the object keys of calls are derived (`Broker.secret`).
     """
 
-    def __init__(self, store: Store, service: str, claim_check: ClaimCheck, secret: bytes) -> None:
+    def __init__(self, store: Store, clock: Clock, service: str, claim_check: ClaimCheck, secret: bytes) -> None:
         self._store = store
+        self._clock = clock
+        self._job_writer = JobWriter(store)
+        self._event_streams: set[BodyStream] = set()
+        self._is_draining = False
         self._claim_check = claim_check
         self._secret = secret
         self._service = service
@@ -98,9 +115,26 @@ class RequestsApi:
         await self._tasks.close()
         while self._unrecorded_calls and await self._flush_batch():
             pass
+        await self._job_writer.close()
 
-    def on_accepted(self, call_id: str, callee: str) -> None:
-        self._unrecorded_calls[call_id] = callee
+    def abort_event_streams(self) -> None:
+        """Abort the present and future event streams, so that they do not delay a shutdown. Clients reconnect."""
+        self._is_draining = True
+        for stream in list(self._event_streams):
+            stream.abort("the sidecar is stopping")
+
+    def on_accepted(self, request: Request, callee: str, options: DurableOptions) -> None:
+        """Record a durable call that the broker or the spool has accepted."""
+        created_ms, delay_ms = request.accepted_ms or 0, options.delay_seconds * 1000
+        acceptance = JobUpdate(
+            JobState.SCHEDULED if delay_ms else JobState.QUEUED,
+            created_ms=created_ms,
+            labels=options.labels,
+            path=get_job_path(request.target),
+            due_ms=created_ms + delay_ms if delay_ms else None,
+        )
+        self._job_writer.put(callee, self._service, request.id, acceptance)
+        self._unrecorded_calls[request.id] = callee
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)
         if not self._is_flushing:
@@ -121,7 +155,8 @@ class RequestsApi:
         elif not is_valid_message_id(call_id):
             exchange.respond(_not_found_response(call_id))
         else:
-            pending_response = self._cancel(call_id) if method == b"DELETE" else self.get_outcome(call_id)
+            accept = (get_header(exchange.request.headers, b"accept") or b"") if method == b"GET" else b""
+            pending_response = self._cancel(call_id) if method == b"DELETE" else self.get_status(call_id, accept)
             self._tasks.start(self._respond(exchange, call_id, pending_response), "handle /v1/requests")
 
     async def _respond(self, exchange: HttpExchange, call_id: str, pending_response: Awaitable[HttpResponse]) -> None:
@@ -134,7 +169,7 @@ class RequestsApi:
             response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
         if response.stream is not None and not exchange.accepts_stream:
             response.stream.cancel()
-            detail = "the result exceeds MESHQ_MAX_BODY, and this client cannot receive a stream: upgrade the SDK"
+            detail = "the response must be streamed, and this client cannot receive a stream: upgrade the SDK"
             response = Problem(Code.TOO_LARGE, detail).as_response()
         response.headers.append((b"Meshq-Message-Id", call_id.encode()))
         exchange.respond(response)
@@ -150,6 +185,49 @@ class RequestsApi:
         async with self._read_semaphore:
             return await self._store.get_request(self._service, call_id)
 
+    async def get_status(self, call_id: str, accept: bytes) -> HttpResponse:
+        """Return `get_outcome`, or a stream of server-sent events if the Accept header asks for one.
+
+        Raises:
+            StoreUnavailableError: As for `get_outcome`.
+        """
+        if b"text/event-stream" not in accept.lower():
+            return await self.get_outcome(call_id)
+        outcome = await self.get_outcome(call_id, with_stored_body=False)
+        if get_header(outcome.headers, b"meshq-request-status") is None:  # unknown or expired
+            return outcome
+        if len(self._event_streams) >= MAX_EVENT_STREAMS:
+            return Problem(Code.OVERLOADED, "too many status URLs are being streamed: poll instead").as_response()
+        stream = BodyStream()
+        self._event_streams.add(stream)
+        self._tasks.start(self._write_events(call_id, outcome, stream), "stream the state of a job")
+        headers = [(b"Content-Type", b"text/event-stream"), (b"Cache-Control", b"no-store")]
+        return HttpResponse(200, headers, stream=stream)
+
+    async def _write_events(self, call_id: str, outcome: HttpResponse, stream: BodyStream) -> None:
+        """Write an event for each change. The last one describes the finished job, and has no result body."""
+        last_data, keepalive_at = b"", 0.0
+        try:
+            while await wait_writable(stream):
+                status = get_header(outcome.headers, b"meshq-request-status")
+                if status is None:  # the record is gone; a reconnecting client gets the error
+                    return
+                data = _to_event_data(call_id, outcome, status)
+                if data != last_data or self._clock.monotonic() >= keepalive_at:
+                    stream.write(b":\n\n" if data == last_data else b"data: %b\n\n" % data)
+                    last_data, keepalive_at = data, self._clock.monotonic() + EVENT_KEEPALIVE_SECONDS
+                if status != b"pending":
+                    stream.end()
+                elif not self._is_draining:
+                    await asyncio.sleep(EVENT_POLL_SECONDS)
+                    with suppress(StoreUnavailableError):  # the stream continues when the store is back
+                        outcome = await self._read_outcome(call_id, with_stored_body=False)
+                    continue
+                return
+        finally:
+            self._event_streams.discard(stream)
+            stream.abort("the job's state is no longer available from this sidecar")
+
     async def get_outcome(self, call_id: str, *, with_stored_body: bool = True) -> HttpResponse:
         """Return the response to `GET /v1/requests/<call_id>`. A body from the object store is its `stream`.
 
@@ -157,28 +235,42 @@ class RequestsApi:
             StoreUnavailableError: The store is unavailable, and this sidecar did not accept the call itself.
         """
         try:
-            record = await self._look_up_record(call_id)
-            # An operator may have replayed a failed call.
-            may_be_retrying = record is not None and (not _is_finished(record) or _is_dead_lettered(record))
-            failed_attempt = (
-                await self._store.get_failed_attempt(record.callee, call_id)
-                if record is not None and may_be_retrying
-                else None
-            )
+            return await self._read_outcome(call_id, with_stored_body=with_stored_body)
         except StoreUnavailableError:
             if self.get_callee(call_id):
-                return _pending_response(call_id)
+                return _pending_response(call_id, {})  # its state is unknown
             raise
-        if record is None:
-            return _pending_response(call_id) if self.get_callee(call_id) else _not_found_response(call_id)
-        if failed_attempt is not None or not _is_finished(record):
-            return _pending_response(call_id, failed_attempt)
+
+    async def _read_pending_job(self, call_id: str, callee: str, record: RequestRecord | None) -> JobRecord | None:
+        """Return the job's record, or None if the call's stored result is its current outcome."""
+        if record is not None and _is_finished(record):
+            if not _is_dead_lettered(record):
+                return None
+            job = await self._store.get_job(callee, self._service, call_id)
+            is_replayed = job is not None and job.replays and job.state != JobState.FAILED
+            return job if is_replayed else None
+        acceptance = self._job_writer.get(callee, self._service, call_id)
+        job = await self._store.get_job(callee, self._service, call_id)
+        return job or (acceptance and merge_update(None, acceptance, 0)) or JobRecord()
+
+    async def _read_outcome(self, call_id: str, *, with_stored_body: bool) -> HttpResponse:
+        record = await self._look_up_record(call_id)
+        callee = self.get_callee(call_id) if record is None else record.callee
+        if not callee:
+            return _not_found_response(call_id)
+        if (job := await self._read_pending_job(call_id, callee, record)) is not None:
+            if job.state == JobState.CANCELLED:
+                return _cancelled_response()
+            if job.is_finished:  # its result is on the way
+                job = job._replace(state=JobState.RUNNING)
+            return _pending_response(call_id, job.describe(self._clock.mesh_ms()))
+        assert record is not None
         self._recorded_calls.pop(call_id, None)
         if record.expired:
             return problem_response(
                 410,
                 "Gone",
-                "the call's result is no longer stored: it expired after one hour",
+                "the call's result is no longer stored: it is older than MESHQ_RESULT_TTL",
                 Code.RESPONSE_NOT_STORED,
             )
         if record.status is not None:
@@ -206,21 +298,15 @@ class RequestsApi:
         callee = self.get_callee(call_id) if record is None else record.callee
         if not callee:
             return _not_found_response(call_id)
-        if record is not None and _is_finished(record):
-            if record.result is not None and _decode_result(record.result).failure_reason == CANCELLED_REASON:
-                return HttpResponse(204, [])
+        if record is not None and await self._read_pending_job(call_id, callee, record) is None:
+            was_cancelled = record.result and _decode_result(record.result).failure_reason == CANCELLED_REASON
+            outcome = CancelOutcome.CANCELLED if was_cancelled else CancelOutcome.FINISHED
+        else:
+            outcome = await cancel_job(self._store, callee, self._service, call_id, CANCELLED_BY_CALLER)
+        if outcome is CancelOutcome.FINISHED:
             return conflict_response("the request is finished and cannot be cancelled")
-        if not await self._store.cancel(callee, call_id):
-            return conflict_response(f"{callee} has started the request, which can no longer be cancelled")
-        # A cancellation is stored as a result, so that later requests see it.
-        error_reply = ErrorReply(
-            call_id,
-            Code.UNAVAILABLE,
-            "the call was cancelled before it started",
-            False,
-            failure_reason=CANCELLED_REASON,
-        )
-        await self._store.put_result(self._service, call_id, callee, encode_error_reply(error_reply), 410)
+        if outcome is CancelOutcome.REQUESTED:
+            return json_response({"id": call_id, "status": "pending", "cancelRequested": True}, 202)
         if self._claim_check.is_enabled:  # the call may have a stored body
             self._claim_check.delete_soon(str(make_call_key(self._service, self._secret, callee, call_id)))
         return HttpResponse(204, [])
@@ -272,11 +358,27 @@ def _decode_result(result: bytes) -> Response | ErrorReply:
 
 def _result_response(message: Response | ErrorReply) -> HttpResponse:
     if message.failure_reason == CANCELLED_REASON:
-        response = problem_response(410, "Gone", "the call was cancelled before it started")
-        response.headers.append((b"Meshq-Request-Status", b"failed"))
-        response.headers.append((b"Meshq-Request-Reason", CANCELLED_REASON.encode()))
-        return response
-    return as_result_response(message, "GET")
+        return _cancelled_response()
+    response = as_result_response(message, "GET")
+    response.headers.append((b"Meshq-Job-State", b"failed" if message.failure_reason else b"succeeded"))
+    return response
+
+
+def _cancelled_response() -> HttpResponse:
+    response = problem_response(410, "Gone", CANCELLED_PROBLEM.detail)
+    response.headers.append((b"Meshq-Request-Status", b"failed"))
+    response.headers.append((b"Meshq-Request-Reason", CANCELLED_REASON.encode()))
+    response.headers.append((b"Meshq-Job-State", b"cancelled"))
+    return response
+
+
+def _to_event_data(call_id: str, outcome: HttpResponse, status: bytes) -> bytes:
+    """Convert a response of `get_outcome` to one line of JSON. `status` is its Meshq-Request-Status."""
+    if status == b"pending":
+        return json.dumps(json.loads(outcome.body or b"")).encode()
+    state, reason = (get_header(outcome.headers, name) for name in (b"meshq-job-state", b"meshq-request-reason"))
+    fields = {"status": status, "state": state, "reason": reason}
+    return json.dumps({"id": call_id} | {name: value.decode() for name, value in fields.items() if value}).encode()
 
 
 def _not_stored_response(status: int) -> HttpResponse:
@@ -284,20 +386,13 @@ def _not_stored_response(status: int) -> HttpResponse:
     response = Problem(Code.RESPONSE_NOT_STORED, detail).as_response()
     # A status of 400 or above means that the message was dead-lettered.
     response.headers.append((b"Meshq-Request-Status", b"failed" if status >= 400 else b"done"))
+    response.headers.append((b"Meshq-Job-State", b"failed" if status >= 400 else b"succeeded"))
     response.headers.append((b"Meshq-Request-Code", b"%d" % status))
     return response
 
 
-def _pending_response(call_id: str, failed_attempt: FailedAttempt | None = None) -> HttpResponse:
-    """Build the 202 response for a pending call. `failed_attempt` is the last attempt, if a retry is scheduled."""
-    body: dict[str, Any] = {"id": call_id, "status": "pending"}
-    if failed_attempt is not None:
-        body |= {
-            "attempt": failed_attempt.attempt,
-            "lastStatus": failed_attempt.status,
-            "nextAt": format_unix_ms(failed_attempt.next_attempt_ms),
-        }
-    response = json_response(body, 202)
+def _pending_response(call_id: str, job_fields: dict[str, Any]) -> HttpResponse:
+    response = json_response({"id": call_id, "status": "pending", **job_fields}, 202)
     response.headers.extend([(b"Retry-After", b"1"), (b"Meshq-Request-Status", b"pending")])
     return response
 

@@ -21,6 +21,7 @@ from meshq.link.frames import PATH as LINK_PATH
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq_sidecar.api.debug import TAP_PATH, TRACE_PATH
 from meshq_sidecar.api.probes import Checks
+from meshq_sidecar.api.progress import MESSAGES_PATH_PREFIX as MESSAGES_PATH
 from meshq_sidecar.api.requests import REQUESTS_PATH_PREFIX as REQUESTS_PATH
 from meshq_sidecar.api.services import PATH as SERVICES_PATH
 from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS_PATH
@@ -30,7 +31,7 @@ SELF_PATH = b"/v1/self"
 RouteHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
 """Handler of one route. It receives the exchange, the parsed headers, and the target including the query."""
 
-_CSRF_PROTECTED_PATHS = (SELF_PATH, SUBSCRIPTIONS_PATH, REQUESTS_PATH)
+_CSRF_PROTECTED_PATHS = (SELF_PATH, SUBSCRIPTIONS_PATH, REQUESTS_PATH, MESSAGES_PATH)
 """Paths whose requests can change the sidecar's state, and therefore need CSRF protection.
 
 The paths for calling services and publishing events do not need it.
@@ -49,6 +50,7 @@ class ApiRouter:
     has_api_token: bool
     """Whether MESHQ_API_TOKEN is set. If so, the token is checked before a request reaches this router."""
     requests_handler: RouteHandler
+    progress_handler: RouteHandler
     publish_handler: RouteHandler
     subscriptions_handler: RouteHandler
     services_handler: RouteHandler
@@ -89,6 +91,8 @@ class ApiRouter:
             self.publish_handler(exchange, parsed_headers, target)
         elif path.startswith(REQUESTS_PATH):
             self.requests_handler(exchange, parsed_headers, target)
+        elif path.startswith(MESSAGES_PATH):
+            self.progress_handler(exchange, parsed_headers, target)
         elif path == SUBSCRIPTIONS_PATH or path.startswith(SUBSCRIPTIONS_PATH + b"/"):
             self.subscriptions_handler(exchange, parsed_headers, target)
         elif route := self._routes.get(SERVICES_PATH if path.startswith(SERVICES_PATH + b"/") else path):
@@ -103,8 +107,8 @@ class ApiRouter:
         else:
             exchange.respond(
                 not_found_response(
-                    "the API is under /v1/: services, self, link, publish/<event>, subscriptions, requests/<id>; "
-                    "calls go to /v1/call/<service>[@<selector>]/<path>"
+                    "the API is under /v1/: services, self, link, publish/<event>, subscriptions, requests/<id>, "
+                    "messages/<id>/progress; calls go to /v1/call/<service>[@<selector>]/<path>"
                 )
             )
 

@@ -20,6 +20,7 @@ from meshq.adapters.redis.scripts import function_name
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.acl import permissions
 from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.jobs import JobState, JobUpdate
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
@@ -31,7 +32,6 @@ from meshq.interfaces import (
     BROADCAST_START,
     BroadcastChannel,
     ClaimState,
-    FailedAttempt,
     IdempotencyClaim,
     RegistryPermissionError,
     RegistryUnavailableError,
@@ -144,11 +144,10 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             await store.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
             assert await store.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
             await callers_store.record_accepted("shop", "orders", ["r", "r2"], LONG_TTL_SECONDS)
-            assert await store.mark_started("orders", ["r"]) == [True]
-            await store.record_failed_attempt("orders", "r", FailedAttempt(1, 503, 7), LONG_TTL_SECONDS)
-            assert await callers_store.get_failed_attempt("orders", "r") == FailedAttempt(1, 503, 7)
-            assert await callers_store.cancel("orders", "r2")
-            assert await store.mark_started("orders", ["r2"]) == [False]
+            await store.update_jobs("orders", "shop", {"r": JobUpdate(JobState.SUCCEEDED, "a")})
+            assert await callers_store.get_job("orders", "shop", "r") is not None
+            assert await callers_store.update_jobs("orders", "shop", {"r2": JobUpdate(cancelled_by="caller")})
+            assert await store.update_jobs("orders", "shop", {"r2": JobUpdate(JobState.QUEUED, "a", 1)})
             await callers_store.put_result("shop", "r", "orders", b"result", 200)
             assert await callers_store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
@@ -261,7 +260,7 @@ async def test_missing_lua_functions_are_reported_when_user_cannot_load_them(use
         async with users.sidecar(OPERATOR_NAME) as (control, _):
             await control.snapshot()
         await registry.register(make_instance())
-        assert await store.mark_started("orders", ["r"]) == [True]
+        assert await store.get_request("orders", "r") is None
 
 
 async def test_corrupt_data_from_one_service_does_not_hide_other_services(

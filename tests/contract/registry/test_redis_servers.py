@@ -145,7 +145,7 @@ async def test_missing_permission_is_named_in_error(redis_url: str) -> None:
             StoreUnavailableError,
             match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions .* that meshq needs",
         ):
-            await store.mark_started("orders", ["r"])
+            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 async def test_command_denied_inside_a_function_is_reported_as_a_missing_permission(redis_url: str) -> None:
@@ -184,8 +184,8 @@ async def test_registry_and_store_survive_slot_migration(redis_cluster: RedisClu
     async with open_registry_and_store(redis_cluster.url) as (registry, store):
         generation = await registry.register(make_instance())
         with redis_cluster.migrating_slot("meshq:test:claim:{orders}:new"):
-            assert await store.mark_started("orders", ["new"]) == [True]
-            assert await store.cancel("orders", "new") is False
+            assert await store.acquire_lease("new", "a", LONG_TTL_SECONDS)
+            assert await store.acquire_lease("new", "b", LONG_TTL_SECONDS) is False
         with (
             redis_cluster.migrating_slot("mq:{test:new}:inst"),
             pytest.raises(RegistryUnavailableError, match="is migrating the keys"),
@@ -198,7 +198,7 @@ async def test_registry_and_store_survive_slot_migration(redis_cluster: RedisClu
                 pass
             assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is not None
             await registry.set_state("orders", "a", generation, InstanceState.READY)
-            assert await store.mark_started("orders", [key]) == [True]
+            assert await store.acquire_lease(key, "a", LONG_TTL_SECONDS)
         assert len((await registry.snapshot()).services) == 2
 
 
@@ -212,7 +212,7 @@ async def test_registry_and_store_recover_after_cluster_node_failure(redis_clust
             with pytest.raises(RegistryUnavailableError, match=r"Redis at the cluster at 127\.0\.0\.1:\d+, "):
                 await registry.snapshot()
             with suppress(StoreUnavailableError):
-                await store.mark_started("orders", ["r"])
+                await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
         finally:
             await asyncio.to_thread(lost.start)
             await asyncio.to_thread(redis_cluster.wait_healthy)
@@ -223,7 +223,7 @@ async def test_registry_and_store_recover_after_cluster_node_failure(redis_clust
 async def wait_for_store_recovery(store: Store) -> None:
     async def starts() -> bool:
         with suppress(StoreUnavailableError):
-            return await store.mark_started("orders", ["again"]) == [True]
+            return await store.acquire_lease("again", "a", LONG_TTL_SECONDS)
         return False
 
     await eventually(starts)
@@ -311,7 +311,7 @@ async def test_untrusted_certificate_error_suggests_setting_ca(tls_server: TlsRe
         with pytest.raises(
             StoreUnavailableError, match=r"has a certificate that meshq does not trust: .*; set MESHQ_TLS_CA"
         ):
-            await store.mark_started("orders", ["r"])
+            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 # --- error messages ---------------------------------------------------------------------------------------------------
@@ -350,4 +350,4 @@ async def test_misconfigured_url_errors_name_the_cause(
         with pytest.raises(
             StoreUnavailableError, match=r"is a cluster node: use redis\+cluster:// in MESHQ_REGISTRY_URL"
         ):
-            await store.mark_started("orders", ["r"])
+            await store.acquire_lease("orders", "a", LONG_TTL_SECONDS)

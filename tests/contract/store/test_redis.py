@@ -12,6 +12,7 @@ from meshq.adapters.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
+from meshq.core.jobs import JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreUnavailableError
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
@@ -36,8 +37,8 @@ def all_operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
         lambda: store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS),
         lambda: store.put_result("shop", "r", "orders", b"result", 200),
         lambda: store.get_request("shop", "r"),
-        lambda: store.mark_started("orders", ["r"]),
-        lambda: store.cancel("orders", "r"),
+        lambda: store.update_jobs("orders", "shop", {"r": JobUpdate(cancelled_by="caller")}),
+        lambda: store.get_job("orders", "shop", "r"),
         lambda: store.acquire_lease("copy", "a", LONG_TTL_SECONDS),
         lambda: store.put_offset("copy", 1),
         lambda: store.get_offset("copy"),
@@ -47,7 +48,7 @@ def all_operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
 async def wait_for_recovery(store: Store) -> None:
     async def starts() -> bool:
         try:
-            return await store.mark_started("orders", ["back"]) == [True]
+            return await store.acquire_lease("back", "a", LONG_TTL_SECONDS)
         except StoreUnavailableError:
             return False
 
@@ -70,7 +71,7 @@ async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: Re
                 assert "did not respond" not in str(error.value), "it fails without waiting for its timeout"
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
-        assert await store.cancel("orders", "back") is False
+        assert await store.acquire_lease("back", "b", LONG_TTL_SECONDS) is False
         assert await store.get_request("shop", "r") is None, "it lost all it knew"
     finally:
         await store.close()
@@ -82,7 +83,7 @@ async def test_store_opened_while_redis_is_down_works_after_redis_starts(fault_r
     await store.open()
     try:
         with pytest.raises(StoreUnavailableError):
-            await store.mark_started("orders", ["r"])
+            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
     finally:
@@ -92,10 +93,10 @@ async def test_store_opened_while_redis_is_down_works_after_redis_starts(fault_r
 async def test_broken_idle_connection_is_replaced_without_failing_an_operation(fault_redis: RedisServer) -> None:
     store = RedisStore(fault_redis.url, "test", timeout=TIMEOUT_SECONDS)
     try:
-        await store.mark_started("orders", ["r"])
+        await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
         await asyncio.to_thread(fault_redis.stop)
         await asyncio.to_thread(fault_redis.start)
-        assert await store.cancel("orders", "r") is True
+        assert await store.acquire_lease("r", "b", LONG_TTL_SECONDS) is True
     finally:
         await store.close()
 
@@ -125,7 +126,7 @@ async def test_store_operations_fail_immediately_after_a_redis_timeout() -> None
             for _ in range(5):
                 with pytest.raises(StoreUnavailableError, match=r"did not respond within 1 s"):
                     async with asyncio.timeout(0):  # expires if the call waits at all
-                        await store.mark_started("orders", ["r"])
+                        await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
         finally:
             await store.close()
 
@@ -134,7 +135,7 @@ async def test_error_message_does_not_contain_password(fault_redis: RedisServer)
     store = RedisStore(fault_redis.url.replace("redis://", "redis://me:tops3cret@"), "test", timeout=TIMEOUT_SECONDS)
     try:
         with pytest.raises(StoreUnavailableError) as raised:
-            await store.mark_started("orders", ["r"])
+            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
         assert "tops3cret" not in str(raised.value)
     finally:
         await store.close()
@@ -142,23 +143,23 @@ async def test_error_message_does_not_contain_password(fault_redis: RedisServer)
 
 async def test_closed_store_fails_pending_and_new_operations(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    pending = asyncio.ensure_future(store.mark_started("orders", ["r"]))
+    pending = asyncio.ensure_future(store.acquire_lease("r", "a", LONG_TTL_SECONDS))
     await run_loop_once()
     await store.close()
     with pytest.raises(StoreUnavailableError):
         await pending
     with pytest.raises(StoreUnavailableError):
-        await store.mark_started("orders", ["r"])
+        await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 async def test_cancelled_operation_leaves_store_usable(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     for n in range(20):
-        pending = asyncio.ensure_future(store.mark_started("orders", [f"r{n}"]))
+        pending = asyncio.ensure_future(store.acquire_lease(f"r{n}", "a", LONG_TTL_SECONDS))
         await asyncio.wait([pending], timeout=0.0001 * n)
         pending.cancel()
         await asyncio.wait([pending])
-    assert await store.mark_started("orders", ["last"]) == [True]
+    assert await store.acquire_lease("last", "a", LONG_TTL_SECONDS)
 
 
 def test_non_redis_url_scheme_is_rejected() -> None:
@@ -238,7 +239,7 @@ async def test_failed_operation_does_not_affect_the_others_in_its_batch(stores: 
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, StoreUnavailableError)]
     assert failed == [0, 1, 2], "those about that key"
-    assert await store.mark_started("orders", ["r2"]) == [True], "and Redis is not away"
+    assert await store.acquire_lease("r2", "a", LONG_TTL_SECONDS), "and Redis is not away"
 
 
 # --- round trips ------------------------------------------------------------------------------------------------------------
@@ -256,22 +257,22 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     async with stores.redis() as client:
         await client.config_resetstat()
-        starts = (store.mark_started("orders", [f"r{n}", f"s{n}"]) for n in range(100))
+        starts = (store.update_jobs("orders", "shop", {f"r{n}": JobUpdate()}) for n in range(100))
         accepts = (store.record_accepted("shop", "orders", [f"r{n}"], LONG_TTL_SECONDS) for n in range(100))
         results = (store.put_result("shop", f"t{n}", "orders", b"result", 200) for n in range(100))
         await asyncio.gather(*starts, *accepts, *results)
-        # mark_started, record_accepted, reserve_quota; then put_result and settled.
+        # update_jobs, record_accepted, reserve_quota; then report_history and put_result.
         assert await count_function_calls(client) == 5
 
 
 async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    ids = [f"r{n}" for n in range(3 * MAX_ITEMS_PER_CALL)]
-    outcomes = await asyncio.gather(*(store.mark_started("orders", [message_id]) for message_id in ids))
-    assert outcomes == [[True]] * len(ids)
+    calls = range(3 * MAX_ITEMS_PER_CALL)
+    outcomes = await asyncio.gather(*(store.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in calls))
+    assert outcomes == [True] * len(calls)
     async with stores.redis() as client:
         await client.config_resetstat()
-        await asyncio.gather(*(store.mark_started("orders", [message_id]) for message_id in ids))
+        await asyncio.gather(*(store.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in calls))
         assert await count_function_calls(client) == 3
 
 
@@ -306,7 +307,7 @@ async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBac
     watch = asyncio.ensure_future(registry.wait_for_change(0, 90))
     try:
         for n in range(50):
-            assert await store.mark_started("orders", [f"r{n}"]) == [True]
+            assert await store.acquire_lease(f"r{n}", "a", LONG_TTL_SECONDS)
         assert not watch.done()
     finally:
         watch.cancel()
@@ -326,7 +327,8 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
     async with stores.redis() as client:
         keys = {key.decode() for key in await client.keys()}
         lasting = {key for key in keys if await client.pttl(key) < 0}
-    of_services = {"once:{orders}:k", "claim:{orders}:r", "req:{shop}:r", "result:{shop}:r", "lead:{copy}"}
+    of_services = {"once:{orders}:k", "req:{shop}:r", "result:{shop}:r", "lead:{copy}"}
+    of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{room}:jobs"}
     counts = {"{room}:bytes", "{room}:bytes:orders", "{room}:bytes:shop", "{room}:tombstones", "offset:{copy}"}
     assert keys == {f"meshq:test:{name}" for name in of_services | counts}
     assert lasting == {f"meshq:test:{name}" for name in counts}
@@ -338,7 +340,7 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
     other = RedisStore(stores.url, "other", timeout=TIMEOUT_SECONDS)
     try:
         assert await other.get_request("shop", "r") is None
-        assert await other.cancel("orders", "r") is True
+        assert await other.get_job("orders", "shop", "r") is None
     finally:
         await other.close()
 

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from meshq.core.delivery.idempotency import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, IdempotencyKey, RetentionLimits
-from meshq.interfaces import ClaimState, FailedAttempt, IdempotencyClaim, RequestRecord, Store
+from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store
 from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, StoreBackend
 
 NEW, RUNNING, REUSED = (
@@ -325,18 +325,6 @@ async def test_failed_result_is_replaced_by_later_result(stores: StoreBackend) -
     assert await store.get_request("shop", "r1") == RequestRecord(b"done", "orders")
 
 
-async def test_latest_failed_attempt_is_kept_until_a_result_is_stored_or_it_expires(stores: StoreBackend) -> None:
-    a, b = await stores.connect(), await stores.connect()
-    assert await a.get_failed_attempt("orders", "r1") is None
-    await a.record_failed_attempt("orders", "r1", FailedAttempt(1, 503, 7), LONG_TTL_SECONDS)
-    await a.record_failed_attempt("orders", "r1", FailedAttempt(2, None, 8), LONG_TTL_SECONDS)
-    assert await b.get_failed_attempt("orders", "r1") == FailedAttempt(2, None, 8)
-    await b.put_result("shop", "r1", "orders", b"done", 200)
-    await a.record_failed_attempt("orders", "r2", FailedAttempt(1, 503, 7), SHORT_TTL_SECONDS)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert [await a.get_failed_attempt("orders", message_id) for message_id in ("r1", "r2")] == [None, None]
-
-
 async def test_expired_result_is_reported_as_expired_instead_of_unknown(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS, tombstone_ttl=LONG_TTL_SECONDS)
     store = await stores.connect()
@@ -384,57 +372,6 @@ async def test_large_result_is_returned_to_all_concurrent_readers(
     await store.put_result("shop", "r1", "orders", result, 200)
     records = await asyncio.gather(*(store.get_request("shop", "r1") for _ in range(4)))
     assert all(record == RequestRecord(result, "orders") for record in records)
-
-
-# --- started or cancelled -------------------------------------------------------------------------------------------------------
-
-
-async def test_started_call_cannot_be_cancelled(stores: StoreBackend) -> None:
-    a, b = await stores.connect(), await stores.connect()
-    assert await a.mark_started("orders", ["r1", "r2"]) == [True, True]
-    assert await b.cancel("orders", "r1") is False
-    assert await b.mark_started("orders", ["r1"]) == [True], "another attempt"
-
-
-async def test_cancelled_call_does_not_start(stores: StoreBackend) -> None:
-    a, b = await stores.connect(), await stores.connect()
-    assert await a.cancel("orders", "r2") is True
-    assert await a.cancel("orders", "r2") is True
-    assert await b.mark_started("orders", ["r1", "r2", "r3"]) == [True, False, True]
-    assert await b.mark_started("orders", ["r2"]) == [False]
-    assert await b.mark_started("billing", ["r2"]) == [True]
-    assert await b.mark_started("orders", []) == []
-
-
-async def test_concurrent_start_and_cancel_are_mutually_exclusive(stores: StoreBackend) -> None:
-    a, b = await stores.connect(), await stores.connect()
-    ids = [f"r{n}" for n in range(200)]
-    cancels = asyncio.gather(*(b.cancel("orders", message_id) for message_id in ids))
-    starts = [started for at in range(0, 200, 20) for started in await a.mark_started("orders", ids[at : at + 20])]
-    assert starts == [not cancelled for cancelled in await cancels]
-
-
-async def test_call_started_marker_expires_soon_after_result_is_stored(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(settled_ttl=SHORT_TTL_SECONDS)
-    store = await stores.connect()
-    await store.mark_started("orders", ["r1", "r2"])
-    await store.cancel("orders", "r3")
-    for message_id in ("r1", "r3"):
-        await store.put_result("shop", message_id, "orders", b"result", 200)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await store.cancel("orders", "r1") is True, "whoever cancels looks for a result first"
-    assert await store.cancel("orders", "r2") is False
-    assert await store.mark_started("orders", ["r3"]) == [False]
-
-
-async def test_start_and_cancel_markers_expire(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(started_ttl=SHORT_TTL_SECONDS, cancelled_ttl=SHORT_TTL_SECONDS)
-    store = await stores.connect()
-    await store.mark_started("orders", ["r1"])
-    await store.cancel("orders", "r2")
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await store.cancel("orders", "r1") is True
-    assert await store.mark_started("orders", ["r2"]) == [True]
 
 
 # --- event streams ----------------------------------------------------------------------------------------------------
@@ -500,7 +437,6 @@ class StoreModel:
         self.keys: dict[tuple[str, str], tuple[str, IdempotencyClaim]] = {}  # (scope, digest) -> (owner, claim)
         self.digest_by_scope: dict[str, str] = {}  # scope -> digest, for keys that the caller chose
         self.calls: dict[str, RequestRecord] = {}
-        self.start_markers: dict[str, bool] = {}
 
     def claim_key(self, key: IdempotencyKey, owner: str) -> IdempotencyClaim:
         if self.is_key_reused(key):
@@ -532,12 +468,6 @@ class StoreModel:
             kept = RequestRecord(result, "orders") if result else RequestRecord(None, "orders", status=200)
             self.calls[message_id] = kept
 
-    def mark_started(self, message_id: str) -> bool:
-        return self.start_markers.setdefault(message_id, True)
-
-    def cancel(self, message_id: str) -> bool:
-        return not self.start_markers.setdefault(message_id, False)
-
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.on_disk
@@ -549,7 +479,7 @@ async def test_random_operations_match_reference_model(stores: StoreBackend, see
         store, owner = rng.choice(clients), rng.choice("ab")
         key = IdempotencyKey("orders", rng.choice("pqr"), rng.choice("ddde"), rng.random() < 0.2)
         message_id, content = f"r{rng.randrange(8)}", rng.choice([b"", b"%d" % step])
-        action = rng.choice(["once"] * 3 + ["done", "free", "accepted", "completed", "request", "start", "cancel"])
+        action = rng.choice(["once"] * 3 + ["done", "free", "accepted", "completed", "request"])
         match action:
             case "once":
                 actual: object = (await store.claim_key(key, owner, LONG_TTL_SECONDS))._replace(expires_at_ms=0)
@@ -567,10 +497,6 @@ async def test_random_operations_match_reference_model(stores: StoreBackend, see
             case "completed":
                 actual = await store.put_result("shop", message_id, "orders", content, 200)
                 expected = model.put_result(message_id, content)
-            case "request":
-                actual, expected = await store.get_request("shop", message_id), model.calls.get(message_id)
-            case "start":
-                actual, expected = await store.mark_started("orders", [message_id]), [model.mark_started(message_id)]
             case _:
-                actual, expected = await store.cancel("orders", message_id), model.cancel(message_id)
+                actual, expected = await store.get_request("shop", message_id), model.calls.get(message_id)
         assert actual == expected, f"step {step}: {action} {key} {owner} {message_id}"

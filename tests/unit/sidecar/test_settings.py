@@ -164,6 +164,17 @@ async def test_app_concurrency_limits_requests_in_flight(harness: Harness, limit
     assert (await orders.status())["capacity"] == limit
 
 
+async def test_result_ttl_is_the_lifetime_of_a_result(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout", MESHQ_RESULT_TTL="90s")
+    orders.app.respond_with(200)
+    call_id = await checkout.send("orders")
+    await asyncio.sleep(89)
+    assert (await checkout.result(call_id)).status == 200
+    await asyncio.sleep(2)
+    assert (await checkout.result(call_id)).status == 410
+
+
 async def test_app_timeout_ends_a_request_that_takes_longer(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_TIMEOUT="7s")
     checkout = await harness.start_client("checkout")

@@ -1,6 +1,6 @@
-"""Records failed attempts of durable messages in the log and in the store, where the sender can query them.
+"""Logs failed attempts of durable messages, and stores the attempt count of ordered messages.
 
-The store also holds the attempt count of ordered messages, for an instance that takes over their queue. An ordered
+An instance that takes over an ordered queue needs the stored count. An ordered
 message is retried in place, so there is no republished copy to carry the count. The broker's delivery count cannot be
 used, because it includes requeues of messages that never started.
 """
@@ -11,29 +11,22 @@ from dataclasses import dataclass
 
 from meshq.core.delivery.decisions import MAX_RETRY_AFTER_SECONDS, RetryAfterDelay
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
-from meshq.interfaces import Clock, FailedAttempt, Store, StoreUnavailableError
+from meshq.interfaces import Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.durable.consumers import DurableJob
 
 ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
 """Lifetime of a message's attempt count in the store. It exceeds any delay between two attempts."""
-FAILED_ATTEMPT_TTL_SECONDS = 3600.0
-"""How long the record of a failed attempt stays in the store after the retry is due.
-
-The retry can start later than it is due, because it may have to wait for a ready instance.
-"""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
 class AttemptRecorder:
-    """Logs failed attempts and writes them to the store in the background."""
+    """Logs failed attempts and writes attempt counts to the store in the background."""
 
     store: Store
     tasks: BackgroundTasks
-    clock: Clock
-    service: str
 
     def record_failure(
         self,
@@ -42,7 +35,7 @@ class AttemptRecorder:
         retry_decision: RetryAfterDelay,
         concurrency_limit: int,
     ) -> None:
-        """Log a failed attempt and, if the sender expects a result and the retry is delayed, store it.
+        """Log a failed attempt.
 
         Args:
             job: The job whose attempt failed.
@@ -66,20 +59,6 @@ class AttemptRecorder:
             request.event or f"{request.method} {request.target.decode('latin-1')}",
             request.id, description, retry_decision.request.attempt, retry_decision.delay_seconds,
         )  # fmt: skip
-        if retry_decision.delay_seconds and job.expects_result:
-            failed_attempt = FailedAttempt(
-                request.attempt, status, self.clock.mesh_ms() + retry_decision.delay_seconds * 1000
-            )
-            self.tasks.start(
-                self._store_failure(
-                    request.id, failed_attempt, retry_decision.delay_seconds + FAILED_ATTEMPT_TTL_SECONDS
-                ),
-                "store a failed attempt",
-            )
-
-    async def _store_failure(self, call_id: str, failed_attempt: FailedAttempt, ttl_seconds: float) -> None:
-        with suppress(StoreUnavailableError):  # the sender then sees only that the call is pending
-            await self.store.record_failed_attempt(self.service, call_id, failed_attempt, ttl_seconds)
 
     async def get_attempt_count(self, job: DurableJob) -> int:
         """Return how many attempts any instance has started for this message, or 0 if the store is unavailable."""

@@ -69,7 +69,7 @@ class DurableJob(Job):
     is_active: bool = False
     """Whether the job is in flight or being settled."""
     requeued: bool = False
-    """Whether the job was returned to the broker."""
+    """Whether the job will not start here, because it was returned to the broker or cancelled."""
     concurrency_at_start: int = 0
     """Number of in-flight requests when this job started, including this one."""
     timeout: float = 0.0
@@ -82,6 +82,15 @@ class DurableJob(Job):
     """The body of the app's response, if it was stored."""
     is_finished: bool = False
     """Whether the message has completed or was cancelled, so that it no longer needs its stored body."""
+    cancelled_by: str = ""
+    """Who has requested the job's cancellation (see `JobRecord.cancelled_by`), if anyone."""
+    last_status: int = 0
+    """The HTTP status of the app's response to the latest failed attempt; 0 if there was none."""
+
+    @property
+    def is_tracked(self) -> bool:
+        """Whether this is a durable call from within the mesh, which has a record in the job history."""
+        return self.source.holds_calls and self.expects_result
 
     @property
     def expects_result(self) -> bool:

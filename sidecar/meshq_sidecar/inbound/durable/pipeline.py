@@ -14,6 +14,7 @@ from itertools import chain
 
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import (
+    CancelRequest,
     Completion,
     Requeue,
     RetryAfterDelay,
@@ -31,6 +32,7 @@ from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import (
     MissingFieldError,
 )
+from meshq.core.jobs import CANCELLED_BY_CALLER, JobState
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import ErrorReply, Request, Response
@@ -39,8 +41,8 @@ from meshq.core.selectors import Selector
 from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit
 from meshq.core.traffic.limits import response_too_large, shrink_to_fit
 from meshq.core.traffic.sinks import describe_destination, to_native_dead_letter
-from meshq.interfaces import Delivery, Publication, Store, StoreUnavailableError
-from meshq.tasks import BackgroundTasks, TimerGroup
+from meshq.interfaces import Delivery, Publication, Store
+from meshq.tasks import BackgroundTasks, TimerGroup, noop
 from meshq_sidecar.inbound.app_client import CRASH_WINDOW_SECONDS, AppCrash
 from meshq_sidecar.inbound.batch_delivery import is_unbatched
 from meshq_sidecar.inbound.durable.attempts import AttemptRecorder
@@ -52,6 +54,7 @@ from meshq_sidecar.inbound.durable.consumers import (
     QueueConsumer,
 )
 from meshq_sidecar.inbound.durable.decoder import DeliveryDecoder
+from meshq_sidecar.inbound.durable.job_tracker import JobTracker
 from meshq_sidecar.inbound.durable.long_jobs import LongJobs
 from meshq_sidecar.inbound.durable.native_replies import build_native_failure_replies, build_native_reply
 from meshq_sidecar.inbound.durable.stored_bodies import StoredBodies
@@ -69,7 +72,7 @@ Before RabbitMQ 4.3, a requeue counts toward the broker's delivery limit. The li
 the threshold for such a queue is one delivery.
 """
 
-SettlementDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue
+SettlementDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue | CancelRequest
 StoreResultFunction = Callable[[Response | ErrorReply, str, Callable[[Request | None], None]], None]
 """Function that writes the result of a durable call to the store.
 
@@ -84,7 +87,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     Args:
         context: Dependencies shared with the request-reply pipeline.
         request_reply_pipeline: Handles request-reply calls that have an ordering key, which arrive on durable queues.
-        store: Holds cancellations and attempt counts.
+        store: Holds the job history and attempt counts.
         store_result: Stores the result of one of this service's own calls.
         stored_bodies: Sends requests to the app, with any bodies that are in the object store.
         concurrency_limit: Adaptive limit on concurrent durable messages.
@@ -118,7 +121,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         )
         self.long_jobs = LongJobs(self.consumers, concurrency_limit, self._app_client.limiter, self._clock)
         self._request_reply_pipeline = request_reply_pipeline
-        self._store = store
+        self.job_tracker = JobTracker(store, self._clock, self._identity)
+        self.job_tracker.on_cancelled = self._cancel
         self._store_result = store_result
         self._stored_bodies = stored_bodies
         self._concurrency_limit = concurrency_limit
@@ -133,7 +137,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._unstored_results: set[_PendingResult] = set()
         self._timers = TimerGroup()
         self._tasks = BackgroundTasks()
-        self._attempt_recorder = AttemptRecorder(store, self._tasks, self._clock, self._identity.service)
+        self._attempt_recorder = AttemptRecorder(store, self._tasks)
         self._settler.on_idle = self.notify_if_idle
         self._app_client.limiter.add_source(self._dispatch_next, self._waiting_jobs, self._poison_suspect_jobs)
 
@@ -149,6 +153,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._timers.close()
         await self._tasks.close()
         await self._stored_bodies.close()
+        await self.job_tracker.close()
 
     @property
     def learned_concurrency_limit(self) -> int | None:
@@ -279,7 +284,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
             self._republish(
                 job, job.request, seconds_until_eta
             )  # also in an ordered queue: the ETA must not block the key
-        elif request.event or request.attempt > 1 or request.mirrored or not job.reply_to:
+        elif not job.is_tracked:
             self._enqueue(job)
         else:
             if not self._jobs_awaiting_cancel_check:
@@ -303,19 +308,34 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._tasks.start(self._enqueue_uncancelled_jobs(jobs), "check durable calls for cancellation")
 
     async def _enqueue_uncancelled_jobs(self, jobs: list[DurableJob]) -> None:
-        try:
-            may_start_flags = await self._store.mark_started(self._identity.service, [job.request.id for job in jobs])
-        except StoreUnavailableError:  # a store outage must not block delivery
-            may_start_flags = [True] * len(jobs)
-        for job, may_start in zip(jobs, may_start_flags, strict=True):
-            if job.requeued:
-                continue
-            if may_start:
+        await self.job_tracker.hold([job for job in jobs if not job.requeued])
+        for job in jobs:
+            if job.cancelled_by:
+                self._cancel(job)
+            elif not job.requeued:
                 self._enqueue(job)
-            else:
-                self._metrics.count("cancelled")
-                job.is_finished = True
-                self._settler.ack(self._begin_settlement(job))
+
+    # --- cancelled ----------------------------------------------------------------------------------------------------
+
+    def _cancel(self, job: DurableJob) -> None:
+        """Abort the job's request to the app, or drop the job if it has not started."""
+        if job in self._running_jobs:
+            job.cancel_request()
+        elif not (job.requeued or job.is_active):
+            job.requeued = True
+            self._jobs_awaiting_idempotency_claim.discard(job)
+            self._record_attempt(job, None, CancelRequest())
+            self._settle_cancelled(job)
+
+    def _settle_cancelled(self, job: DurableJob) -> None:
+        self._metrics.count("cancelled")
+        self.job_tracker.on_finish(job, JobState.CANCELLED)
+        job.is_finished = True
+        # The caller needs a callback only for a cancellation that it has not requested itself.
+        request = job.request._replace(callback=b"") if job.cancelled_by == CANCELLED_BY_CALLER else job.request
+        self._publish_result(
+            job, results.encode_result(request, results.CANCELLED_PROBLEM, self._served_by, results.CANCELLED_REASON)
+        )
 
     # --- waiting for capacity -----------------------------------------------------------------------------------------
 
@@ -393,6 +413,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         if job.request.crash_count:
             self._running_poison_suspect = job
         self.consumers.on_job_start()
+        self.job_tracker.on_start(job)
         self._concurrency_limit.on_start()
         job.concurrency_at_start = self._app_client.limiter.in_flight + 1
         job.timeout = self._app_client.get_timeout(job.request, job.source)
@@ -404,6 +425,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._stored_bodies.send(job, request, partial(self._on_outcome, job))
 
     def _on_outcome(self, job: DurableJob, outcome: HttpResponse | RequestFailure) -> None:
+        job.cancel_request = noop
         if isinstance(outcome, HttpResponse):
             # The limit is based on one timeout, so scale the duration of a job that has another.
             seconds = (self._clock.monotonic() - job.started_at) * self._app_client.timeouts.default / job.timeout
@@ -436,6 +458,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     def _decide_settlement(
         self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, caused_by_app_crash: bool = False
     ) -> SettlementDecision:
+        if job.cancelled_by and not (isinstance(outcome, HttpResponse) and outcome.status < 400):
+            return CancelRequest()
         if (decision := job.body_decision) is not None:
             job.body_decision = None
             return decision
@@ -447,7 +471,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     def _apply_retry_policy(
         self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, caused_by_app_crash: bool = False
     ) -> SettlementDecision:
-        now_ms = self._clock.mesh_ms()
+        now_ms, job.last_status = self._clock.mesh_ms(), outcome.status or 0
         decision = decide_after_durable(
             job.request, outcome, self._policy.retry_policy, self._rng(), now_ms, caused_by_app_crash
         )
@@ -464,24 +488,45 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
                 return _explain_subscription_404(job, decision)
         return decision
 
+    def _complete_attempt(
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, decision: SettlementDecision
+    ) -> None:
+        if isinstance(decision, SendToDeadLetters) and job.is_tracked:
+            self._tasks.start(self._complete_last_attempt(job, outcome, decision), "check a job for cancellation")
+        else:
+            super()._complete_attempt(job, outcome, decision)
+
+    async def _complete_last_attempt(
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, decision: SendToDeadLetters
+    ) -> None:
+        """Dead-letter a job, unless it was cancelled since the last periodic check."""
+        await self.job_tracker.check_cancellation(job)
+        super()._complete_attempt(job, outcome, CancelRequest() if job.cancelled_by else decision)
+
     # --- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: DurableJob, decision: SettlementDecision) -> None:
         match decision:
             case Completion():
                 self._respond(job, decision.response)
+            case _ if job.cancelled_by:
+                self._settle_cancelled(job)
             case RetryAfterDelay():
                 self._retry(job, decision)
             case SendToDeadLetters():
                 self._dead_letter(job, decision)
             case Requeue() if job.key_queues is not None:  # retry until a health check marks the app as not ready
                 self._attempt_recorder.record_attempt_count(job, job.request.attempt - 1)
+                self.job_tracker.on_retry(job, 1)
                 self._retry_without_republishing(job, RetryAfterDelay(job.request, 1))
             case Requeue():
                 self.requeue(job)
 
     def _respond(self, job: DurableJob, response: HttpResponse | Problem, served_by: str = "") -> None:
         job.is_finished = True
+        self.job_tracker.on_finish(
+            job, JobState.SUCCEEDED, response.status if isinstance(response, HttpResponse) else 0
+        )
         if job.native_reply_to:
             settlement = self._begin_settlement(job)
             if isinstance(response, HttpResponse):
@@ -496,6 +541,9 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
             self._settler.ack(self._begin_settlement(job))
             return
         encoded_result = results.encode_result(job.request, response, served_by or self._served_by, "", job.result_blob)
+        self._publish_result(job, encoded_result)
+
+    def _publish_result(self, job: DurableJob, encoded_result: bytes) -> None:
         self._settler.publish_result(self._begin_settlement(job), job.reply_to, encoded_result)
         self._reply_to_waiting_caller(job, encoded_result)
 
@@ -520,6 +568,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
 
     def _retry(self, job: DurableJob, decision: RetryAfterDelay) -> None:
         self._metrics.count("retried")
+        self.job_tracker.on_retry(job, decision.delay_seconds)
         if job.key_queues is None:
             self._republish(job, decision.request, decision.delay_seconds)
         else:
@@ -547,6 +596,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         if decision.response is not None:  # keep the retry state for the first attempt after a dead-letter replay
             request = request._replace(retry_state=get_retry_state(decision.response) or request.retry_state)
         description = f"{decision.reason}: {decision.detail}"
+        self.job_tracker.on_finish(job, JobState.FAILED, decision.status, decision.reason)
         self._journal.record_event(request.id, self._clock.monotonic(), "dead", job.source.topic, description)
         if self._tracer is not None:
             self._tracer.record_event(request.headers, "dead", job.source.topic, request.id, description)
@@ -602,6 +652,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         job.remove_from_unstarted()
         job.mark_inactive()
         job.requeued = True
+        self.job_tracker.release(job)
         self._jobs_awaiting_idempotency_claim.discard(job)
         self._release_idempotency_claim(job)
         delivery = job.delivery
@@ -628,6 +679,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         `queue` defaults to the queue that the job came from.
         """
         request = request._replace(verified_caller=job.sender.verified_name)
+        self.job_tracker.release(job)
         self._settler.publish_retry(self._begin_settlement(job), request, delay, queue or job.delivery.queue)
 
     def _begin_settlement(self, job: DurableJob) -> PendingSettlement:
@@ -658,6 +710,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     def _on_job_done(self, job: DurableJob) -> None:
         """Release a job's resources after it was settled or returned to the broker."""
         job.mark_inactive()
+        self.job_tracker.release(job)
         self._release_idempotency_claim(job)
         if job.request.blob is not None and job.is_finished:
             self._stored_bodies.release(job)

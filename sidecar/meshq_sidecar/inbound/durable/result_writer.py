@@ -46,6 +46,7 @@ class ResultWriter:
         service: Name of this service.
         secret: The key with which call ids are signed (`Broker.secret`).
         verifies_callers: Whether each service has a broker user with its own name.
+        result_ttl: How long a result is stored, in seconds.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class ResultWriter:
         secret: bytes,
         *,
         verifies_callers: bool,
+        result_ttl: float,
     ) -> None:
         self._store = store
         self._claim_check = claim_check
@@ -66,6 +68,7 @@ class ResultWriter:
         self._service = service
         self._secret = secret
         self._verifies_callers = verifies_callers
+        self._result_ttl = result_ttl
         self._queued_results: deque[tuple[Response | ErrorReply, str, ResultStoredCallback]] = deque()
         self._worker_count = 0
         self._store_unavailable = False
@@ -106,7 +109,9 @@ class ResultWriter:
                     self._metrics.count("forged_reply")
                     return None
                 status = as_result_response(message, "GET").status
-                await self._store.put_result(self._service, message.id, callee, encode(message), status)
+                await self._store.put_result(
+                    self._service, message.id, callee, encode(message), status, self._result_ttl
+                )
             except StoreUnavailableError as error:
                 if not self._store_unavailable:
                     logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)

@@ -24,7 +24,7 @@ from meshq_sidecar.inbound.pipeline import InboundContext
 
 logger = logging.getLogger(__name__)
 
-FINISHED_TTL_SECONDS = RetentionLimits().cancelled_ttl
+FINISHED_TTL_SECONDS = RetentionLimits().unfinished_job_ttl
 """How long a call whose body was deleted stays marked as finished. It exceeds the longest delay plus all retries."""
 
 
@@ -63,7 +63,7 @@ class StoredBodies:
         `job.result_blob` if the response's body was stored.
         """
         if request.blob is None and not self._claim_check.is_enabled:
-            self._app_client.send(request, job.source, job.sender, on_done)
+            job.cancel_request = self._app_client.send(request, job.source, job.sender, on_done)
         elif request.blob is None:
             self._send(job, request, None, on_done)
         else:
@@ -144,7 +144,7 @@ class StoredBodies:
 
     def _send(self, job: DurableJob, request: Request, body: BodyStream | None, on_done: AppOutcomeCallback) -> None:
         on_outcome = partial(self._on_outcome, job, body, on_done)
-        self._app_client.send(
+        job.cancel_request = self._app_client.send(
             request, job.source, job.sender, on_outcome, stream=body, accepts_stream=job.expects_result
         )
 
@@ -168,6 +168,7 @@ class StoredBodies:
         outcome: HttpResponse | RequestFailure,
     ) -> None:
         if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+            job.cancel_request = outcome.stream.cancel
             outcome = await self._read_response(job, outcome, outcome.stream)
         if body is not None:
             body.cancel()

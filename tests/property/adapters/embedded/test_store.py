@@ -16,9 +16,6 @@ RETENTION = RetentionLimits(
     result_ttl=4.0,
     tombstone_ttl=6.0,
     max_tombstones=2,
-    started_ttl=5.0,
-    settled_ttl=2.0,
-    cancelled_ttl=8.0,
 )
 LEASE, WINDOW, ACCEPTED, LEAD = 3.0, 7.0, 9.0, 2.0
 
@@ -91,8 +88,6 @@ class StoreModel:
             more = sum(kept.tombstone for kept in self.entries.values()) < RETENTION.max_tombstones
             seconds = RETENTION.result_ttl + RETENTION.tombstone_ttl * more
             self.put("call", message_id, "completed", seconds, tombstone=more)
-        if self.get("mark", message_id) == "started":
-            self.put("mark", message_id, "started", RETENTION.settled_ttl)
 
     def get_request(self, message_id: str) -> RequestRecord | None:
         known: Any = self.get("call", message_id)
@@ -102,17 +97,6 @@ class StoreModel:
             return RequestRecord(None, "o", expired=True)
         result = self.get("result", message_id)
         return RequestRecord(result, "o", status=None if result else 200)
-
-    def mark_started(self, message_id: str) -> list[bool]:
-        if self.get("mark", message_id) == "cancelled":
-            return [False]
-        self.put("mark", message_id, "started", RETENTION.started_ttl)
-        return [True]
-
-    def cancel(self, message_id: str) -> bool:
-        if self.get("mark", message_id) is None:
-            self.put("mark", message_id, "cancelled", RETENTION.cancelled_ttl)
-        return bool(self.get("mark", message_id) == "cancelled")
 
     def acquire_lease(self, owner: str) -> bool:
         if self.get("lead", "x") not in (None, owner):
@@ -138,8 +122,6 @@ steps = st.one_of(
     st.tuples(st.just("record_accepted"), names),
     st.tuples(st.just("put_result"), names, contents),
     st.tuples(st.just("get_request"), names),
-    st.tuples(st.just("mark_started"), names),
-    st.tuples(st.just("cancel"), names),
     st.tuples(st.just("acquire_lease"), owners),
     st.tuples(st.just("wait"), st.sampled_from([0.5, 1.0, 2.0, 4.0])),
 )
@@ -168,10 +150,6 @@ def test_embedded_store_matches_model_as_time_passes(actions: list[Any]) -> None
                 seen = store.put_result("c", ident, "o", content, 200)
             case "get_request":
                 seen = store.get_request("c", *args)
-            case "mark_started":
-                seen = store.mark_started("o", args)
-            case "cancel":
-                seen = store.cancel("o", *args)
             case "acquire_lease":
                 seen = store.acquire_lease("x", *args, LEAD)
             case "wait":

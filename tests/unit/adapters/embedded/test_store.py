@@ -14,6 +14,7 @@ from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.delivery.idempotency import DAY_SECONDS, IdempotencyKey, RetentionLimits
+from meshq.core.jobs import JobQuery, JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreUnavailableError
 
 NEW = IdempotencyClaim(ClaimState.NEW)
@@ -56,8 +57,7 @@ def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_ha
         await store.record_accepted("shop", "orders", ["pending", "completed"], DAY_SECONDS)
         await store.put_result("shop", "completed", "orders", b"result", 200)
         await store.put_result("shop", "not kept", "orders", b"", 202)
-        await store.mark_started("orders", ["started"])
-        await store.cancel("orders", "cancelled")
+        await store.update_jobs("orders", "shop", {"cancelled": JobUpdate(cancelled_by="caller")}, lost_until_ms=7)
         await store.acquire_lease("copy", "a", HOUR)
         await store.put_offset("copy", 2**40)
 
@@ -73,8 +73,8 @@ def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_ha
         assert await store.get_request("shop", "pending") == RequestRecord(None, "orders")
         assert await store.get_request("shop", "completed") == RequestRecord(b"result", "orders")
         assert await store.get_request("shop", "not kept") == RequestRecord(None, "orders", status=202)
-        assert await store.mark_started("orders", ["started", "cancelled"]) == [True, False]
-        assert await store.cancel("orders", "started") is False
+        jobs, gaps = await store.list_jobs(JobQuery(), 0)
+        assert ([(job.id, job.record.state) for job in jobs], gaps.missed_ms) == ([("cancelled", "cancelled")], 7)
         assert await store.acquire_lease("copy", "b", HOUR) is True
         assert await store.get_offset("copy") == 2**40
 
@@ -164,7 +164,6 @@ def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) 
     async def handle(store: Store, message_id: str) -> None:
         """Simulate a durable call with an idempotency key, from its start to its result."""
         await store.claim_key(IdempotencyKey("orders", message_id, "d"), "a", 30.0)
-        await store.mark_started("orders", [message_id])
         await store.record_accepted("shop", "orders", [message_id], DAY_SECONDS)
         await store.complete_key(IdempotencyKey("orders", message_id, "d"), "a", bytes(10_000), 200, DAY_SECONDS)
         await store.put_result("shop", message_id, "orders", bytes(10_000), 200)

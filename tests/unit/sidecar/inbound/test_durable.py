@@ -107,7 +107,7 @@ async def test_call_without_reply_address_has_no_result_and_no_cancellation_chec
 
     assert await harness.depth(WORK) == (0, 0)
     assert (ids(orders.app.requests), orders.broker.published) == (["m1"], [])
-    assert "mark_started" not in orders.store.calls
+    assert "update_jobs" not in orders.store.calls
 
 
 @pytest.mark.parametrize(
@@ -253,10 +253,12 @@ async def test_retry_after_header_sets_the_retry_delay(
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders")
     (await orders.app.next_request()).respond(503, headers={"Retry-After": "17"})
+    due = harness.now_ms / 1000 + 17
+    await asyncio.sleep(1)
 
     pending = (await checkout.result(call_id)).json()
     assert (pending["status"], pending["attempt"], pending["lastStatus"]) == ("pending", 1, 503)
-    assert datetime.fromisoformat(pending["nextAt"]).timestamp() == pytest.approx(harness.now_ms / 1000 + 17, abs=0.1)
+    assert datetime.fromisoformat(pending["nextAt"]).timestamp() == pytest.approx(due, abs=0.1)
     assert [record.levelname for record in harness.logs if call_id in record.getMessage()] == ["WARNING"]
     await orders.app.next_request()
     assert delays(orders.app.requests) == [17]
@@ -434,7 +436,7 @@ async def test_call_is_dead_lettered_after_three_deferrals_if_its_version_range_
     assert (len(published(orders, topology.DELAY_EXCHANGE)), ids(orders.app.requests)) == (3, ["m2"])
 
 
-async def test_cancelled_call_is_not_started_and_started_call_cannot_be_cancelled(harness: Harness) -> None:
+async def test_cancelled_call_is_not_started(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pause(orders)
     cancelled, started_id = await send_many(checkout, 2)
@@ -443,20 +445,19 @@ async def test_cancelled_call_is_not_started_and_started_call_cannot_be_cancelle
     await resume(orders)
 
     assert (await harness.depth(WORK), ids(orders.app.requests)) == ((0, 1), [started_id])
-    assert (await checkout.api(f"DELETE /v1/requests/{started_id}")).status == 409
-    assert (await orders.metric("meshq_cancelled_total"), orders.broker.published) == (1, [])
+    assert await orders.metric("meshq_cancelled_total") == 1
 
 
-async def test_cancellation_is_checked_once_per_batch_and_not_for_retries(harness: Harness) -> None:
+async def test_store_calls_of_the_job_history_are_batched(harness: Harness) -> None:
     orders, checkout = await start(harness)
+    orders.app.respond_with(200)
     await pause(orders)
-    await send_many(checkout, 3)
+    await send_many(checkout, 30)
     await resume(orders)
+    await asyncio.sleep(5)
 
-    (await orders.app.next_requests(3))[0].respond(500)
-    await orders.app.next_request()
-
-    assert orders.store.calls.count("mark_started") == 1
+    assert len(orders.app.requests) == 30
+    assert max(pod.store.calls.count("update_jobs") for pod in (orders, checkout)) < 10
 
 
 async def test_durable_call_is_delivered_and_retried_during_store_outage(harness: Harness) -> None:

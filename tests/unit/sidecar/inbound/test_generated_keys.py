@@ -33,8 +33,11 @@ async def test_generated_idempotency_key_of_a_nested_call_does_not_block_retries
 ) -> None:
     if cause == "quota":
         # The response never fits. The result of one `send` does, but only if the earlier results have expired.
-        harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_bytes=120_000, result_ttl=0.5))
-    orders, jobs = await harness.start("orders"), await harness.start_client("jobs", MESHQ_RETRY="2:1s")
+        harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_bytes=120_000))
+    orders, jobs = (
+        await harness.start("orders"),
+        await harness.start_client("jobs", MESHQ_RETRY="2:1s", MESHQ_RESULT_TTL="500ms"),
+    )
     orders.app.respond_with(200, bytes(70_000))
     service, mesh, sizes = Service("jobs", mesh=jobs.sdk()), jobs.sdk(), list[int]()
 

@@ -63,7 +63,7 @@ async def test_mirrored_call_with_a_reply_address_gets_no_reply(
 
     failure = "bad-gateway" if queue == CALLS else "attempts"
     await assert_discarded(harness, mirror, queue, failure if fails else "")
-    assert "mark_started" not in mirror.store.calls, "a mirrored call cannot be cancelled"
+    assert "update_jobs" not in mirror.store.calls, "a mirrored call cannot be cancelled"
 
 
 @pytest.mark.parametrize(

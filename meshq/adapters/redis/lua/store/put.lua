@@ -1,4 +1,4 @@
--- Stores a value: a stream offset, a large response, or the last failed attempt of a durable call.
+-- Stores a value: a stream offset or a large response.
 -- KEYS: the key.
 -- ARGS: value, TTL (0 for no expiry).
 -- Returns: true.

@@ -1,0 +1,68 @@
+"""`PUT /v1/messages/<id>/progress`: the app reports the progress of the job that it is processing."""
+
+import json
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from meshq.core.errors import Code, problem_error
+from meshq.core.http import HttpResponse, SplitHeaders, method_not_allowed_response, not_found_response
+from meshq.core.jobs import parse_progress
+from meshq.interfaces import HttpExchange
+from meshq_sidecar.inbound.pipeline import InboundPipeline
+
+MESSAGES_PATH_PREFIX = b"/v1/messages/"
+MAX_BODY_BYTES = 64 * 1024
+
+
+@dataclass
+class ProgressApi:
+    """Handles progress reports.
+
+    A report about an event or a request-reply call is accepted and has no effect, so that a handler works however it
+    is called.
+
+    Attributes:
+        pipelines: Hold the messages that the app is processing.
+        on_progress: Called with the message ID and the progress.
+    """
+
+    pipelines: Iterable[InboundPipeline[Any, Any]]
+    on_progress: Callable[[str, list[Any]], None]
+
+    def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
+        """Handle a request under `/v1/messages/`.
+
+        Raises:
+            ProblemError: The body is invalid.
+        """
+        message_id, _, resource = (
+            target.partition(b"?")[0][len(MESSAGES_PATH_PREFIX) :].decode("latin-1").partition("/")
+        )
+        if resource != "progress":
+            exchange.respond(not_found_response("use PUT /v1/messages/<Meshq-Message-Id>/progress"))
+        elif exchange.request.method != b"PUT":
+            exchange.respond(method_not_allowed_response(b"PUT", "use PUT to report progress"))
+        else:
+            progress = _parse_body(exchange.request.body or b"")
+            if any(request.id == message_id for pipeline in self.pipelines for request in pipeline.in_flight_requests):
+                self.on_progress(message_id, progress)
+                exchange.respond(HttpResponse(204, []))
+            else:
+                detail = (
+                    f"the app is not processing the message {message_id[:64]!r}: the attempt has ended or was "
+                    "cancelled, or this is not its Meshq-Message-Id"
+                )
+                exchange.respond(not_found_response(detail))
+
+
+def _parse_body(body: bytes) -> list[Any]:
+    try:
+        if len(body) > MAX_BODY_BYTES:
+            raise ValueError(f"the body exceeds {MAX_BODY_BYTES} bytes")
+        return parse_progress(json.loads(body))
+    except (ValueError, RecursionError) as error:
+        example = '{"percent": 40, "message": "page 8 of 20"}'
+        raise problem_error(
+            Code.BAD_REQUEST, f"invalid progress report: {error}; send JSON such as {example}"
+        ) from None
