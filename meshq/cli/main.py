@@ -19,6 +19,7 @@ from meshq.cli.commands import (
     inspect,
     install,
     instances,
+    jobs,
     migrate,
     policy,
     route,
@@ -52,6 +53,7 @@ app.command("queues")(status.queues)
 app.command("top")(top.top)
 app.command("tap")(inspect.tap)
 app.command("trace")(inspect.trace)
+app.add_typer(jobs.app, name="jobs")
 app.add_typer(dead_letters.app, name="dead")
 app.add_typer(route.app, name="route")
 app.add_typer(scale.app, name="scale")

@@ -78,6 +78,18 @@ def duration_option(
     return typer.Option(*names, metavar=metavar, help=help, callback=make_validator(check))
 
 
+def since_option(subject: str) -> Any:
+    """Return the `--since` option. `subject` completes its help text, such as "jobs created"."""
+
+    def check(text: str) -> None:
+        from meshq.control.dead_letters.views import parse_since
+
+        parse_since(text, 0)
+
+    help = f"Only {subject} within a duration (30m, 2h) or since a time (2026-11-01T10:00:00Z)."
+    return typer.Option(metavar="TIME", help=help, callback=make_validator(check))
+
+
 def port_option(help: str = "Port to listen on. 0 picks a free port.") -> Any:
     return typer.Option(min=0, max=65535, help=help)
 

@@ -21,7 +21,7 @@ import typer
 
 from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
-from meshq.cli.tables import COLUMN_GAP, Cell, Column, Table
+from meshq.cli.tables import COLUMN_GAP, Cell, Column, Table, sanitize_line
 from meshq.cli.targets import Target, check_registered
 from meshq.core.http import get_header
 
@@ -281,6 +281,12 @@ def fit_text(text: str, prefix: str = "") -> str:
     first_line, *more_lines = text.split("\n")
     indented_lines = (line for each in more_lines for line in _wrap(each, width, " " * len(prefix)))
     return "\n".join([*_wrap(first_line, width, prefix), *indented_lines])
+
+
+def format_properties(properties: Sequence[tuple[str, str | None]]) -> str:
+    """Format pairs of a name and an untrusted value as aligned lines. Pairs without a value are omitted."""
+    width = max(len(name) for name, value in properties if value) + len(COLUMN_GAP)
+    return "\n".join(fit_text(sanitize_line(value), name.ljust(width)) for name, value in properties if value)
 
 
 def get_table_width(output: OutputFormat) -> int | None:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 UNKNOWN_PLACEHOLDER = "-"
 COLUMN_GAP = "  "
+MAX_PATH_CHARS = 48
 STATE_STYLES = {
     "ready": "green",
     "starting": "yellow",
@@ -353,6 +354,13 @@ _CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u
 def sanitize_text(text: str) -> str:
     """Like `sanitize_line`, but keep newlines and tabs."""
     return _CONTROL_CHARS.sub("?", text)
+
+
+def format_path(path: str | None) -> str:
+    if path is None:
+        return UNKNOWN_PLACEHOLDER
+    text = sanitize_line(path)
+    return text if len(text) <= MAX_PATH_CHARS else f"{text[: MAX_PATH_CHARS - 1]}…"
 
 
 def format_local_time(timestamp: str | None) -> str:

@@ -16,6 +16,8 @@ MAX_PATH_LENGTH = 200
 """The number of characters of a job's path that are recorded."""
 MAX_PROGRESS_MESSAGE_LENGTH = 200
 """The number of characters of a progress message that are recorded."""
+MAX_JOBS_PER_PAGE = 1000
+"""The largest page of jobs that the control API returns."""
 
 CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR = "caller", "operator"
 

@@ -15,23 +15,23 @@ import typer
 from meshq.cli import connect
 from meshq.cli.client import ApiError, ControlApiClient, MeshClient, MeshUnreachableError
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import make_validator
+from meshq.cli.options import since_option
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
     FormatOption,
     OutputFormat,
-    fit_text,
+    format_properties,
     progress_bar,
     write_document,
     write_output,
 )
 from meshq.cli.tables import (
-    UNKNOWN_PLACEHOLDER,
     Cell,
     Columns,
     Table,
     build_table,
+    format_path,
     format_time_ago,
     sanitize_line,
     sanitize_text,
@@ -72,12 +72,6 @@ def _is_service_name(topic: str) -> bool:
     return "." not in topic and topic != LOST_TOPIC
 
 
-def _validate_since_option(text: str) -> None:
-    from meshq.control.dead_letters.views import parse_since
-
-    parse_since(text, 0)
-
-
 TopicArgument = Annotated[
     str,
     typer.Argument(
@@ -94,14 +88,7 @@ IdsArgument = Annotated[
     ),
 ]
 ReasonOption = Annotated[str | None, typer.Option(metavar="REASON", help="Only dead letters with this reason.")]
-SinceOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="TIME",
-        help="Only messages dead-lettered within a duration (30m, 2h) or since a time (2026-11-01T10:00:00Z).",
-        callback=make_validator(_validate_since_option),
-    ),
-]
+SinceOption = Annotated[str | None, since_option("messages dead-lettered")]
 LimitOption = Annotated[
     int | None, typer.Option(metavar="N", min=1, help="Maximum number of dead letters, oldest first.")
 ]
@@ -385,9 +372,6 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     return errors
 
 
-MAX_PATH_CHARS = 48
-
-
 def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
     from meshq.control.dead_letters.views import shorten_id
 
@@ -400,7 +384,7 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
         ">ATTEMPTS": "attempts",
         ">AGE": lambda row: format_time_ago(row["at"], current_time).removesuffix(" ago"),
         ">SIZE": lambda row: _format_size(row["size"]),
-        "PATH": lambda row: _format_path(row["path"]),
+        "PATH": lambda row: format_path(row["path"]),
     }
     return build_table(body, "no dead letters", columns, drop_order=("SIZE", "ATTEMPTS", "PATH", "STATUS"))
 
@@ -423,9 +407,7 @@ def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
 def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str:
     """Format one dead letter as text: its properties, its headers and its body."""
     now = now or datetime.now(UTC)
-    properties = [(name, value) for name, value in _list_properties(body, now) if value]
-    width = max(len(name) for name, _ in properties)
-    lines = [fit_text(sanitize_line(value), name.ljust(width + 2)) for name, value in properties]
+    lines = [format_properties(_list_properties(body, now))]
     if body.get("headers"):
         lines += ["", *(f"{sanitize_line(name)}: {sanitize_line(value)}" for name, value in body["headers"])]
     if body["body"]:
@@ -464,13 +446,6 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
         ("body", f"{_format_size(body['size'])}{', shown in base64' if body['bodyEncoding'] == 'base64' else ''}"),
         ("stored at", get_field("bodyObject") and f"{body['bodyObject']} in the object store (MESHQ_BLOB_URL)"),
     ]
-
-
-def _format_path(path: str | None) -> str:
-    if path is None:
-        return UNKNOWN_PLACEHOLDER
-    text = sanitize_line(path)
-    return text if len(text) <= MAX_PATH_CHARS else f"{text[: MAX_PATH_CHARS - 1]}…"
 
 
 def _format_size(size: int) -> str:

@@ -19,11 +19,9 @@ from meshq.control.api.parameters import (
 from meshq.control.api.routers import change_router, error_responses, operator_router
 from meshq.control.jobs import describe_job
 from meshq.core.errors import Code, as_problem_error
-from meshq.core.jobs import JobQuery, JobState
+from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState
 from meshq.core.labels import parse_label_filter
 from meshq.formats.model import StrictModel
-
-MAX_JOBS_PER_PAGE = 1000
 
 
 class JobFilters(StrictModel):

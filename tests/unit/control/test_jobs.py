@@ -112,3 +112,42 @@ async def test_stale_job_is_marked_unless_its_result_shows_that_it_has_finished(
     assert "1 stale job is unconfirmed" in page["incomplete"][0]
     assert await list_names(harness, "state=queued") == "a"
     assert (await harness.control(f"DELETE /v1/jobs/{job_id}")).status == 409
+
+
+async def test_cli_lists_jobs_as_json_and_reports_older_ones_on_stderr(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.cli.commands.jobs.MAX_JOBS_PER_PAGE", 2)
+    for name in "abcd":
+        await add_job(harness, name, labels=",order=7,", lease_until_ms=1, **RUNNING)
+
+    result = await harness.cli("jobs", "list", "ocr", "--state=queued", "--label=order=7", "--limit=3", "-o", "json")
+
+    assert [job["id"][0] for job in result.json()] == list("dcb")
+    assert ("older jobs exist" in result.err, "the list is incomplete" in result.err) == (True, True)
+
+
+async def test_cli_explains_a_version_selector_and_an_unknown_service(harness: Harness) -> None:
+    await harness.start("orders")
+
+    assert "specify only orders" in (await harness.cli("jobs", "list", "orders@^2")).err
+    assert "did you mean" in (await harness.cli("jobs", "list", "order")).err
+
+
+async def test_cli_does_not_print_control_characters_from_a_record(harness: Harness) -> None:
+    text = "\x1b[2J\x9b"
+    fields = RUNNING | {"instance": text, "version": text, "path": text, "labels": f",{text}={text},"}
+    await add_job(harness, f"aaaa{text}", progress=[40, text], **fields)
+
+    for arguments in (["list"], ["show", "aaaa"], ["cancel", "aaaa"]):
+        output = (await harness.cli("jobs", *arguments)).out
+        assert ("aaaa" in output, "\x1b" in output, "\x9b" in output) == (True, False, False)
+
+
+async def test_cli_says_that_the_history_is_unavailable_during_a_store_outage(harness: Harness) -> None:
+    harness.faults.outage("store")
+
+    result = await harness.cli("jobs", "list", "-o", "json")
+
+    assert (result.code, result.out) == (69, "")
+    assert "the job history is unavailable, so any listing would be incomplete" in result.err

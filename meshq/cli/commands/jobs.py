@@ -1,0 +1,242 @@
+"""`meshq jobs`: lists, shows and cancels durable calls.
+
+Services write the job records, so all text from a record passes through `sanitize_line`.
+"""
+
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import typer
+
+from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+from meshq.cli.options import since_option
+from meshq.cli.output import (
+    ControlOption,
+    FormatOption,
+    OutputFormat,
+    fit_text,
+    format_properties,
+    write_output,
+    write_summary,
+)
+from meshq.cli.tables import (
+    Cell,
+    Columns,
+    Table,
+    build_table,
+    format_duration,
+    format_path,
+    format_time_ago,
+    sanitize_line,
+)
+from meshq.cli.targets import Target, check_registered, normalize_address
+from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobState
+from meshq.core.labels import parse_label_filter
+from meshq.core.names import InvalidNameError, validate_service_name
+
+_STATE_STYLES = {"running": "cyan", "retrying": "yellow", "succeeded": "green", "failed": "red", "cancelled": "dim"}
+
+app = typer.Typer(help="List, inspect and cancel jobs (durable calls).", no_args_is_help=True)
+
+JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job ID, or a unique prefix as shown by `list`.")]
+
+
+def _validate_service(text: str | None) -> str | None:
+    if text is None:
+        return None
+    service, at_sign, _ = normalize_address(text).partition("@")
+    if at_sign:
+        raise typer.BadParameter(f"a job has no version until an instance receives it, so specify only {service}")
+    try:
+        return validate_service_name(service)
+    except InvalidNameError as error:
+        raise typer.BadParameter(str(error)) from error
+
+
+def _validate_labels(labels: list[str] | None) -> list[str] | None:
+    try:
+        parse_label_filter(labels or ())
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+    return labels
+
+
+@app.command("list")
+def list_jobs(
+    service: Annotated[
+        str | None,
+        typer.Argument(metavar="SERVICE", help="Only jobs sent to this service.", callback=_validate_service),
+    ] = None,
+    state: Annotated[
+        list[JobState] | None,
+        typer.Option(
+            "--state", metavar="STATE", help="Only jobs in this state. Can be repeated to match any of several."
+        ),
+    ] = None,
+    label: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="K=V",
+            help="Only jobs with this label. Can be repeated to require several.",
+            callback=_validate_labels,
+        ),
+    ] = None,
+    since: Annotated[str | None, since_option("jobs created")] = None,
+    limit: Annotated[int, typer.Option(metavar="N", min=1, help="Maximum number of jobs, newest first.")] = 50,
+    output: FormatOption = OutputFormat.TABLE,
+    control: ControlOption = None,
+) -> None:
+    """List jobs, newest first.
+
+    The states are scheduled, queued, running, retrying, succeeded, failed and cancelled. The list comes from the job
+    history, so it includes the jobs of services that have scaled to zero. If it may be incomplete, the reason is
+    printed to stderr.
+    """
+    filters = {"service": service, "state": state or None, "label": label or None, "since": since}
+    jobs: list[dict[str, Any]] = []
+    notices: list[str] = []
+    cursor: str | None = ""
+    with open_client(control) as client:
+        while cursor is not None and len(jobs) < limit:
+            page_size = min(limit - len(jobs), MAX_JOBS_PER_PAGE)
+            page = request_json(client, build_request("GET", "/v1/jobs", **filters, before=cursor, limit=page_size))
+            jobs, notices, cursor = jobs + page["jobs"], notices + page["incomplete"], page["next"]
+        unknown_service = check_registered(client, Target(service)) if service and not jobs else ""
+    empty_message = unknown_service or ("no jobs match" if any(filters.values()) else "no jobs")
+    write_output(jobs, lambda rows: jobs_table(rows, empty_message), output)
+    if unknown_service and not output.is_table:
+        typer.echo(unknown_service, err=True)
+    if cursor is not None:
+        typer.echo("older jobs exist: raise --limit, or filter with SERVICE, --state, --label or --since", err=True)
+    for notice in dict.fromkeys(notices):
+        typer.echo(f"meshq: the list is incomplete. {notice}", err=True)
+
+
+@app.command()
+def show(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, control: ControlOption = None) -> None:
+    """Show the state, progress and labels of one job.
+
+    For a failed job, it also prints the command that shows the cause.
+    """
+    with open_client(control) as client:
+        job = request_json(client, build_request("GET", f"/v1/jobs/{quote_segment(job_id)}"))
+    write_summary(job, format_job(job), output)
+
+
+@app.command()
+def cancel(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, control: ControlOption = None) -> None:
+    """Cancel a job.
+
+    A waiting job never starts. For a running job, the sidecar closes the connection to the application. A cancelled
+    job is neither retried nor dead-lettered.
+
+    Exits with 1 if the job has already succeeded or failed.
+    """
+    path = f"/v1/jobs/{quote_segment(job_id)}"
+    with open_client(control) as client:
+        job = request_json(client, build_request("DELETE", path)) or request_json(client, build_request("GET", path))
+    short_id = _format_id(job)
+    summary = f"job {short_id} is cancelled"
+    if job["state"] != JobState.CANCELLED:
+        summary = (
+            f"cancellation of job {short_id} requested; it takes effect unless the job finishes first. "
+            f"`meshq jobs show {short_id}` shows the outcome"
+        )
+    write_summary(job, fit_text(summary), output)
+
+
+def jobs_table(jobs: list[dict[str, Any]], empty_message: str) -> Table:
+    now = datetime.now(UTC)
+    columns: Columns = {
+        "ID": _format_id,
+        "SERVICE": lambda job: sanitize_line(job["service"]),
+        "STATE": lambda job: Cell(job["state"] + "?" * ("stale" in job), _STATE_STYLES.get(job["state"], "")),
+        ">ATTEMPT": lambda job: job["attempt"] or None,
+        ">AGE": lambda job: format_time_ago(job["createdAt"], now).removesuffix(" ago"),
+        ">DURATION": lambda job: _format_run_time(job, now),
+        "CALLER": lambda job: sanitize_line(job["caller"]),
+        "PATH": lambda job: format_path(job["path"]),
+        "LABELS": lambda job: sanitize_line(_format_labels(job)) or None,
+        "NOTE": lambda job: sanitize_line(_format_note(job, now)),
+    }
+    return build_table(jobs, empty_message, columns, drop_order=("CALLER", "DURATION", "LABELS", "ATTEMPT", "PATH"))
+
+
+def format_job(job: dict[str, Any]) -> str:
+    """Format one job as text: its properties, and the commands that show more."""
+    now, short_id = datetime.now(UTC), _format_id(job)
+
+    def format_time(timestamp: str | None) -> str | None:
+        return timestamp and f"{timestamp} ({format_time_ago(timestamp, now)})"
+
+    state = job["state"]
+    if "stale" in job:
+        state = f"probably {state}: its instance has stopped reporting, so it may also be running or have finished"
+    return format_properties(
+        [
+            ("id", job["id"]),
+            ("service", " ".join(filter(None, (job["service"], job["version"])))),
+            ("caller", job["caller"]),
+            ("path", job["path"]),
+            ("labels", _format_labels(job)),
+            ("state", "; ".join(filter(None, (state, _format_state_detail(job, now))))),
+            ("progress", _format_progress(job)),
+            ("attempt", str(job["attempt"] or "")),
+            ("instance", job["instance"]),
+            ("created", format_time(job["createdAt"])),
+            ("started", format_time(job["startedAt"])),
+            ("finished", format_time(job["finishedAt"])),
+            ("duration", _format_run_time(job, now)),
+            ("due", job.get("nextAt")),
+            ("timeline", f"meshq trace {short_id}"),
+            ("cause", f"meshq dead show {job['service']} {short_id}" if job["state"] == JobState.FAILED else None),
+        ]
+    )
+
+
+def _format_note(job: dict[str, Any], now: datetime) -> str:
+    notes = (
+        "stale" if "stale" in job else "",
+        _format_progress(job) if job["state"] == JobState.RUNNING else "",
+        "" if job["state"] == JobState.SUCCEEDED else _format_state_detail(job, now),
+    )
+    return "; ".join(filter(None, notes))
+
+
+def _format_state_detail(job: dict[str, Any], now: datetime) -> str:
+    details = [job.get("reason")]
+    if status := job.get("status") or job.get("lastStatus"):
+        details.append(f"status {status}")
+    if "nextAt" in job:
+        seconds = (datetime.fromisoformat(job["nextAt"]) - now).total_seconds()
+        details.append(f"due in {format_duration(seconds)}" if seconds > 0 else "due now")
+    if "cancelRequested" in job:
+        details.append("cancellation requested")
+    return ", ".join(filter(None, details))
+
+
+def _format_progress(job: dict[str, Any]) -> str:
+    progress = job["progress"] or {}
+    percent = f"{int(progress['percent'])}%" if "percent" in progress else ""
+    return " ".join(filter(None, (percent, progress.get("message"))))
+
+
+def _format_run_time(job: dict[str, Any], now: datetime) -> str | None:
+    """Return the duration of a running or finished job's latest attempt."""
+    end = now.isoformat() if job["state"] == JobState.RUNNING else job["finishedAt"]
+    # A cancelled job may have been waiting for a retry since its latest attempt.
+    if not (end and job["startedAt"]) or job["state"] == JobState.CANCELLED:
+        return None
+    return format_duration(
+        max(0.0, (datetime.fromisoformat(end) - datetime.fromisoformat(job["startedAt"])).total_seconds())
+    )
+
+
+def _format_labels(job: dict[str, Any]) -> str:
+    return ",".join(f"{name}={value}" for name, value in job["labels"].items())
+
+
+def _format_id(job: dict[str, Any]) -> str:
+    from meshq.control.dead_letters.views import shorten_id
+
+    return sanitize_line(shorten_id(job["id"]))
