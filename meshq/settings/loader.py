@@ -221,6 +221,13 @@ def _parse_blob_url(value: Any) -> str:
     return url
 
 
+def _parse_result_ttl(value: Any) -> float:
+    seconds: float = _duration_rule().parse(value)
+    if seconds > 7 * 86400:
+        raise ValueError("expected at most 7d: use Meshq-Callback to keep results in your own database")
+    return seconds
+
+
 def _parse_blob_retention(value: Any) -> float:
     seconds: float = _duration_rule().parse(value)
     if seconds < 86400:
@@ -256,7 +263,7 @@ SETTING_RULES = {
     "app_timeout": SettingRule("duration up to 24h", parse_app_timeout),
     "path_timeouts": SettingRule("map of path to duration", _parse_path_timeouts),
     "broker_consumer_timeout": SettingRule("duration", _parse_consumer_timeout),
-    "result_ttl": _duration_rule(7 * 86400.0),
+    "result_ttl": SettingRule("duration up to 7d", _parse_result_ttl),
     "mesh": _pattern_rule(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "at most 40 lower-case letters, digits and hyphens"),
     "port": _LISTEN_PORT_RULE,
     "admin_port": _LISTEN_PORT_RULE,
