@@ -71,6 +71,7 @@ nav:
       - Architecture: concepts/architecture.md
       - Request-reply: concepts/request-reply.md
       - Durable calls: concepts/durable-calls.md
+      - Jobs: concepts/jobs.md
       - Publish-subscribe: concepts/publish-subscribe.md
       - Delivery guarantees: concepts/delivery-guarantees.md
       - Resilience: concepts/resilience.md

@@ -63,7 +63,7 @@ EVENT_COUNTERS = {
     "store_unavailable": ("store_unavailable", "Idempotency store operations that failed because it was unavailable"),
     "dead_lettered": ("dead_lettered", "Messages moved to the dead-letter queue"),
     "retried": ("retries", "Retries scheduled for durable messages"),
-    "cancelled": ("cancelled", "Durable calls not started because they were cancelled"),
+    "cancelled": ("cancelled", "Durable calls dropped or aborted because they were cancelled"),
     "circuit_opened": (
         "circuit_openings",
         "Times that the circuit breaker paused durable messages after consecutive app failures",

@@ -172,16 +172,17 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await store.claim_key(KEY, "a", LONG_TTL_SECONDS)
         await store.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
         await store.record_accepted("orders", "shop", ["r"], LONG_TTL_SECONDS)
+        await store.update_jobs("orders", "billing", {"r": JobUpdate(JobState.QUEUED)})
         await store.put_result("orders", "r", "shop", b"result", 200)
         await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
     with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
         orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"room" not in key}
         assert len(orders_data) >= 7
-        response_keys = [key for key in orders_data if key.startswith(b"meshq:") and b":claim:" not in key]
-        assert len(response_keys) == 4
+        response_keys = [key for key in orders_data if key.startswith(b"meshq:")]
+        assert len(response_keys) == 6
         forbidden_commands: list[tuple[Any, ...]] = [
             *((command, key) for key in response_keys for command in ("GET", "HGETALL", "DUMP")),
-            *(("DEL", key) for key in orders_data if b":claim:" not in key),
+            *(("DEL", key) for key in orders_data),
             *(("SET", f"mq:{{test:{name}}}/policy", '9 {"allow":["evil"]}') for name in ("orders", "evil")),
             ("HSET", "mq:{test:orders}:about", "2", "9.9.9"),
             ("HSET", "mq:{test:postgres}:inst", "x", "y"),
