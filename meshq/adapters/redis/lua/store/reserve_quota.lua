@@ -12,7 +12,8 @@
 local BUCKET_MS = 600000
 local SHARE_FACTOR = 3
 local started_ms = now_ms()
-local is_pruned = {}
+-- Each counter is read and written once per call, however many items the call has.
+local totals, additions = {}, {}
 
 local function prune_expired(key)
   local current = math.floor(started_ms / BUCKET_MS)
@@ -28,22 +29,23 @@ local function prune_expired(key)
     end
     redis.call('HSET', key, 'first', format_int(current))
   end
-  is_pruned[key] = true
 end
 
 local function get_usage(key)
-  if not is_pruned[key] then
+  if not totals[key] then
     prune_expired(key)
+    totals[key], additions[key] = tonumber(redis.call('HGET', key, 'total') or 0), {}
   end
-  return tonumber(redis.call('HGET', key, 'total') or 0)
+  return totals[key]
 end
 
 local function add_to_bucket(key, amount, ttl_ms)
-  redis.call('HINCRBY', key, 'total', format_int(amount))
-  redis.call('HINCRBY', key, format_int(math.floor((started_ms + ttl_ms) / BUCKET_MS)), format_int(amount))
+  local bucket = math.floor((started_ms + ttl_ms) / BUCKET_MS)
+  totals[key] = get_usage(key) + amount
+  additions[key][bucket] = (additions[key][bucket] or 0) + amount
 end
 
-return for_each_item(2, 3, function(key_offset, arg_offset)
+local replies = for_each_item(2, 3, function(key_offset, arg_offset)
   local mesh_key, service_key, amount = KEYS[key_offset + 1], KEYS[key_offset + 2], ARGS[arg_offset + 1]
   local free = ARGS[arg_offset + 3] - get_usage(mesh_key) - amount
   if amount > 0
@@ -52,8 +54,14 @@ return for_each_item(2, 3, function(key_offset, arg_offset)
   end
   add_to_bucket(mesh_key, amount, ARGS[arg_offset + 2])
   if service_key ~= mesh_key then
-    get_usage(service_key)
     add_to_bucket(service_key, amount, ARGS[arg_offset + 2])
   end
   return true
 end)
+for key, amounts in pairs(additions) do
+  for bucket, amount in pairs(amounts) do
+    redis.call('HINCRBY', key, 'total', format_int(amount))
+    redis.call('HINCRBY', key, format_int(bucket), format_int(amount))
+  end
+end
+return replies
