@@ -64,7 +64,7 @@ class JobAdmin:
             raise problem_error(
                 Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several jobs: use a longer prefix"
             )
-        return (await self._resolve_stale(jobs))[0]
+        return jobs[0] if jobs[0].record.is_finished else await self._apply_result(jobs[0])
 
     async def cancel(self, id_or_prefix: str) -> Job | None:
         """Cancel a job.
@@ -89,13 +89,13 @@ class JobAdmin:
         return job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
 
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
-        """Correct the stale jobs whose caller has a result. An instance can stop before its last update is written."""
         now_ms = self.clock.mesh_ms()
         stale_jobs = [job for job in jobs if job.record.is_stale(now_ms)][:MAX_RESULT_LOOKUPS]
         resolved = {job.id: job for job in await asyncio.gather(*map(self._apply_result, stale_jobs))}
         return [resolved.get(job.id, job) for job in jobs]
 
     async def _apply_result(self, job: Job) -> Job:
+        """Finish the job if its caller has a result. An instance can stop before its last update is written."""
         request = await self.get_store().get_request(job.caller, job.id)
         if request is None or request.result is None:
             return job

@@ -41,6 +41,7 @@ from meshq.messaging.caller import Caller
 from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher, OutcomeCallback
 from meshq.messaging.events import EventPublisher
+from meshq.messaging.jobs import JobWriter
 from meshq.messaging.sender import Sender
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.tasks import BackgroundTasks, noop, resolve_future
@@ -90,6 +91,7 @@ class ControlledMesh:
         self.clock = clock
         self._broker = broker
         self._store = store
+        self._job_writer = None if store is None else JobWriter(store)
         self._list_queues = list_queues
         self.registry_cache = RegistryCache(registry)
         self.retirer = VersionRetirer(self.registry_cache, self._require_broker, self._try_list_queues, clock)
@@ -110,6 +112,7 @@ class ControlledMesh:
         self.trace_collector = trace.TraceCollector(
             send_request,
             self.registry_cache.fetch,
+            self.job_admin.find,
             lambda: self.dead_letters,
             lambda: self.get_queue_rows(include_all=False),
             journal,
@@ -132,7 +135,8 @@ class ControlledMesh:
             durable_publisher = DurablePublisher(broker, clock, sender.denials)
             # The control API has no result store, so a durable call returns its receipt but never its result.
             self._sender = sender
-            self._caller = Caller(sender, durable_publisher, self._tasks, activate=activate)
+            on_accepted = (lambda *_: None) if self._job_writer is None else self._job_writer.put_accepted
+            self._caller = Caller(sender, durable_publisher, self._tasks, on_accepted=on_accepted, activate=activate)
             self._event_publisher = EventPublisher(sender, durable_publisher, activate)
 
             def replay(publication: Publication, on_done: OutcomeCallback) -> None:
@@ -180,6 +184,8 @@ class ControlledMesh:
             await self._broker.close()
         if self._sender is not None and self._sender.tracer is not None:
             await self._sender.tracer.close()
+        if self._job_writer is not None:
+            await self._job_writer.close()
         if self._store is not None:
             await self._store.close()
         await self.registry_cache.close()

@@ -1,7 +1,8 @@
 """Traces one message for `meshq trace` and the dashboard, through `GET /v1/trace/<id>`.
 
-The sources are every sidecar's journal (its in-memory record of recent messages; see core/diagnostics/journal.py), the
-dead letters, and the broker's queue statistics. trace_timeline.py merges them into one timeline.
+The sources are the job history, every sidecar's journal (its in-memory record of recent messages; see
+core/diagnostics/journal.py), the dead letters, and the broker's queue statistics. trace_timeline.py merges them into one
+timeline.
 """
 
 from collections.abc import Awaitable, Callable
@@ -21,12 +22,13 @@ from meshq.control.sidecar_client import (
     query_sidecars,
 )
 from meshq.control.trace_timeline import Rows, Step, build_trace
+from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.diagnostics.journal import MIN_ID_PREFIX_LENGTH, Journal, matches_id
 from meshq.core.errors import Code, ProblemError, problem_error
+from meshq.core.jobs import Job, JobState
 from meshq.core.protocol.message import is_valid_message_id
 from meshq.core.registry.instances import Snapshot
-from meshq.core.units import pluralize
-from meshq.interfaces import Clock
+from meshq.interfaces import Clock, StoreUnavailableError
 
 
 class JournalSteps(NamedTuple):
@@ -42,12 +44,14 @@ class TraceCollector:
     """Collects the data for message traces.
 
     Attributes:
+        find_job: `JobAdmin.find`.
         get_queue_rows: Returns the rows of `/v1/queues`.
         journal: The journal of the messages that the control API itself has sent.
     """
 
     send_request: AdminRequestSender
     get_snapshot: Callable[[], Awaitable[Snapshot]]
+    find_job: Callable[[str], Awaitable[Job]]
     get_dead_letters: Callable[[], DeadLetterManager]
     get_queue_rows: Callable[[], Awaitable[Rows]]
     journal: Journal
@@ -58,9 +62,21 @@ class TraceCollector:
             raise problem_error(
                 Code.BAD_REQUEST, f"{message_id[:80]!r} is not a valid message id (see the Meshq-Message-Id header)"
             )
+        job, unresponsive = None, []
+        try:
+            job = await self.find_job(message_id)
+            message_id = job.id
+        except NotFoundError:
+            pass
+        except (StoreUnavailableError, UnavailableError):
+            unresponsive.append("Redis (job history)")
         journal_steps = await self._collect_steps(message_id)
-        dead_letters = await self._find_dead_letters(message_id, journal_steps)
+        journal_steps.unresponsive_instances.extend(unresponsive)
+        has_succeeded = job is not None and job.record.state == JobState.SUCCEEDED
+        dead_letters = [] if has_succeeded else await self._find_dead_letters(message_id, journal_steps)
         candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*journal_steps.steps, *dead_letters)}
+        if job is not None:
+            candidate_ids = {job.id}
         if not candidate_ids:
             raise NotFoundError(_format_not_found(message_id, journal_steps.unresponsive_instances))
         if message_id not in candidate_ids and len(candidate_ids) > 1:
@@ -68,7 +84,9 @@ class TraceCollector:
                 Code.BAD_REQUEST, f"the id prefix {message_id} matches several messages: use a longer prefix"
             )
         full_id = message_id if message_id in candidate_ids else candidate_ids.pop()
-        if full_id != message_id:  # the result store can only be queried by full id
+        if (
+            len(message_id) < MIN_ID_PREFIX_LENGTH < len(full_id)
+        ):  # a dead letter matches a shorter prefix than a journal
             journal_steps = await self._collect_steps(full_id)
         steps = [step for step in journal_steps.steps if _strip_callback_suffix(step["id"]) == full_id]
         dead_letters = [
@@ -78,8 +96,9 @@ class TraceCollector:
             queues = await self.get_queue_rows()
         except UnavailableError:
             queues = ()
+        now_ms = self.clock.mesh_ms()
         return {
-            **build_trace(full_id, steps, dead_letters, queues, self.clock.mesh_ms()),
+            **build_trace(full_id, steps, dead_letters, queues, now_ms, job),
             "unresponsive": journal_steps.unresponsive_instances,
         }
 
@@ -137,11 +156,7 @@ NO_DEAD_LETTER_QUEUE_CODES = (Code.UNKNOWN_SERVICE, Code.BAD_REQUEST)
 """The error codes that listing dead letters raises for a topic that has no dead-letter queue or is malformed."""
 
 _TEXT_TYPES, _NUMBER_TYPES, _BOOL_TYPES = (str,), (int, float), (bool,)
-_OPTIONAL_NUMBER_TYPES, _OPTIONAL_TEXT_TYPES, _STATUS_CODE_TYPES = (
-    (*_NUMBER_TYPES, NoneType),
-    (*_TEXT_TYPES, NoneType),
-    (int, str, NoneType),
-)
+_OPTIONAL_NUMBER_TYPES, _STATUS_CODE_TYPES = (*_NUMBER_TYPES, NoneType), (int, str, NoneType)
 _COMMON_FIELDS: dict[str, tuple[type, ...]] = {"id": _TEXT_TYPES, "at": (int,), "topic": _TEXT_TYPES}
 _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
     "sent": {
@@ -179,13 +194,6 @@ _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
     "waited-for": _COMMON_FIELDS,
     "at-app": {**_COMMON_FIELDS, "attempt": _NUMBER_TYPES},
     "fetched": _COMMON_FIELDS,
-    "record": {
-        "id": _TEXT_TYPES,
-        "at": (int,),
-        "status": _TEXT_TYPES,
-        "code": _STATUS_CODE_TYPES,
-        "reason": _OPTIONAL_TEXT_TYPES,
-    },
 }
 """The required fields of each kind of step. Unknown kinds, from newer versions of meshq, are ignored."""
 
@@ -207,9 +215,9 @@ def _format_not_found(message_id: str, unresponsive_instances: list[str]) -> str
         else ""
     )
     unresponsive_hint = (
-        f"; {pluralize(len(unresponsive_instances), 'instance')} did not respond" if unresponsive_instances else ""
+        f"; no response from {abbreviate_list(unresponsive_instances)}" if unresponsive_instances else ""
     )
     return (
-        f"message {message_id} not found: a sidecar keeps only its last few thousand messages, the result of a "
-        f"durable call is stored for an hour, and no dead letter has this id{length_hint}{unresponsive_hint}"
+        f"message {message_id} not found: a sidecar keeps only its last few thousand messages, and neither the job "
+        f"history nor a dead letter has this id{length_hint}{unresponsive_hint}"
     )

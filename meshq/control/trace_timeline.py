@@ -1,4 +1,4 @@
-"""Merges a message's journal steps, dead letters and queue statistics into a timeline, without I/O."""
+"""Merges a message's journal steps, job record, dead letters and queue statistics into a timeline, without I/O."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -7,6 +7,7 @@ from meshq.control.dead_letters.views import shorten_id
 from meshq.control.sidecar_client import (
     has_fields,
 )
+from meshq.core.jobs import Job, JobState
 from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.registry.views import format_unix_ms
 
@@ -14,7 +15,19 @@ Step = dict[str, Any]
 Rows = Sequence[Mapping[str, Any]]
 
 
-_HISTORY_STEPS = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "streamed", "dead", "left")
+_HISTORY_STEPS = (
+    "sent",
+    "spooled",
+    "result",
+    "replayed",
+    "waited",
+    "repeated",
+    "tried",
+    "streamed",
+    "dead",
+    "left",
+    "job",
+)
 """The kinds of journal steps that record past events. All other kinds describe a message's current state.
 
 Steps with the same timestamp are sorted in this order.
@@ -41,6 +54,7 @@ class _TraceData(NamedTuple):
     queues: Rows
     """The rows of `/v1/queues`."""
     now_ms: int
+    job: Job | None
 
     @property
     def history(self) -> list[Step]:
@@ -52,7 +66,7 @@ class _TraceData(NamedTuple):
 
 
 def build_trace(
-    message_id: str, steps: Sequence[Step], dead_letters: Rows, queues: Rows, now_ms: int
+    message_id: str, steps: Sequence[Step], dead_letters: Rows, queues: Rows, now_ms: int, job: Job | None = None
 ) -> dict[str, Any]:
     """Merge the collected data into the JSON of a trace.
 
@@ -62,13 +76,14 @@ def build_trace(
         dead_letters: The `detail_row` of each of the message's dead letters.
         queues: The rows of `/v1/queues`.
         now_ms: The current mesh time, in Unix milliseconds.
+        job: The message's entry in the job history, or None if it has none.
 
     Returns:
         The trace. Its `state` is one of `_STATES_BY_URGENCY`, and `summary` describes that state. Its `steps` are in
         chronological order, each with a `text`.
     """
-    data = _TraceData(message_id, steps, dead_letters, queues, now_ms)
-    sent_step, history = data.sent_step, data.history
+    data = _TraceData(message_id, steps, dead_letters, queues, now_ms, job)
+    sent_step, history = data.sent_step, [*data.history, *_derive_job_steps(data)]
     outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))
     request, topic = None, next((step["topic"] for step in steps if step.get("topic")), None)
     if sent_step is not None:
@@ -78,6 +93,8 @@ def build_trace(
             f"{dead_letters[0].get('method') or ''} {dead_letters[0]['path'] or ''}".strip(),
             dead_letters[0]["topic"],
         )
+    elif job is not None:
+        request = job.record.path
     return {
         "id": message_id,
         "request": request or None,
@@ -106,6 +123,38 @@ def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
         name: step[name] for name in ("topic", "attempt", "code", "decision", "outcome") if name in step
     }
     return {**common_fields, "by": step["by"] or None, **details, "text": _describe_step(step, message_id)}
+
+
+def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
+    """Yield the steps that the job history records and no journal has, because a journal ends with its sidecar."""
+    if data.job is None:
+        return
+    record, step = data.job.record, {"id": data.id, "step": "job"}
+    attempts = [each for each in data.history if each["step"] == "tried" and each["id"] == data.id]
+    if data.sent_step is None:
+        yield step | {"at": record.created_ms, "by": data.job.caller, "detail": "the job was accepted"}
+    if record.started_ms and not any(
+        (each["attempt"], each["replays"]) == (record.attempt, record.replays) for each in attempts
+    ):
+        instance = f"{data.job.service}/{record.version}/{record.instance}"
+        yield step | {"at": record.started_ms, "by": instance, "detail": f"attempt {record.attempt} started"}
+    if record.finished_ms and not (attempts and attempts[-1]["decision"] == _FINAL_DECISIONS[record.state]):
+        yield step | {"at": record.finished_ms, "by": data.job.service, "detail": _describe_job_end(data.job)}
+
+
+_FINAL_DECISIONS: dict[str, str] = {
+    JobState.SUCCEEDED: "done",
+    JobState.FAILED: "dead",
+    JobState.CANCELLED: "cancelled",
+}
+"""Maps the state of a finished job to the decision in the journal entry of its last attempt."""
+
+
+def _describe_job_end(job: Job) -> str:
+    if job.record.state == JobState.CANCELLED:
+        return "the job was cancelled"
+    details = ", ".join(filter(None, (job.record.reason, f"status {job.record.status}" if job.record.status else "")))
+    return f"the job {job.record.state}" + (f" ({details})" if details else "")
 
 
 def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[Step]:
@@ -139,7 +188,7 @@ _NEXT_ACTION_SUFFIXES = {
     "dead": "; no further attempts",
     "requeued": "; requeued without counting against the retry limit",
     "rejected": "; an error was returned to the caller",
-    "cancelled": "; the caller had cancelled the call",
+    "cancelled": "; the call had been cancelled",
 }
 _NOT_STARTED_TEXTS = {
     "retry": "not started here: the requested version runs on another instance",
@@ -147,7 +196,7 @@ _NOT_STARTED_TEXTS = {
     "dead": "not started",
     "rejected": "not started; an error was returned to the caller",
     "expired": "not started, because its deadline had passed",
-    "cancelled": "not started, because the caller had cancelled it",
+    "cancelled": "not started, because it had been cancelled",
 }
 _STEP_TEMPLATES = {
     "spooled": "stored in the sender's spool until the broker accepts it",
@@ -157,6 +206,7 @@ _STEP_TEMPLATES = {
     "repeated": "deduplicated, because {detail}",
     "dead": "dead-lettered: {detail}",
     "left": "forwarded to {detail}",
+    "job": "{detail}",
 }
 
 
@@ -193,7 +243,7 @@ def _describe_attempt(step: Step) -> str:
         return _NOT_STARTED_TEXTS.get(decision, "not started")
     replay_suffix = f" after replay {step['replays']}" if step["replays"] else ""
     if code == decision == "cancelled":
-        return f"attempt {step['attempt']}: cancelled by the caller"
+        return f"attempt {step['attempt']}: cancelled"
     result = f"the app returned {code}" if isinstance(code, int) else f"no response from the app ({code})"
     return f"attempt {step['attempt']}{replay_suffix}: {result}{_NEXT_ACTION_SUFFIXES.get(decision, '')}"
 
@@ -210,6 +260,13 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
         if step["step"] in ("tried", "dead", "repeated", "left") and step["id"] == data.id:
             last_steps[step["topic"]] = step
     in_flight_steps = {step["topic"]: step for step in data.steps if step["step"] in ("at-app", "fetched")}
+    if data.job is not None and not (in_flight_steps or data.dead_letters):
+        # The history is written in the background, so a journal can show the end of a job first.
+        has_later_step = not data.job.record.is_finished and any(
+            step.get("decision") == "done" or step["step"] in ("repeated", "left") for step in last_steps.values()
+        )
+        if not has_later_step:
+            return [_outcome_from_job(data.job, data.now_ms)]
     if not in_flight_steps and (interruption := _outcome_from_interruption(data)):
         return [interruption]
     dead_lettered_topics = {dead_letter["topic"] for dead_letter in data.dead_letters}
@@ -220,18 +277,18 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
         for topic, step in last_steps.items()
         if topic not in in_flight_steps and topic not in dead_lettered_topics
     ]
-    return outcomes or [_outcome_from_result(data) or _outcome_without_delivery(data)]
+    return outcomes or [_outcome_without_delivery(data)]
 
 
 def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
-    """Return the outcome of a request-reply call that was cancelled or whose stream broke, otherwise None."""
+    """Return the outcome of a call that was cancelled or whose stream broke, otherwise None."""
     sent_step, history = data.sent_step, data.history
     if aborted_step := next((step for step in history if step.get("outcome") == "aborted"), None):
         return _Outcome("failed", f"the stream was aborted: {aborted_step['detail']}")
     if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in history):
         if sent_step is not None and not (sent_step["code"].isdigit() or sent_step["code"] == "client-closed"):
             return _Outcome("failed", _describe_send(sent_step))  # a timeout cancels the call too
-        return _Outcome("cancelled", "the caller disconnected before the response was complete")
+        return _Outcome("cancelled", "the call was cancelled before its response was complete")
     return None
 
 
@@ -266,21 +323,35 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
     if decision == "retry" and (step["retryAt"] or 0) > data.now_ms:
         return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['retryAt'])}")
     if decision in ("retry", "requeued"):
-        return _outcome_from_result(data) or _infer_outcome_from_queues(step["topic"], data)
+        return _outcome_without_record(step["topic"], data)
     return _Outcome("failed", f"{step['topic']} did not handle it")
 
 
-def _outcome_from_result(data: _TraceData) -> _Outcome | None:
-    """Return the outcome that is stored for a finished durable call, or None if there is none."""
-    result_record = next(
-        (step for step in data.steps if step["step"] == "record" and step["status"] != "pending"), None
-    )
-    if result_record is None:
-        return None
-    reason = result_record["reason"] or f"returned {result_record['code']}"
-    return _Outcome(
-        "done" if result_record["status"] == "done" else "failed", f"the request is {result_record['status']}: {reason}"
-    )
+def _outcome_from_job(job: Job, now_ms: int) -> _Outcome:
+    record, state = job.record, job.record.get_state(now_ms)
+    if state is JobState.FAILED:
+        return _Outcome(
+            "failed",
+            f"{_describe_job_end(job)}, and its dead letter was not found: it may have been replayed or dropped",
+        )
+    if record.is_finished:
+        return _Outcome("done" if state is JobState.SUCCEEDED else "cancelled", _describe_job_end(job))
+    if record.is_stale(now_ms):
+        return _Outcome(
+            "unknown",
+            f"{record.instance} held the job and has stopped reporting: it is probably back in the queue of "
+            f"{job.service}, but may still be running or have finished",
+        )
+    if state is JobState.RUNNING:
+        return _Outcome("running", f"in flight at {record.instance}, attempt {record.attempt}")
+    due_at = format_unix_ms(record.due_ms)
+    if state is JobState.RETRYING:
+        return _Outcome(
+            "retrying", f"{job.service} will retry it" + (f" at {due_at}" if record.due_ms > now_ms else "")
+        )
+    if state is JobState.SCHEDULED:
+        return _Outcome("waiting", f"delayed until {due_at}, as requested by the sender")
+    return _Outcome("waiting", f"queued for {job.service}; the job history has no later state")
 
 
 def _outcome_without_delivery(data: _TraceData) -> _Outcome:
@@ -297,11 +368,11 @@ def _outcome_without_delivery(data: _TraceData) -> _Outcome:
         return _Outcome("done" if succeeded else "failed", _describe_send(sent_step))
     if sent_step["dueAt"] > data.now_ms:
         return _Outcome("waiting", f"delayed until {format_unix_ms(sent_step['dueAt'])}, as requested by the sender")
-    return _infer_outcome_from_queues(sent_step["topic"], data)
+    return _outcome_without_record(sent_step["topic"], data)
 
 
-def _infer_outcome_from_queues(topic: str, data: _TraceData) -> _Outcome:
-    """Infer the outcome of a message that was queued for `topic`, but of which no instance has a later record.
+def _outcome_without_record(topic: str, data: _TraceData) -> _Outcome:
+    """Return the outcome of a message that was queued for `topic`, but of which no instance has a later record.
 
     An instance's journal ends with its process, so a missing record does not prove that the message is still queued.
     """
@@ -312,11 +383,10 @@ def _infer_outcome_from_queues(topic: str, data: _TraceData) -> _Outcome:
         for row in data.queues
         if row["topic"] == topic and row["kind"] in kinds and row["ready"]
     ]
-    if summaries:
-        return _Outcome("waiting", f"probably in the queue of {topic} ({'; '.join(summaries)})")
+    queue_note = f" ({'; '.join(summaries)})" if summaries else ""
     return _Outcome(
         "unknown",
-        f"no running instance has a record of its outcome: it may be queued for {topic}, "
+        f"no running instance has a record of its outcome: it may be queued for {topic}{queue_note}, "
         "or have been handled by an instance that has since stopped",
     )
 

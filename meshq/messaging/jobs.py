@@ -11,6 +11,7 @@ from itertools import islice
 from meshq.core.delivery.results import make_cancelled_result
 from meshq.core.jobs import JobRecord, JobState, JobUpdate, get_job_path
 from meshq.core.names import SERVICE_PATTERN
+from meshq.core.protocol.call import DurableOptions
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
 from meshq.interfaces import Store, StoreUnavailableError
@@ -60,6 +61,18 @@ class JobWriter:
         if not self._is_flushing:
             self._is_flushing = True
             self._tasks.start(self._flush_loop(), "write the job history")
+
+    def put_accepted(self, request: Request, callee: str, options: DurableOptions) -> None:
+        """Queue the caller's record of a durable call that the broker or the spool has accepted."""
+        created_ms, delay_ms = request.accepted_ms or 0, options.delay_seconds * 1000
+        acceptance = JobUpdate(
+            JobState.SCHEDULED if delay_ms else JobState.QUEUED,
+            created_ms=created_ms,
+            labels=options.labels,
+            path=get_job_path(request.target),
+            due_ms=created_ms + delay_ms if delay_ms else None,
+        )
+        self.put(callee, request.caller, request.id, acceptance)
 
     def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
         """Return a job's unwritten update, if it has one."""

@@ -476,7 +476,6 @@ class Sidecar:
             self._sender.journal,
             self.caller.request_reply_client,
             (self.request_reply_pipeline, self.durable_pipeline),
-            self.requests_api,
             DebugRequestLimiter(self._tasks, "trace a message"),
         )
         tap_api = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)

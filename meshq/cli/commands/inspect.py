@@ -205,8 +205,8 @@ def trace(
     """Show the path and current state of one message.
 
     Shows the sender, the time spent in each queue, each delivery attempt with the app's response, and a suggested
-    action. Every sidecar keeps a record of its last few thousand messages, and keeps failed ones longer. Distributed
-    tracing is not required.
+    action. Every sidecar keeps a record of its last few thousand messages, and keeps failed ones longer. For a
+    durable call, the job history adds the state after those sidecars have stopped. Distributed tracing is not required.
     """
     with open_client(control) as client:
         result = request_json(
@@ -216,7 +216,7 @@ def trace(
         write_output(result, steps_table, output)
         return
     label = " ".join(filter(None, (result["request"], result["topic"] and f"to {result['topic']}")))
-    typer.echo(f"{result['id']}  {sanitize_line(label)}\n")
+    typer.echo(sanitize_line(f"{result['id']}  {label}") + "\n")
     write_output(result, steps_table, output)
     typer.echo()
     summary = fit_text(f"{result['state']}: {sanitize_line(result['summary'])}")
@@ -231,7 +231,7 @@ def steps_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         "TIME": lambda step: format_local_time(step["at"]),
         ">DURATION": lambda step: "" if step["seconds"] is None else format_latency(step["seconds"]),
-        "SOURCE": lambda step: step["by"] or step.get("topic"),
+        "SOURCE": lambda step: sanitize_line(step["by"] or step.get("topic") or "") or None,
         "STEP": lambda step: sanitize_line(step["text"]),
     }
     return build_table(body["steps"], "no sidecar has a record of this message", columns)

@@ -82,7 +82,7 @@ async def publish(request: Request, mesh: Mesh) -> Response:
 
 @operator_router.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
 async def trace_message(message: MessageId, mesh: Mesh) -> Any:
-    """Return the history of one message, built from the recent records that each sidecar keeps in memory."""
+    """Return the history of one message, built from the job history and the sidecars' recent records."""
     return await mesh.trace_collector.get_trace(message)
 
 

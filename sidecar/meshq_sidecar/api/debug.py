@@ -30,11 +30,9 @@ from meshq.interfaces import (
     HttpExchange,
     Registry,
     RegistryUnavailableError,
-    StoreUnavailableError,
 )
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.tasks import BackgroundTasks
-from meshq_sidecar.api.requests import RequestsApi
 from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
@@ -72,8 +70,6 @@ class DebugRequestLimiter:
 
 
 TRACE_PATH = b"/trace/"
-DURABLE_CALL_ID_LENGTH = 48
-"""Length of a durable call's id. Shorter ids belong to other messages, of which the store has no records."""
 
 
 @dataclass
@@ -84,7 +80,6 @@ class TraceApi:
     journal: Journal
     request_reply_client: RequestReplyClient
     pipelines: tuple[RequestReplyPipeline, DurablePipeline]
-    requests_api: RequestsApi
     limiter: DebugRequestLimiter
 
     def handle(self, exchange: HttpExchange) -> None:
@@ -102,8 +97,6 @@ class TraceApi:
             steps += batch
             await asyncio.sleep(0)  # yield to the event loop, so that messages keep flowing
         steps += self._get_current_steps(message_id, to_mesh_time)
-        if len(message_id) == DURABLE_CALL_ID_LENGTH:
-            steps += await self._get_stored_steps(message_id)
         return json_response(steps)
 
     def _get_current_steps(self, message_id: str, to_mesh_time: MeshTimeConverter) -> Iterator[dict[str, Any]]:
@@ -125,30 +118,6 @@ class TraceApi:
                     "attempt": job.request.attempt,
                     "streaming": job.stream is not None,
                 }
-
-    async def _get_stored_steps(self, message_id: str) -> list[dict[str, Any]]:
-        """Return the stored record of one of this service's durable calls, as a trace step."""
-        try:
-            response = await self.requests_api.get_outcome(message_id, with_stored_body=False)
-        except StoreUnavailableError:
-            return []
-        status = get_header(response.headers, b"meshq-request-status")
-        return (
-            []
-            if status is None
-            else [{"id": message_id, "step": "record", "at": 0, **_summarize_outcome(response, status.decode())}]
-        )
-
-
-def _summarize_outcome(response: HttpResponse, status: str) -> dict[str, Any]:
-    reason = get_header(response.headers, b"meshq-request-reason")
-    served_by = get_header(response.headers, b"meshq-served-by")
-    return {
-        "status": status,
-        "code": None if status == "pending" else response.status,
-        "reason": None if reason is None else reason.decode("latin-1"),
-        "servedBy": None if served_by is None else served_by.decode("latin-1"),
-    }
 
 
 TAP_PATH = b"/tap"

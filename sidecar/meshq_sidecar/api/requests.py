@@ -27,7 +27,7 @@ from meshq.core.http import (
     method_not_allowed_response,
     problem_response,
 )
-from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, JobUpdate, get_job_path, merge_update
+from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, merge_update
 from meshq.core.protocol.call import DurableOptions
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode
@@ -125,15 +125,7 @@ class RequestsApi:
 
     def on_accepted(self, request: Request, callee: str, options: DurableOptions) -> None:
         """Record a durable call that the broker or the spool has accepted."""
-        created_ms, delay_ms = request.accepted_ms or 0, options.delay_seconds * 1000
-        acceptance = JobUpdate(
-            JobState.SCHEDULED if delay_ms else JobState.QUEUED,
-            created_ms=created_ms,
-            labels=options.labels,
-            path=get_job_path(request.target),
-            due_ms=created_ms + delay_ms if delay_ms else None,
-        )
-        self._job_writer.put(callee, self._service, request.id, acceptance)
+        self._job_writer.put_accepted(request, callee, options)
         self._unrecorded_calls[request.id] = callee
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)

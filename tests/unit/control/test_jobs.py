@@ -151,3 +151,17 @@ async def test_cli_says_that_the_history_is_unavailable_during_a_store_outage(ha
 
     assert (result.code, result.out) == (69, "")
     assert "the job history is unavailable, so any listing would be incomplete" in result.err
+
+
+async def test_operator_finds_and_cancels_a_call_that_it_sent_and_that_no_instance_has_received(
+    harness: Harness,
+) -> None:
+    orders = await harness.start("orders")
+    await orders.api("POST /v1/self/pause", json={})
+    receipt = (await harness.cli("call", "orders", "/a", "--async", "-H", "Meshq-Label: order=7", "-o", "json")).json()
+
+    (job,) = (await harness.cli("jobs", "list", "--label", "order=7", "-o", "json")).json()
+    cancellation = await harness.cli("jobs", "cancel", job["id"][:12])
+
+    assert (job["id"], job["state"], job["caller"]) == (receipt["id"], "queued", "meshq-control")
+    assert cancellation.out == f"job {job['id'][:12]} is cancelled\n"

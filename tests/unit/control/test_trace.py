@@ -21,9 +21,11 @@ from meshq.core.diagnostics.journal import (
     matches_id,
 )
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, json_response
+from meshq.core.jobs import Job, JobRecord
 from meshq.core.names import parse_version
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.interfaces import StoreUnavailableError
 from meshq.logs import JsonLinesFormatter
 from meshq_sidecar.api import access_log
 from tests.support.harness import Harness
@@ -77,6 +79,23 @@ async def test_trace_finds_prefetched_and_dead_lettered_calls(harness: Harness) 
     assert (result["state"], "dead" in [step["step"] for step in result["steps"]]) == ("dead", True)
 
 
+async def test_trace_of_a_job_outlives_the_sidecars(harness: Harness) -> None:
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    call_id = await checkout.send("orders", "POST /a")
+    (await orders.app.next_request()).respond(200)
+    await orders.stop()
+    await checkout.stop()
+
+    result = (await harness.control(f"GET /v1/trace/{call_id[:4]}")).json()
+
+    assert (result["id"], result["state"], result["request"]) == (call_id, "done", "/a")
+    assert [step["text"] for step in result["steps"]] == [
+        "the job was accepted",
+        "attempt 1 started",
+        "the job succeeded (status 200)",
+    ]
+
+
 def sent_step(**more: Any) -> dict[str, Any]:
     """The journal entry of the sidecar that sent a durable call."""
     step = {
@@ -106,7 +125,7 @@ OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 20
 @pytest.mark.parametrize(
     ("entries", "dead_letters", "state", "now"),
     [
-        ([sent_step()], [], "waiting", "probably in the queue of orders.v2 (meshq.orders.v2.work: 7 queued, 0 consumers)"),
+        ([sent_step()], [], "unknown", "no running instance has a record of its outcome: it may be queued for orders.v2 (meshq.orders.v2.work: 7 queued, 0 consumers), or"),
         ([sent_step(topic="ocr.v1")], [], "unknown", "no running instance has a record of its outcome"),
         ([sent_step(dueAt=3_600_000)], [], "waiting", "delayed until 1970-01-01T01:00:00.000Z, as requested by the sender"),
         ([sent_step(code="overloaded")], [], "failed", "POST /a was rejected: overloaded"),
@@ -118,12 +137,6 @@ OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 20
         ([attempt_step(), FORWARDED_STEP], [], "done", "left the mesh"),
         ([attempt_step(), FORWARDED_STEP], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
         ([sent_step(), attempt_step(), attempt_step(**OTHER_SUBSCRIBER)], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
-        (
-            [{"id": ID, "step": "record", "at": 0, "by": "", "status": "done", "code": 200, "reason": None}],
-            [],
-            "done",
-            "the request is done: returned 200",
-        ),
     ],
 )  # fmt: skip
 def test_trace_state_and_summary_are_derived_from_journal_entries_and_dead_letters(
@@ -132,6 +145,26 @@ def test_trace_state_and_summary_are_derived_from_journal_entries_and_dead_lette
     result = build_trace(ID, entries, dead_letters, QUEUES, 10_000)
     assert result["state"] == state
     assert result["summary"].startswith(now)
+
+
+@pytest.mark.parametrize(
+    ("record", "last_attempt", "state"),
+    [
+        (JobRecord("queued"), None, "waiting"),
+        (JobRecord("scheduled", due_ms=20_000), None, "waiting"),
+        (JobRecord("running", lease_until_ms=20_000), None, "running"),
+        (JobRecord("running", lease_until_ms=9000), None, "unknown"),
+        (JobRecord("running", lease_until_ms=20_000), attempt_step(code=200, decision="done"), "done"),
+        (JobRecord("cancelled"), attempt_step(code=500, decision="retry", retryAt=20_000), "cancelled"),
+        (JobRecord("succeeded", replays=1), attempt_step(), "done"),
+        (JobRecord("failed"), None, "failed"),
+    ],
+)
+def test_trace_state_of_a_job_is_the_later_of_its_record_and_the_journals(
+    record: JobRecord, last_attempt: dict[str, Any] | None, state: str
+) -> None:
+    steps = [sent_step(), *filter(None, [last_attempt])]
+    assert build_trace(ID, steps, (), QUEUES, 10_000, Job(ID, "orders", "shop", record))["state"] == state
 
 
 def test_trace_of_a_durable_call_includes_its_callback() -> None:
@@ -163,10 +196,10 @@ def test_trace_lists_queue_wait_after_the_previous_attempt_even_if_it_took_under
     ]
 
 
-def test_trace_state_is_waiting_if_a_retry_has_no_scheduled_time() -> None:
+def test_trace_state_is_unknown_if_a_retry_has_no_scheduled_time() -> None:
     assert (
         build_trace(ID, [attempt_step(code=500, decision="retry", retryAt=None)], (), QUEUES, 10_000)["state"]
-        == "waiting"
+        == "unknown"
     )
 
 
@@ -219,17 +252,21 @@ def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_entries()
     async def queues() -> list[dict[str, Any]]:
         return QUEUES
 
+    async def find_job(_: str) -> Job:
+        raise StoreUnavailableError("Redis is away")
+
     def dead() -> DeadLetterManager:
         raise UnavailableError("the broker is away")
 
     result = asyncio.run(
-        TraceCollector(send_request, get_snapshot, dead, queues, Journal(), ManualClock()).get_trace(ID)
+        TraceCollector(send_request, get_snapshot, find_job, dead, queues, Journal(), ManualClock()).get_trace(ID)
     )
     assert [(step["step"], step["by"]) for step in result["steps"]] == [("sent", "shop/1.0.0/s-1")]
     assert result["unresponsive"] == [
         "shop/1.0.0/s-2",
         "shop/1.0.0/s-3",
         "shop/1.0.0/s-5",
+        "Redis (job history)",
         "the broker (dead letters)",
     ]
 

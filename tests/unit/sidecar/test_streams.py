@@ -525,7 +525,7 @@ async def test_cancelled_call_is_reported_as_cancelled_and_not_as_a_failure(
     call_id = (finished_spans[0].attributes or {})["messaging.message.id"]
     trace = (await harness.control(f"GET /v1/trace/{call_id}")).json()
     assert trace["state"] == "cancelled"
-    assert "attempt 1: cancelled by the caller" in [step["text"] for step in trace["steps"]]
+    assert "attempt 1: cancelled" in [step["text"] for step in trace["steps"]]
     assert await llm.metric("meshq_cancelled_calls_total") == 1
     assert await get_requests_and_success_rate(harness) == (0, None)
 
