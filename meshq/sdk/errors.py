@@ -145,10 +145,10 @@ class CallTimeout(MeshError, TimeoutError):
     """No response arrived before the timeout or deadline."""
 
 
-def _flatten_exceptions(error: BaseException) -> list[BaseException]:
+def flatten_exceptions(error: BaseException) -> list[BaseException]:
     """Return the leaf exceptions of an exception group, or `[error]` if `error` is not a group."""
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for exception in error.exceptions for leaf in _flatten_exceptions(exception)]
+        return [leaf for exception in error.exceptions for leaf in flatten_exceptions(exception)]
     return [error]
 
 
@@ -160,10 +160,10 @@ def get_intended_problem(error: BaseException) -> Problem | None:
     """
     problems = [
         exception
-        for exception in _flatten_exceptions(error)
+        for exception in flatten_exceptions(error)
         if isinstance(exception, Problem) and not isinstance(exception, CallError)
     ]
-    return problems[0] if len(problems) == len(_flatten_exceptions(error)) else None
+    return problems[0] if len(problems) == len(flatten_exceptions(error)) else None
 
 
 def build_handler_failure(error: BaseException) -> Problem:
@@ -172,7 +172,7 @@ def build_handler_failure(error: BaseException) -> Problem:
     The error hides the exception's details from the caller. If the exception is a `CallError`, its `Retry-After` delay
     is passed on.
     """
-    cause = _flatten_exceptions(error)[0]
+    cause = flatten_exceptions(error)[0]
     retry_after = cause.retry_after if isinstance(cause, CallError) else None
     return Problem(HANDLER_FAILED_CODE, "the handler failed; see the application's log", retry_after=retry_after)
 

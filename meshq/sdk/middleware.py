@@ -1,5 +1,6 @@
 """ASGI middleware that runs an application in the context of the message that it handles."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
@@ -8,9 +9,11 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshq.core.http import HttpRequest
+from meshq.sdk.asgi import is_caused_by_disconnect, must_propagate
 from meshq.sdk.bodies import MAX_BODY_BYTES
+from meshq.sdk.cause import describe_exception
 from meshq.sdk.context import Context
-from meshq.sdk.errors import Problem
+from meshq.sdk.errors import Problem, build_handler_failure
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.propagation import use_context
 
@@ -23,7 +26,9 @@ A hung handler cannot be cancelled, so without a limit the pool could grow indef
 """
 
 
-async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Receive, send: Send) -> None:
+async def call_in_context(
+    app: ASGIApp, mesh: Mesh, scope: Scope, receive: Receive, send: Send, *, is_from_sidecar: bool
+) -> None:
     """Call `app` with a request, so that the calls it makes inherit the trace, deadline and idempotency key.
 
     Two checks prevent the application from reporting success for work that it did not do:
@@ -32,6 +37,9 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
       the response raises an exception. Dependencies with `yield` receive that exception, and can roll back.
     - The response to a durable message is buffered until `app` returns. FastAPI runs dependency cleanup and background
       tasks after it sends the response, and a failure in them must cause a retry.
+
+    An error response to a durable message gets the `Meshq-Cause` header, but only if `is_from_sidecar` is set. The
+    sidecar removes that header, whereas any other client would see the traceback.
     """
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
@@ -40,6 +48,20 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
     buffered_messages: list[Message] = []
     status = body_size = 0
     response_started = False
+    unrelated_error = sys.exception()  # the event loop itself may be running in an `except` block
+
+    def add_cause(message: Message) -> Message:
+        # Frameworks send an error response from their `except` block, so its exception is still being handled.
+        if message.get("status", 0) >= 400 and is_durable and is_from_sidecar:
+            error = sys.exception()
+            if error is not None and error is not unrelated_error:
+                cause = describe_exception(error)
+                if cause.location or message["status"] >= 500:  # the body explains the framework's own 404 or 422
+                    return {**message, "headers": [*message.get("headers", ()), cause.as_header()]}
+        return message
+
+    async def send_problem(problem: Problem) -> None:
+        await problem_response(problem)(scope, receive, lambda message: send(add_cause(message)))
 
     async def flush() -> None:
         nonlocal response_started
@@ -65,7 +87,7 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
             if message["type"] == "http.response.body" and not message.get("more_body"):
                 context.finished = True  # background tasks must not inherit the caller's deadline
             return
-        buffered_messages.append(message)
+        buffered_messages.append(add_cause(message))
         body_size += len(message.get("body", b""))
         # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
         if status >= 400 or (body_size > MAX_BODY_BYTES and message.get("more_body")):
@@ -76,10 +98,14 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
             await app(scope, receive, checked_send)
             if buffered_messages:  # background tasks and dependency cleanup have run since the first check
                 await check_handler_outcome(status)
-    except Exception:
-        if context.raised_problem is None or response_started:
+    except BaseException as error:
+        if response_started:
             raise
-        await problem_response(context.raised_problem)(scope, receive, send)
+        if context.raised_problem is not None and isinstance(error, Exception):
+            return await send_problem(context.raised_problem)
+        if is_durable and not (must_propagate(error) or is_caused_by_disconnect(error)):
+            await send_problem(build_handler_failure(error))  # the server's own 500 would lack the cause
+        raise
     else:
         await flush()
 

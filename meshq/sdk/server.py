@@ -227,7 +227,7 @@ class LinkServer:
         if self._service:
             await self._service(scope, receive, send)
         else:
-            await call_in_context(self._app, self._mesh, scope, receive, send)
+            await call_in_context(self._app, self._mesh, scope, receive, send, is_from_sidecar=True)
 
     async def _drain(self) -> None:
         if isinstance(link := self._serving_mesh.transport.connection, LinkConnection):

@@ -251,7 +251,9 @@ class Service(FastAPI):
         elif scope["type"] == "lifespan":
             await super().__call__(scope, receive, send)
         elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
-            await call_in_context(self._dispatch, self.mesh, scope, receive, send)
+            # Without a token, only the local address distinguishes the sidecar from a client on the network.
+            is_from_sidecar = bool(self._app_token) or (scope.get("server") or [""])[0] in ("127.0.0.1", "::1")
+            await call_in_context(self._dispatch, self.mesh, scope, receive, send, is_from_sidecar=is_from_sidecar)
         else:
             detail = "events and Meshq-* headers are accepted only with the Meshq-App-Token of this app's sidecar"
             await problem_response(Problem("denied", detail, retryable=False))(scope, receive, send)

@@ -12,6 +12,7 @@ from starlette.routing import compile_path
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import parse_topic
+from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import FrameType, Request, StreamFrame
 from meshq.core.protocol.message_codec import DecodeError
@@ -94,6 +95,8 @@ class DeadLetter:
     """The body, decoded like `Message.body`."""
     event: str
     """The event's topic, such as `payments.settled.v1`. Empty for a call."""
+    cause: Cause | None
+    """The handler's last exception, if it raised one: its `type`, `message`, `location` and `traceback`."""
 
     def __str__(self) -> str:
         label = self.event or self.operation
@@ -132,6 +135,7 @@ def build_dead_letter(entry: DeadLetterEntry) -> DeadLetter:
         operation="" if request is None or request.event else _format_operation(request),
         body=entry.body if request is None else _decode_body(request),
         event="" if request is None else request.event,
+        cause=entry.cause,
     )
 
 

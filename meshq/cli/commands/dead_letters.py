@@ -139,8 +139,8 @@ def show(
 ) -> None:
     """Show the details of dead letters.
 
-    Shows the headers, the body and the app's last response. With -o json or -o yaml, the output is an object for a
-    single ID, and a list otherwise.
+    Shows the handler's exception and traceback, the app's last response, and the message's headers and body. With
+    -o json or -o yaml, the output is an object for a single ID, and a list otherwise.
     """
     rows, remaining_count = _fetch_dead_letters(
         control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=full_body
@@ -386,7 +386,17 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
         ">SIZE": lambda row: _format_size(row["size"]),
         "PATH": lambda row: format_path(row["path"]),
     }
-    return build_table(body, "no dead letters", columns, drop_order=("SIZE", "ATTEMPTS", "PATH", "STATUS"))
+    if any(row.get("cause") for row in body):
+        columns = {**columns, "CAUSE": lambda row: _summarize_cause(row["cause"])}
+    return build_table(body, "no dead letters", columns, drop_order=("SIZE", "ATTEMPTS", "PATH", "STATUS", "CAUSE"))
+
+
+def _summarize_cause(cause: dict[str, Any] | None) -> str:
+    """Return the exception's type and its file and line, such as `KeyError at ocr.py:6`."""
+    if cause is None:
+        return UNKNOWN_PLACEHOLDER
+    line = (cause["location"] or "").partition(" in ")[0].rpartition("/")[2]
+    return format_path(cause["type"].rpartition(".")[2] + (line and f" at {line}"))
 
 
 def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
@@ -405,9 +415,11 @@ def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
 
 
 def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str:
-    """Format one dead letter as text: its properties, its headers and its body."""
+    """Format one dead letter as text: its properties, its traceback, its headers and its body."""
     now = now or datetime.now(UTC)
     lines = [format_properties(_list_properties(body, now))]
+    if body.get("traceback"):
+        lines += ["", sanitize_text(body["traceback"]).rstrip("\n")]
     if body.get("headers"):
         lines += ["", *(f"{sanitize_line(name)}: {sanitize_line(value)}" for name, value in body["headers"])]
     if body["body"]:
@@ -422,11 +434,14 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
     dead_lettered_at = None if body["at"] is None else f"{body['at']} ({format_time_ago(body['at'], now)})"
     reason = body["reason"] if body["status"] is None else f"{body['reason']}, status {body['status']}"
     request = f"{get_field('method')} {body['path']}" if get_field("method") else None
+    cause = get_field("cause")
     return [
         ("id", body["id"]),
         ("topic", body["topic"]),
         ("reason", reason),
         ("detail", body["detail"]),
+        ("cause", cause and ": ".join(filter(None, (cause["type"], cause["message"])))),
+        ("raised at", cause and cause["location"]),
         ("response", " ".join(body["excerpt"].split()) if body["excerpt"] else None),
         ("dead-lettered", dead_lettered_at),
         ("attempts", None if body["attempts"] is None else str(body["attempts"])),

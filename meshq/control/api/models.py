@@ -271,8 +271,17 @@ class Retirement(_Model):
     warning: str
 
 
+class DeadLetterCause(_Model):
+    """The exception that the app reported with its last response."""
+
+    type: str
+    message: str | None
+    location: str | None
+    """The failing line."""
+
+
 class DeadLetter(_Model, extra="allow"):
-    """A dead letter. With `?full=true`, it also has the message's headers and body and the failure details."""
+    """A dead letter. With `?full=true`, it also has the message's headers and body, and details such as `traceback`."""
 
     id: str
     topic: str | None
@@ -283,6 +292,7 @@ class DeadLetter(_Model, extra="allow"):
     instance: str | None
     path: str | None
     size: int
+    cause: DeadLetterCause | None
 
 
 class DeadLetterOutcome(DeadLetter):

@@ -1,10 +1,11 @@
-// Replaying and dropping dead letters.
-import { request } from "./api.js";
+// Grouping, replaying and dropping dead letters.
+import { getJson, request } from "./api.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { formatCount, pluralize } from "./format.js";
+import { formatCount, formatTimestamp, pluralize } from "./format.js";
 
 const MAX_IDS_PER_REQUEST = 500;
+const MAX_INITIAL_CAUSES = 10;
 
 export const REASON_LABELS = {
   rejected: "rejected by the app",
@@ -22,6 +23,84 @@ export const REASON_LABELS = {
   "queue-gone": "its queue was deleted",
   loop: "replayed too often",
 };
+
+export const formatCause = ({ type, message }) => (message ? `${type}: ${message}` : type);
+
+export const drawTraceback = (text) => h("pre.traceback", { tabindex: "0" }, text);
+
+// Exception messages often contain ids, so they are not part of the key.
+const getCauseKey = ({ cause, reason, status }) =>
+  JSON.stringify(cause ? ["cause", cause.type, cause.location] : ["reason", reason, status]);
+
+// Returns a function that draws a topic's dead letters, given newest first, as one group for each cause.
+// `runAction(action, ids)` replays or drops a group.
+export function createCauseList(render, topic, runAction) {
+  const tracebacks = new Map(); // by cause key. The list of dead letters omits them, because they are large.
+  let showAll = false;
+
+  async function loadTraceback(key, id) {
+    const path = `/v1/dead/${encodeURIComponent(topic)}?id=${encodeURIComponent(id)}&full=true`;
+    const text = await getJson(path).then(
+      (copies) => copies.find((copy) => getCauseKey(copy) === key)?.traceback ?? "No traceback is available.",
+      (error) => error.message,
+    );
+    tracebacks.set(key, text);
+    render();
+  }
+
+  function drawGroup(key, group, deadLetters) {
+    const { id, cause, reason, status, at } = group[0];
+    const label = cause
+      ? formatCause(cause)
+      : [REASON_LABELS[reason] ?? reason, status && `status ${status}`].filter(Boolean).join(", ");
+    // Actions select by id, and an event that failed in two subscriptions may be in two groups.
+    const groupIds = new Set(group.map((deadLetter) => deadLetter.id));
+    const ids = deadLetters.map((deadLetter) => deadLetter.id).filter((each) => groupIds.has(each));
+    const drawButton = (action, text) =>
+      h("button", { type: "button", onclick: () => runAction(action, ids) }, `${text} ${formatCount(ids.length)}`);
+    return h(
+      "li",
+      { id: `cause-${encodeURIComponent(key)}` },
+      h("p.summary", null, label),
+      h("p.buttons", { role: "group", "aria-label": label }, drawButton("replay", "Replay"), drawButton("drop", "Drop")),
+      h(
+        "p.muted",
+        null,
+        cause?.location && [h("code", null, cause.location), " · "],
+        `${pluralize(group.length, "dead letter")}, latest: `,
+        formatTimestamp(at),
+        ids.length > group.length && ` · Replay and Drop include ${ids.length - group.length} more with the same ids`,
+      ),
+      cause &&
+        h(
+          "details",
+          { ontoggle: ({ target }) => target.open && loadTraceback(key, id) },
+          h("summary", null, "Traceback"),
+          drawTraceback(tracebacks.get(key) ?? "Loading…"),
+        ),
+    );
+  }
+
+  return (deadLetters) => {
+    const groups = [...Map.groupBy(deadLetters, getCauseKey)].sort(([, a], [, b]) => b.length - a.length);
+    const visibleGroups = showAll ? groups : groups.slice(0, MAX_INITIAL_CAUSES);
+    return h(
+      "div",
+      null,
+      h(
+        "ul.causes",
+        { "aria-label": "Causes" },
+        visibleGroups.map(([key, group]) => drawGroup(key, group, deadLetters)),
+      ),
+      visibleGroups.length < groups.length &&
+        h(
+          "button.link",
+          { type: "button", onclick: () => ((showAll = true), render()) },
+          `Show all ${formatCount(groups.length)} causes`,
+        ),
+    );
+  };
+}
 
 // Returns {replay, drop, draw}. `replay` and `drop` ask for confirmation, and resolve to true if they processed any
 // dead letter. `draw` shows their progress.

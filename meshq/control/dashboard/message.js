@@ -1,6 +1,6 @@
 // The page of one message: its trace, and its dead letter if it has one.
 import { getJson } from "./api.js";
-import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
+import { REASON_LABELS, deadLetterActions, drawTraceback, formatCause } from "./dead_letters.js";
 import { h } from "./dom.js";
 import {
   formatDuration,
@@ -118,6 +118,8 @@ function drawDeadLetter(deadLetter, runAction) {
       "Reason",
       `${REASON_LABELS[deadLetter.reason] ?? deadLetter.reason}${deadLetter.detail ? `: ${deadLetter.detail}` : ""}`,
     ],
+    ["Cause", deadLetter.cause && formatCause(deadLetter.cause)],
+    ["Raised at", deadLetter.cause?.location],
     ["App response", deadLetter.status && `${deadLetter.status}${deadLetter.excerpt ? `: ${deadLetter.excerpt}` : ""}`],
     ["Attempts", formatOrUnknown(deadLetter.attempts, String)],
     ["Accepted", formatTimestamp(deadLetter.acceptedAt)],
@@ -144,6 +146,7 @@ function drawDeadLetter(deadLetter, runAction) {
       null,
       details.filter(([, value]) => value).map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
     ),
+    deadLetter.traceback && [h("h2", null, "Traceback"), drawTraceback(deadLetter.traceback)],
     h("h2", null, "Body"),
     deadLetter.body
       ? h("pre", { tabindex: "0" }, indentJson(deadLetter.body))

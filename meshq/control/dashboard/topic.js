@@ -1,7 +1,7 @@
 // The page of one topic: charts, its queues and their consumers, its callers, and its dead letters.
 import { request } from "./api.js";
 import { queueCharts } from "./chart.js";
-import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
+import { REASON_LABELS, createCauseList, deadLetterActions } from "./dead_letters.js";
 import { h } from "./dom.js";
 import { getRecords, live } from "./live.js";
 import { getProblems, problemList } from "./problems.js";
@@ -134,10 +134,11 @@ function deadLettersSection(render, name) {
     render();
   }
 
-  const runAction = async (action) => {
-    const ids = selectedIds.size ? [...selectedIds] : deadLetters.map(({ id }) => id);
+  const getSelection = () => (selectedIds.size ? [...selectedIds] : deadLetters.map(({ id }) => id));
+  const runAction = async (action, ids = getSelection()) => {
     if (await actions[action](topic, ids)) await load();
   };
+  const drawCauses = createCauseList(render, topic, runAction);
   const toggleSelection = (id) => () => {
     if (!selectedIds.delete(id)) selectedIds.add(id);
     render();
@@ -145,6 +146,12 @@ function deadLettersSection(render, name) {
   const drawTable = createTable(render, "Dead letters", [
     { name: "Message", cell: ({ id, path }) => h("a", { href: `#/message/${encodeURIComponent(id)}` }, path ?? id) },
     { name: "Reason", sortKey: ({ reason }) => reason, cell: ({ reason }) => REASON_LABELS[reason] ?? reason },
+    {
+      name: "Cause",
+      wideOnly: true,
+      sortKey: ({ cause }) => cause?.type,
+      cell: ({ cause }) => cause?.type ?? notApplicable(),
+    },
     { name: "Status", ...numericColumn("status", String), cell: ({ status }) => status ?? notApplicable() },
     { name: "Attempts", ...numericColumn("attempts", formatCount), wideOnly: true },
     { name: "Time", sortKey: ({ at }) => at, cell: ({ at }) => formatTimestamp(at) },
@@ -189,6 +196,7 @@ function deadLettersSection(render, name) {
         errorMessage && h("p.error", null, errorMessage),
         deadLetters?.length
           ? [
+              drawCauses(deadLetters),
               h(
                 "p.buttons",
                 null,

@@ -132,7 +132,7 @@ def parse_since(text: str, now_ms: int) -> int:
 
 def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
     """Return the JSON row for `meshq dead list`. `path` is the request path with its query, or an event's topic."""
-    blob = _get_blob(dead_letter)
+    blob, cause = _get_blob(dead_letter), dead_letter.cause
     return {
         "id": dead_letter.id,
         "topic": dead_letter.topic,
@@ -143,6 +143,7 @@ def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
         "instance": dead_letter.instance,
         "path": _get_path(dead_letter),
         "size": len(_get_payload(dead_letter)) if blob is None else blob.size,
+        "cause": cause and {"type": cause.type, "message": cause.message or None, "location": cause.location or None},
     }
 
 
@@ -157,6 +158,7 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
     return {
         **summary_row(dead_letter),
         "detail": dead_letter.detail,
+        "traceback": (dead_letter.cause and dead_letter.cause.traceback) or None,
         "excerpt": _decode_for_display(dead_letter.excerpt),
         "queue": dead_letter.queue or None,
         "externalQueue": (dead_letter.native and dead_letter.native.queue) or None,

@@ -18,6 +18,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, Headers, HttpResponse, RequestFailure, get_header
 from meshq.core.names import Version
 from meshq.core.protocol import dead_letters
+from meshq.core.protocol.cause import Cause, parse_cause
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_retry_state
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
@@ -101,6 +102,10 @@ class SendToDeadLetters(NamedTuple):
     @property
     def excerpt(self) -> bytes:
         return b"" if self.response is None else self.response.body[:MAX_RESPONSE_EXCERPT_BYTES]
+
+    @property
+    def cause(self) -> Cause | None:
+        return None if self.response is None else parse_cause(self.response.headers)
 
 
 def is_safe_to_retry(request: Request) -> bool:

@@ -15,6 +15,7 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.protocol.topology import (
@@ -101,6 +102,8 @@ class DeadLetterEntry(NamedTuple):
     """Whether `body` was truncated to fit the broker's message size limit."""
     encoded_properties: bytes | None = None
     """The encoded AMQP properties of a native AMQP message that the broker itself dead-lettered; otherwise None."""
+    cause: Cause | None = None
+    """The exception that the app reported with its last response."""
 
     @property
     def request(self) -> Request | None:
@@ -190,6 +193,7 @@ def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> Dea
         record.sender,
         reply_to,
         bool(record.original_size),
+        cause=record.cause and record.cause.truncated(),
     )
 
 

@@ -13,6 +13,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     Headers,
 )
+from meshq.core.protocol.cause import Cause
 
 MAX_RESPONSE_EXCERPT_BYTES = 1024
 MAX_ORDERING_KEY_LENGTH = 200
@@ -188,6 +189,7 @@ class DeadLetter(NamedTuple):
     sender: str = ""
     original_size: int = 0
     """The original size of `body` if it was truncated to fit the broker's message size limit; otherwise 0."""
+    cause: Cause | None = None
 
 
 class PermitAction(Enum):

@@ -90,6 +90,8 @@ otherwise deliver with an empty body. Such a release could not have carried that
       n   uint  attempts made, default 0
       u   word  the sender, if the broker or the receiving service authenticated it
       g   uint  the size of the broker message, if the payload is truncated; default 0, meaning complete
+      x   array the cause that the app reported, if any: four str (type, message, location, traceback). A reader
+                ignores further items
     permit record (meshq.core.delivery.permits)
       a   word  action, as in PermitAction
       s   word  the called service
@@ -126,6 +128,7 @@ from meshq.core.http import (
     is_valid_path,
     is_valid_target,
 )
+from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
     MAX_ORDERING_KEY_LENGTH,
     MAX_RESPONSE_EXCERPT_BYTES,
@@ -198,7 +201,9 @@ _RESPONSE_FIELDS = _optional_fields(
 _ERROR_REPLY_FIELDS = _optional_fields(
     ErrorReply, y="served_by", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
 )
-_DEAD_LETTER_FIELDS = _optional_fields(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size")
+_DEAD_LETTER_FIELDS = _optional_fields(
+    DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size", x="cause"
+)
 _PERMIT_FIELDS = _optional_fields(PermitRecord, n="number", h="history_ms")
 _FRAME_FIELDS = _optional_fields(StreamFrame, n="sequence", z="size", t="error")
 
@@ -536,7 +541,15 @@ def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes)
         _decode_uint(get_field("n", 0), "n") or 0,
         _decode_token(get_field("u", ""), "u", 63),
         _decode_uint(get_field("g", 0), "g") or 0,
+        _decode_cause(fields["x"]) if "x" in fields else None,
     )
+
+
+def _decode_cause(value: Any) -> Cause:
+    match value:
+        case [str(error_type), str(message), str(location), str(traceback), *_]:
+            return Cause(error_type, message, location, traceback)
+    raise DecodeError("record field x is not the cause of a failure")
 
 
 _PERMIT_ACTIONS_BY_VALUE = {action.value: action for action in PermitAction}

@@ -292,6 +292,7 @@ class Settler:
             decision.excerpt,
             attempt_count,
             sender.verified_name,
+            cause=decision.cause,
         )
         body, reply_to = encode_dead_letter(dead_letter), settlement.delivery.reply_to
         return Publication(

@@ -12,6 +12,7 @@ from typing import Any
 import msgpack
 
 from meshq.core.errors import Code
+from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
     DeadLetter,
     ErrorReply,
@@ -113,6 +114,7 @@ VALID: list[tuple[str, list[Message]]] = [
     ("fault: as the result of a dead request", [ERROR_RESULT]),
     ("dead letter: with everything", [FULL_DEAD_LETTER]),
     ("dead letter: of which only the beginning was kept", [DEAD_LETTER._replace(original_size=600_000)]),
+    ("dead letter: with a cause", [DEAD_LETTER._replace(cause=Cause("KeyError", "'é'", "a.py:6 in f", "a\nb\n"))]),
     ("dead letter: the longest excerpt", [FULL_DEAD_LETTER._replace(excerpt=b"\0" * 1024)]),
     ("request: a copy whose answer nobody wants", [KEYED_REQUEST._replace(mirrored=True)]),
     ("request: a copy of one accepted durably", [DURABLE_REQUEST._replace(mirrored=True)]),
@@ -272,6 +274,7 @@ INVALID: list[tuple[str, bytes]] = [
     ("a dead letter whose status is text", record({"k": "x", "i": "m1", "c": "rejected", "s": "422"})),
     ("a dead letter whose excerpt is text", record({"k": "x", "i": "m1", "c": "rejected", "e": "no"})),
     ("a dead letter whose excerpt is too long", record({"k": "x", "i": "m1", "c": "rejected", "e": b"x" * 1025})),
+    ("a dead letter whose cause is too short", record({"k": "x", "i": "m1", "c": "rejected", "x": ["KeyError"]})),
     ("a dead letter with attempts below none", record({"k": "x", "i": "m1", "c": "rejected", "n": -1})),
     ("a dead letter whose sender has two lines", record({"k": "x", "i": "m1", "c": "rejected", "u": "a\nb"})),
     ("a streamed body whose caller accepts no frames", record(MINIMAL_HEADER | {"sb": [1, False, False]}, version=2)),
@@ -294,7 +297,7 @@ def _to_json_value(value: Any) -> Any:
     match value:
         case bytes():
             return value.hex()
-        case NativeMessage() | StreamedBody() | StreamAddress():
+        case Cause() | NativeMessage() | StreamedBody() | StreamAddress():
             return {name: _to_json_value(item) for name, item in value._asdict().items()}
         case Code() | PermitAction() | FrameType():
             return value.value
@@ -316,6 +319,8 @@ def from_json(fields: dict[str, Any]) -> Message:
         return StreamFrame(**arguments | {"payload": bytes.fromhex(fields["payload"]), "trailers": trailers or ()})
     if arguments.get("streamed_body") is not None:
         arguments["streamed_body"] = StreamedBody(**arguments["streamed_body"])
+    if arguments.get("cause") is not None:
+        arguments["cause"] = Cause(**arguments["cause"])
     if arguments.get("permit") is not None:
         arguments["permit"] = bytes.fromhex(arguments["permit"])
     message_class = {"Request": Request, "Response": Response, "ErrorReply": ErrorReply, "DeadLetter": DeadLetter}[

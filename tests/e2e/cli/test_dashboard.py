@@ -209,6 +209,37 @@ def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page",
         dev.wait_for("operator: POST /v1/dead/orders.v2/replay")
 
 
+FAILING_SERVICE = """
+from meshq import Service
+ocr = Service("ocr")
+@ocr.post("/read/{field}")
+async def read(field: str) -> str:
+    return {}[f"<img src=x> {field}"]
+ocr.run()
+"""
+
+
+def test_dead_letters_are_grouped_by_cause_and_a_group_can_be_dropped(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path / "mesh", echo_app("ocr", free_port_block()))
+    (tmp_path / "mesh" / "app.py").write_text(FAILING_SERVICE)
+    with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_RETRY="1") as dev:
+        dev.wait_for("the app is ready")
+        for path in ("read/a", "read/b", "missing"):
+            assert http_request(dev.control_url, "POST", f"/v1/call/ocr/{path}", Prefer="respond-async").status == 202
+        page.goto(dev.control_url)
+        page.click("text=ocr v1 has 3 dead letters.")
+
+        group = page.locator(".causes li").first
+        group.locator("summary").click()
+        page.wait_for_selector(".traceback:has-text('line 6, in read')")
+        assert re.match(r"KeyError: '<img src=x> .*app.py:6 in read · 2 dead letters", group.inner_text(), re.DOTALL)
+        assert find_accessibility_violations(page) == []
+        group.get_by_text("Drop 2").click()
+        page.click("text=Drop permanently")
+        page.wait_for_selector("text=Drop all 1")
+        assert page.locator(".causes li").count() == 1
+
+
 def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_path: Path) -> None:
     first = free_port_block()
     write_mesh(tmp_path / "mesh", echo_app("orders", first), echo_app("orders", first + 10, version="2.0.0"))

@@ -56,6 +56,7 @@ def test_terminal_control_characters_are_removed_from_dead_letter_output() -> No
     full = {
         **DEAD_LETTER, "detail": evil, "excerpt": evil, "queue": evil, "servedBy": evil, "sender": evil, "headers": [[evil, evil]],
         "body": evil, "bodyEncoding": "text", "bodyTruncated": False, "method": "POST", "path": evil, "key": evil,
+        "cause": {"type": evil, "message": evil, "location": evil}, "traceback": evil,
     }  # fmt: skip
     assert not set(cli_dead.format_dead_letter(full, NOW)) & set("\x1b\x9b\u202e")
 
@@ -74,7 +75,7 @@ async def test_dead_list_filters_and_formats_dead_letters(harness: Harness) -> N
     assert result.code == 0
     assert (await harness.cli("dead", "list", "orders@2", "-o", "json")).json() == result.json()
     assert [list(row) for row in result.json()] == [
-        ["id", "topic", "at", "reason", "status", "attempts", "instance", "path", "size"]
+        ["id", "topic", "at", "reason", "status", "attempts", "instance", "path", "size", "cause"]
     ] * 3
     assert [(row["reason"], row["path"]) for row in result.json()] == [
         ("rejected", "/orders/30"), ("attempts", "/orders/20"), ("rejected", "/orders/10"),

@@ -102,4 +102,4 @@ async def test_streamed_response_to_a_durable_message_is_not_sent_if_dependency_
     request = {"method": "POST", "path": "/create", "query_string": b"", "headers": [(b"meshq-durable", b"1")]}
     with pytest.raises(ConnectionError):
         await orders({"type": "http", **request}, receive, send)
-    assert sent == []
+    assert [message.get("status") for message in sent] == [500, None]

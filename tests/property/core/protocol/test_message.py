@@ -4,6 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.errors import Code
+from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response, StreamedBody
 from meshq.core.protocol.message_codec import DecodeError, decode, encode
 from tests.data.vectors.write_message_v1 import INVALID, VALID, record
@@ -94,6 +95,7 @@ dead_letters = st.builds(
     numbers,
     tokens,
     numbers,
+    st.none() | st.builds(Cause, texts, texts, texts, texts),
 )
 messages: st.SearchStrategy[Message] = st.one_of(
     request_reply_requests, streamed_requests, durable_requests, responses, error_replies, dead_letters

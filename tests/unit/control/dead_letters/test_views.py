@@ -47,6 +47,7 @@ def test_summary_row_of_a_call_has_all_fields() -> None:
         "instance": "host-a",
         "path": "/list?x=1",
         "size": 5,
+        "cause": None,
     }
 
 
@@ -54,7 +55,7 @@ def test_unknown_summary_fields_are_null() -> None:
     unread = DEAD_LETTER._replace(
         records=(), body=b"\xff" * 7, at_ms=None, status=None, attempts=None, served_by="", topic=None
     )
-    assert list(summary_row(unread).values()) == [REQUEST.id, None, None, "attempts", None, None, None, None, 7]
+    assert list(summary_row(unread).values()) == [REQUEST.id, None, None, "attempts", None, None, None, None, 7, None]
 
 
 def test_path_field_of_a_dead_lettered_event_defaults_to_the_event_topic() -> None:
@@ -72,8 +73,9 @@ def test_detail_row_adds_request_fields_and_body_to_the_summary() -> None:
         key="customer-7", deadline_ms=DEAD_LETTERED_AT_MS, selector="^2.1", replays=2,
     )  # fmt: skip
     details = detail_row(dead_letter_with(request), full_body=False)
-    assert list(details)[:9] == list(summary_row(DEAD_LETTER))
-    assert {name: details[name] for name in list(details)[9:]} == {
+    assert list(details)[:10] == list(summary_row(DEAD_LETTER))
+    assert {name: details[name] for name in list(details)[10:]} == {
+        "traceback": None,
         "detail": "the app answered 500",
         "excerpt": "oh",
         "queue": WORK_QUEUE,

@@ -1,0 +1,63 @@
+"""The cause of a failed attempt, which an app reports in the `Meshq-Cause` response header.
+
+The sidecar stores the cause with the dead letter, for operators. Like every `Meshq-*` header, it is removed from each
+response that a caller can receive (`meshq.core.http.filter_response_headers`).
+"""
+
+import base64
+import json
+import re
+from typing import NamedTuple
+
+from meshq.core.http import Headers, get_header
+
+MAX_TRACEBACK_BYTES = 8000
+MAX_FIELD_BYTES = (200, 1000, 300, MAX_TRACEBACK_BYTES)
+"""The size limit of each field of a `Cause`, in UTF-8 bytes. The sum must fit in `MESSAGE_GROWTH_MARGIN_BYTES`."""
+_OMISSION = " [...] "
+_UNPRINTABLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+class Cause(NamedTuple):
+    """The exception that made a handler fail. A field that the app did not report is ""."""
+
+    type: str
+    """The exception's class, such as `KeyError`."""
+    message: str = ""
+    location: str = ""
+    """The failing line, such as `ocr.py:6 in read`."""
+    traceback: str = ""
+
+    def truncated(self) -> "Cause":
+        """Return the cause within `MAX_FIELD_BYTES`, without control characters other than tabs and line feeds."""
+        return Cause(*map(truncate_middle, (_UNPRINTABLE.sub("", text) for text in self), MAX_FIELD_BYTES))
+
+    def as_header(self) -> tuple[bytes, bytes]:
+        """Return the `Meshq-Cause` header: a JSON object in Base64."""
+        return b"meshq-cause", base64.b64encode(json.dumps(self.truncated()._asdict(), ensure_ascii=False).encode())
+
+
+def parse_cause(headers: Headers) -> Cause | None:
+    """Return the cause in a response's headers, or None. A malformed header yields a cause that explains the format."""
+    if (value := get_header(headers, b"meshq-cause")) is None:
+        return None
+    try:
+        fields = json.loads(base64.b64decode(value, validate=True))
+        cause = Cause(*(fields.get(name) or "" for name in Cause._fields)).truncated()
+    except (ValueError, RecursionError, AttributeError, TypeError):  # the last two: not an object of strings
+        cause = Cause("")
+    if cause.type:
+        return cause
+    return Cause(
+        "invalid Meshq-Cause header",
+        "send a JSON object in Base64, with the string `type`, and optionally `message`, `location` and `traceback`",
+    )
+
+
+def truncate_middle(text: str, max_bytes: int) -> str:
+    """Shorten `text` to `max_bytes` of UTF-8. Both ends stay, because languages differ in the order of stack frames."""
+    data = text.encode(errors="replace")
+    if len(data) <= max_bytes:
+        return data.decode()
+    half = (max_bytes - len(_OMISSION)) // 2
+    return data[:half].decode(errors="ignore") + _OMISSION + data[-half:].decode(errors="ignore")
