@@ -10,15 +10,19 @@ other receiver treats the name as an unverified claim. For the same reason, a de
 topic is skipped unless the operator uses --force: otherwise a service could use the operator's permissions to publish
 where it may not publish itself.
 
+A service also trusts the callbacks and results that the operator publishes to its results queue. They are therefore
+replayed only if the dead letter shows where they came from.
+
 A native AMQP message can also be returned: the original message is published to the external queue that it came from.
 """
 
 from hashlib import sha256
 from typing import NamedTuple
 
+from meshq.core.delivery.results import get_serving_service
 from meshq.core.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 from meshq.core.protocol import topology
-from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
+from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, UNSENDABLE, DeadLetterEntry
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode_error_reply, encode_request, encode_response
 from meshq.core.protocol.topology import parse_partition, parse_queue_name, parse_results_service
@@ -96,6 +100,8 @@ def _plan_request_replay(
     replay_count = max(request.replays for request in requests)
     if replay_count >= MAX_REPLAYS and not force:
         return ReplaySkipped(f"already replayed {replay_count} times: use --force to replay it again", REPLAY_LOOP)
+    if (service := parse_results_service(dead_letter.queue)) is not None:
+        return _plan_callback_replay(dead_letter, service, target_route, now_ms)
     destination = (
         _find_destination(dead_letter, force) if target_route is None else _work_destination(target_route.topic)
     )
@@ -118,6 +124,28 @@ def _plan_request_replay(
         queue,
         "; ".join(filter(None, notes)),
     )
+
+
+def _plan_callback_replay(
+    dead_letter: DeadLetterEntry, service: str, target_route: Route | None, now_ms: int
+) -> ReplayMessage | ReplaySkipped:
+    if target_route is not None:
+        return ReplaySkipped(
+            "the message is a callback, which can only go to the service that made the call: omit --to"
+        )
+    # Any called service can publish a request to a results queue, where it is dead-lettered as undecodable.
+    is_from_own_sidecar = dead_letter.served_by and _get_owner(dead_letter) == service
+    if dead_letter.request is None or dead_letter.reason == UNDECODABLE or not is_from_own_sidecar:
+        return ReplaySkipped(f"cannot replay: it may not be a callback that {service} created. You can show or drop it")
+    body = encode_request(_reset_request(dead_letter.request, None, now_ms, dead_letter.sender))
+    return ReplayMessage(
+        topology.REPLIES_EXCHANGE, topology.results_routing_key(service), body, KIND_RESULT, "", dead_letter.queue, ""
+    )
+
+
+def _get_owner(dead_letter: DeadLetterEntry) -> str | None:
+    """Return the service whose dead-letter queue holds the dead letter, or None for an unroutable message."""
+    return None if dead_letter.stored_in == topology.LOST_QUEUE else dead_letter.stored_in.split(".")[1]
 
 
 def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
@@ -226,12 +254,16 @@ def _plan_reply_replay(
     service = parse_results_service(dead_letter.queue)
     if service is None:
         return ReplaySkipped(f"it is a reply, but its queue ({dead_letter.queue or 'unknown'}) is not a results queue")
-    if (
-        dead_letter.stored_in != topology.LOST_QUEUE
-        and (dead_letter.topic or "").rpartition(".v")[0] != service
-        and not force
-    ):
+    owner = _get_owner(dead_letter)
+    is_foreign = owner not in (None, service)
+    if is_foreign and not force:
         return _skip_foreign_queue(dead_letter)
+    publisher = owner if is_foreign or dead_letter.reason == UNSENDABLE else dead_letter.sender
+    if any(get_serving_service(reply) != publisher for reply in replies):
+        if is_foreign:  # --force was needed to get here, so it does not show that the operator knows of this
+            return ReplaySkipped(f"cannot replay: {owner} dead-lettered a result in the name of another service")
+        if not force:
+            return ReplaySkipped("the result may not be from the service that it names: use --force to replay it")
     body = b"".join(
         [encode_response(reply) if isinstance(reply, Response) else encode_error_reply(reply) for reply in replies]
     )

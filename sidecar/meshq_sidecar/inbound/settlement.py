@@ -185,12 +185,14 @@ class Settler:
             sender: The message's original sender.
             failure_replies: Publications that report the failure to the sender.
             request: The decoded request. It replaces the delivered body for a native AMQP message, which a dead-letter
-                replay could not restore otherwise, and when its `Meshq-Retry-State` must reach the next attempt.
+                replay could not restore otherwise, and when its `Meshq-Retry-State` must reach the next attempt. A
+                callback likewise replaces the batch of results from which it was built.
         """
         delivery = settlement.delivery
         body = (
             encode_request(request)
-            if request is not None and (request.native or request.retry_state)
+            if request is not None
+            and (request.native or request.retry_state or topology.parse_results_service(delivery.queue))
             else delivery.body
         )
         dead_letter = self._build_dead_letter(settlement, decision, delivery.queue, body, attempt_count, sender)

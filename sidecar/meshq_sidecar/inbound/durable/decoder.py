@@ -150,14 +150,14 @@ class DeliveryDecoder:
     def _parse_results_queue_message(
         self, message: Message, delivery: Delivery, source: QueueSource
     ) -> tuple[Request | Response | ErrorReply, Selector | None]:
-        """Parse a message from the results queue: a result, or a callback request that is being retried.
+        """Parse a message from the results queue: a result, or a callback request that is being retried or replayed.
 
         Raises:
-            DecodeError: The message is an invalid request, or a request that another broker user published.
+            DecodeError: The message is an invalid request, or a request that another service published.
         """
         if isinstance(message, Response | ErrorReply):
             return message, None
-        if self._verifies_callers and delivery.user_id != self._service:
+        if self._verifies_callers and delivery.user_id not in (self._service, OPERATOR_NAME):
             raise DecodeError(
                 f"unexpected {type(message).__name__} from user {delivery.user_id!r} in the results queue"
             )

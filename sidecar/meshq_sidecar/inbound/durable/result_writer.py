@@ -16,6 +16,7 @@ from meshq.core.delivery.results import (
     get_serving_service,
     verify_call_id,
 )
+from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Clock, Metrics, Store, StoreUnavailableError
@@ -95,7 +96,9 @@ class ResultWriter:
 
     async def _store_result(self, message: Response | ErrorReply, user_id: str) -> Request | None:
         """Store the result, and return the callback request for the app, if there is one."""
-        callee = user_id if self._verifies_callers else get_serving_service(message)
+        # The operator replays a dead-lettered result only after checking that it is from the service that it names.
+        is_from_callee = self._verifies_callers and user_id != OPERATOR_NAME
+        callee = user_id if is_from_callee else get_serving_service(message)
         is_authentic = verify_call_id(self._secret, message.id, callee, message.callback)
         while True:
             try:
@@ -129,7 +132,8 @@ class ResultWriter:
                 "stored the result of call %s, but skipped its callback, whose signature is not valid", message.id
             )
             return None
-        return as_callback_request(message, callee, self._clock.mesh_ms())
+        callback_request = as_callback_request(message, callee, self._clock.mesh_ms())
+        return callback_request._replace(verified_caller=callee) if user_id == OPERATOR_NAME else callback_request
 
     async def _is_known_call(self, call_id: str, callee: str) -> bool:
         """Return whether the store has a record of this call.

@@ -192,8 +192,11 @@ def test_batched_requests_are_replayed_as_one_batch() -> None:
 
 
 def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
-    replies = (Response("r1", 200, [], b"done", "a/1.0.0/b"), ErrorReply("r2", Code.DEADLINE, "late", retryable=False))
-    dead_letter = DEAD_LETTER._replace(records=replies, queue="meshq.orders.results")
+    replies = (
+        Response("r1", 200, [], b"done", "orders/1.0.0/b"),
+        ErrorReply("r2", Code.DEADLINE, "late", False, "orders/1.0.0/b"),
+    )
+    dead_letter = DEAD_LETTER._replace(records=replies, queue="meshq.orders.results", sender="orders")
     plan = expect_replay(dead_letter)
     assert (plan.exchange, plan.routing_key, plan.kind) == (topology.REPLIES_EXCHANGE, "orders.results", "result")
     assert decode(plan.body) == list(replies)
@@ -206,6 +209,14 @@ def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
         decode(expect_replay(dead_letter._replace(records=replies[:1])).body)[0]
         == decode(encode_response(replies[0]))[0]
     )
+
+
+def test_result_in_the_name_of_another_service_is_not_replayed() -> None:
+    forged = DEAD_LETTER._replace(records=(Response("r1", 200, [], b"", "bank/1.0.0/b"),), queue="meshq.orders.results")
+    assert "may not be from the service" in expect_skip(forged).detail
+    foreign = forged._replace(queue="meshq.billing.results", sender="bank")
+    assert "in the name of another service" in expect_skip(foreign, force=True).detail
+    assert "may not be a callback" in expect_skip(foreign._replace(records=(REQUEST,)), force=True).detail
 
 
 @pytest.mark.parametrize(

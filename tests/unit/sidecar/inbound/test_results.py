@@ -117,6 +117,7 @@ async def test_request_from_another_service_in_results_queue_is_dead_lettered(ha
     await publish(harness, "orders", Request("m1", "POST", b"/admin", [], b"", "checkout", accepted_ms=1))
 
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
+    assert (await harness.cli("dead", "replay", "checkout.v1", "--all", "--force")).code == 1
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
 
 
@@ -227,6 +228,32 @@ async def test_callback_is_retried_then_dead_lettered(harness: Harness, user: st
         RESULTS,
     )
     assert (await harness.depth(RESULTS), (await checkout.result(call_id)).status) == ((0, 0), 201)
+
+
+@pytest.mark.parametrize("user", ["", "guest"], ids=["own broker users", "shared broker user"])
+@pytest.mark.parametrize("statuses", [[422], [503, 503]], ids=["first attempt", "last attempt"])
+async def test_dead_lettered_callback_is_replayed(harness: Harness, user: str, statuses: list[int]) -> None:
+    orders, checkout = await start(harness, user, MESHQ_RETRY="2:1s")
+    orders.app.respond_with(201, b"made")
+    await checkout.send("orders", headers=CALLBACK)
+    for status in statuses:
+        (await checkout.app.next_request()).respond(status)
+    await harness.settle()
+
+    assert (await harness.cli("dead", "replay", "checkout.v1", "--all")).out == "1 replayed\n"
+
+    original, replayed = checkout.app.requests[0], await checkout.app.next_request()
+    assert (replayed.target, replayed.headers, replayed.body) == (original.target, original.headers, b"made")
+
+
+async def test_result_that_the_operator_replays_is_attributed_to_the_service_that_it_names(harness: Harness) -> None:
+    _, checkout = await start(harness)
+    call_id = await checkout.send("orders", headers=CALLBACK)
+
+    await publish(harness, "meshq-control", RESULT._replace(id=call_id))
+
+    assert (await checkout.app.next_request()).headers["Meshq-Caller"] == "orders"
+    assert (await checkout.result(call_id)).body == b"made"
 
 
 async def test_paused_instance_stores_result_and_delays_callback_without_counting_attempts(harness: Harness) -> None:
