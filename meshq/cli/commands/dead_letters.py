@@ -169,7 +169,7 @@ def replay(
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="Send the messages to a different version, such as orders@3. An event becomes a POST to /.",
+            help="Send calls to a different version, such as orders@3. Events are skipped.",
             callback=address_callback(parse_address),
         ),
     ] = None,

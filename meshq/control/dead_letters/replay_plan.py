@@ -102,6 +102,10 @@ def _plan_request_replay(
         return ReplaySkipped(f"already replayed {replay_count} times: use --force to replay it again", REPLAY_LOOP)
     if (service := parse_results_service(dead_letter.queue)) is not None:
         return _plan_callback_replay(dead_letter, service, target_route, now_ms)
+    if target_route is not None and any(request.event for request in requests):
+        return ReplaySkipped(
+            "an event can only go to its subscription, for which the route policy selects the version: omit --to"
+        )
     destination = (
         _find_destination(dead_letter, force) if target_route is None else _work_destination(target_route.topic)
     )
@@ -178,8 +182,7 @@ def _reset_request(request: Request, target_route: Route | None, now_ms: int, se
         deadline_ms=deadline_ms,
         remaining_ms=None if deadline_ms is None else deadline_ms - now_ms,
     )
-    # Clear `event`: only a subscription can map an event to a path, and a work queue has none.
-    return reset_request if target_route is None else reset_request._replace(selector=target_route.selector, event="")
+    return reset_request if target_route is None else reset_request._replace(selector=target_route.selector)
 
 
 def _describe_deadline_change(original_request: Request, reset_request: Request) -> str:

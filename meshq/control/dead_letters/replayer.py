@@ -134,7 +134,11 @@ class DeadLetterReplayer:
             delayed_targets - await self._find_existing_queues(delayed_targets) if delayed_targets else delayed_targets
         )
         return [
-            plan._replace(action=ReplaySkipped(f"{plan.action.queue} does not exist: specify an address with --to"))
+            plan._replace(
+                action=ReplaySkipped(
+                    f"{plan.action.queue} does not exist: create it again, or send a call to another address with --to"
+                )
+            )
             if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing_queues
             else plan
             for plan in plans

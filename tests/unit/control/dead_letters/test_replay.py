@@ -103,19 +103,18 @@ def test_unrouted_delayed_event_is_republished_to_the_events_exchange() -> None:
 
 
 def test_replay_to_another_address_goes_to_its_work_queue() -> None:
-    event = REQUEST._replace(event="payments.settled.v1", target=b"/", selector="^2.1")
-    plan = expect_replay(dead_letter_with(event, SETTLED), Route("billing.v3", "^3.2"))
+    plan = expect_replay(dead_letter_with(REQUEST._replace(selector="^2.1")), Route("billing.v3", "^3.2"))
     assert (plan.exchange, plan.routing_key, plan.queue) == (
         topology.CALLS_EXCHANGE,
         "billing.v3.work",
         "meshq.billing.v3.work",
     )
-    assert (decode_request(plan).selector, decode_request(plan).event, decode_request(plan).method) == (
-        "^3.2",
-        "",
-        "POST",
-    )
-    assert plan.reply_to == "", "nobody waits for the answer to an event"
+    assert decode_request(plan).selector == "^3.2"
+
+
+def test_event_is_not_replayed_to_another_address() -> None:
+    event = REQUEST._replace(event="payments.settled.v1", target=b"/")
+    assert "omit --to" in expect_skip(dead_letter_with(event, SETTLED), Route("orders.v3", ""), force=True).detail
 
 
 def test_replay_removes_an_expired_deadline_and_keeps_a_future_one() -> None:
