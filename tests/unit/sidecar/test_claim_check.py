@@ -325,7 +325,7 @@ async def test_result_survives_the_retry_and_replay_of_its_callback(harness: Har
         (await shop.app.next_request()).respond(status)
     await harness.settle()
 
-    await harness.cli("dead", "replay", "shop.v1", "--all", "--to", "shop")
+    await harness.cli("dead", "replay", "shop.v1", "--all")
 
     assert (await shop.app.next_request()).body == (await shop.result(call_id)).body == RESULT
 
