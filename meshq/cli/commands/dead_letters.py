@@ -235,7 +235,10 @@ def drop(
     output: FormatOption = OutputFormat.TABLE,
     control: ControlOption = None,
 ) -> None:
-    """Delete dead letters permanently."""
+    """Delete dead letters permanently.
+
+    Without IDs or filters, all dead letters of the topic are deleted. Only a terminal gets a confirmation prompt.
+    """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
     _run_action("drop", topic, options, dry_run, select_all, output, control)
 
