@@ -92,7 +92,7 @@ async def test_dead_letter_list_supports_reason_since_and_limit_parameters(harne
     assert ([row["reason"] for row in response.json()], response.headers["Meshq-Remaining"]) == (REASONS, "0")
     assert response.json()[0] == {
         "id": hex_id(0), "topic": "orders.v1", "at": "2026-11-22T10:00:00.000Z", "reason": "rejected", "status": 422,
-        "attempts": 1, "instance": "host-a", "path": "/list?x=1", "size": 1,
+        "attempts": 1, "instance": "host-a", "path": "/list?x=1", "size": 1, "cause": None,
     }  # fmt: skip
     assert await list_numbers(harness, "/orders.v1?reason=deadline") == [2]
     assert await list_numbers(harness, "/orders.v1?since=2026-11-22T10:00:00.005Z") == [5, 6]
