@@ -203,6 +203,8 @@ def test_periodic_tasks_listed_by_the_virtual_clock_all_exist_in_the_sidecar() -
     async def test() -> None:
         async with TestMesh() as mesh:
             await mesh.serve(waiting_service())
+            await mesh.client("shop").send("orders", "POST /wait?seconds=60")
+            await mesh.advance(1)
             results.update(task.get_name() for task in asyncio.all_tasks())
 
     test()
