@@ -235,6 +235,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         self._unstored_results.discard(result)
         consumer, delivery, message = result.consumer, result.delivery, result.message
         status = str(message.status) if isinstance(message, Response) else message.code.value
+        if message.failure_reason == results.CANCELLED_REASON:
+            status = results.CANCELLED_REASON
         self._journal.record_event(message.id, self._clock.monotonic(), "result", consumer.source.topic, status)
         if self._tracer is not None and message.traceparent:
             self._tracer.record_event(
