@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.pods import http_request, running_process_mesh
+from tests.support.processes.pods import SidecarProcess, http_request, running_process_mesh
 from tests.support.servers.find import dedicated_rabbitmq
 from tests.support.servers.rabbitmq import Cluster
 
@@ -22,8 +22,21 @@ def has_queue_consumer_timeouts(cluster: Cluster) -> bool:
     return tuple(map(int, version.split(".")[:2])) >= (3, 12)
 
 
+def report_progress(worker: SidecarProcess, caller: SidecarProcess, job_id: str, percent: int) -> None:
+    """Report progress as the worker's app would, and wait until the caller sees it as part of the first attempt."""
+    body = json.dumps({"percent": percent}).encode()
+    assert http_request(worker.port, f"/v1/messages/{job_id}/progress", "PUT", API, body).status == 204
+
+    def is_visible() -> bool:
+        status = json.loads(http_request(caller.port, f"/v1/requests/{job_id}").body)
+        seen_percent = (status.get("progress") or {}).get("percent")
+        return (status["state"], status["attempt"], seen_percent) == ("running", 1, percent)
+
+    caller.wait(is_visible, f"progress of {percent}%")
+
+
 @pytest.mark.timeout(JOB_SECONDS + 600)
-def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_across_a_drain(
+def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_and_reports_progress(
     redis_url: str, tmp_path: Path
 ) -> None:
     """The broker checks its timeout once a minute, so the job outlasts it both before and after the drain."""
@@ -41,6 +54,7 @@ def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_across_a_d
             for report in range(REPORTS):
                 if report == REPORTS // 2:
                     assert http_request(busy.sidecar.port, "/v1/self/drain", "POST", API).status == 202
+                report_progress(busy.sidecar, shop, job_id, 100 * report // REPORTS)
                 time.sleep(JOB_SECONDS / REPORTS)
             assert http_request(busy.sidecar.admin_port, "/drained?timeout=100ms").status == 504
             busy.app.release("job")

@@ -69,6 +69,16 @@ async def test_backlog_of_long_jobs_is_fetched_in_order_as_slots_become_free(har
     assert await orders.metric("meshq_requeued_total") == requeued_count
 
 
+async def test_cancelled_long_job_frees_its_slot(harness: Harness) -> None:
+    orders, checkout = await start_worker(harness), await harness.start_client("checkout")
+    first_id, second_id = [await checkout.send("orders", "POST /long") for _ in range(2)]
+    await asyncio.sleep(30)
+
+    await checkout.api(f"DELETE /v1/requests/{first_id}")
+
+    await harness.until(lambda: list_running(orders) == [second_id])
+
+
 async def test_short_messages_use_the_slots_that_a_long_job_leaves_free(harness: Harness) -> None:
     orders, checkout = await start_worker(harness, 2), await harness.start_client("checkout")
     await checkout.send("orders", "POST /long")
