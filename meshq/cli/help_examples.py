@@ -20,7 +20,7 @@ EXAMPLES = {
     "services": ("services --watch",),
     "instances": ("instances orders -o json",),
     "stat": ("stat", "stat orders@2 -o wide --watch"),
-    "queues": ("queues --watch", "queues orders@2 --all -o wide"),
+    "queues": ("queues --watch", "queues orders@2 --all -o wide", "queues purge orders --dry-run"),
     "top": ("top",),
     "tap": ("tap", "tap orders@2 --failed", "tap payments.settled --payload --limit 1"),
     "trace": ("trace 383e312cd222b317aca3ba4676f3dadf", "trace 383e312cd222 -o json"),

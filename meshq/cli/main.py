@@ -22,6 +22,7 @@ from meshq.cli.commands import (
     jobs,
     migrate,
     policy,
+    queues,
     route,
     scale,
     serve,
@@ -49,7 +50,7 @@ app.command("dashboard")(dashboard.dashboard)
 app.command("services")(status.services)
 app.command("instances")(status.instances)
 app.command("stat")(status.stat)
-app.command("queues")(status.queues)
+app.command("queues")(queues.queues)
 app.command("top")(top.top)
 app.command("tap")(inspect.tap)
 app.command("trace")(inspect.trace)

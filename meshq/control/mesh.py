@@ -16,7 +16,8 @@ from meshq.control import SERVICE, queues, trace
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
 from meshq.control.jobs import JobAdmin
-from meshq.control.registry_cache import RegistryCache, SingleFlight, translate_registry_errors
+from meshq.control.purge import Purge, list_purgeable_queues
+from meshq.control.registry_cache import RegistryCache, SingleFlight, resolve_majors, translate_registry_errors
 from meshq.control.retire import VersionRetirer
 from meshq.control.sidecar_client import AdminRequestSender
 from meshq.control.subscriptions import SubscriptionAdmin, get_subscription_queues
@@ -234,6 +235,22 @@ class ControlledMesh:
         listed_names = {stats.queue for stats in listed_stats}
         queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
         return queues.build_rows([*listed_stats, *queried_stats], include_all, pending_retries, snapshot)
+
+    async def purge(self, service: str, major: int | None, *, dry_run: bool) -> dict[str, Any]:
+        """Remove the waiting messages of a service or a major version (see `Purge.run`).
+
+        Raises:
+            NotFoundError: The service or the version is not registered.
+        """
+        broker, snapshot = self._require_broker(), await self.registry_cache.fetch()
+        if not broker.state.can_consume:  # its statistics would be empty, as if no message were waiting
+            raise broker_not_ready_error(broker.state)
+        majors, record = resolve_majors(snapshot, service, major), snapshot.services[service]
+        # Heartbeat times correct a local clock that is behind the mesh's, as an operator's machine may be.
+        heartbeat_times = (i.last_seen_ms for other in snapshot.services.values() for i in other.instances)
+        started_ms = max(self.clock.mesh_ms(), max(heartbeat_times, default=0))
+        purge = Purge(service, broker, self.store, self._claim_check, self.clock, started_ms)
+        return await purge.run(list_purgeable_queues(record, majors), dry_run=dry_run)
 
     @property
     def queue_listing_warning(self) -> str:

@@ -1,9 +1,6 @@
-"""`meshq services`, `meshq instances`, `meshq stat` and `meshq queues`: the commands that list the state of the mesh."""
+"""`meshq services`, `meshq instances` and `meshq stat`: the commands that list the state of the mesh."""
 
 from functools import partial
-from typing import Annotated
-
-import typer
 
 from meshq.cli import stats_table, tables
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, show_resource
@@ -55,23 +52,3 @@ def stat(
     table_builder = stats_table.versions_table if service is None else stats_table.callers_table
     query = {"service": service.service if service else None}
     show_resource(control, "/v1/stats", query, table_builder, output, watch, target=service)
-
-
-def queues(
-    service: TargetFilter = None,
-    include_all: Annotated[
-        bool, typer.Option("--all", help="List each queue instead of each topic, including delay and reply queues.")
-    ] = False,
-    output: FormatOption = OutputFormat.TABLE,
-    watch: WatchOption = False,
-    control: ControlOption = None,
-) -> None:
-    """Show the backlog and message rates of each topic.
-
-    A topic is one major version of a service, and its row adds up all of its queues. QUEUED messages are waiting for
-    delivery, IN FLIGHT messages are being processed, and RETRYING messages are waiting for their next attempt. JSON and
-    YAML output always has one record per queue.
-    """
-    table_builder = tables.queues_table if include_all else tables.topics_table
-    query = {"service": service.service if service else None, "all": include_all}
-    show_resource(control, "/v1/queues", query, table_builder, output, watch, target=service)

@@ -118,6 +118,25 @@ class PauseStatus(_Model):
     """The instances of `address` that are paused, for any reason."""
 
 
+class PurgedQueue(_Model):
+    """The number of messages that a purge removed from one queue."""
+
+    queue: str
+    messages: int
+
+
+class Purge(_Model):
+    """The result or the preview of a purge."""
+
+    address: str
+    dry_run: bool
+    messages: int
+    """The number of broker messages that were or would be removed. A batch of calls or events counts as one."""
+    queues: list[PurgedQueue]
+    errors: list[str]
+    """Why some waiting messages were not or would not be removed."""
+
+
 class InstanceCommands(_Model):
     """The operator's commands to an instance. The instance confirms them by reporting the matching `state`."""
 

@@ -1,4 +1,4 @@
-"""Endpoints for queues, subscriptions, event logs and retirement."""
+"""Endpoints for queues, purging, subscriptions, event logs and retirement."""
 
 from typing import Annotated, Any
 
@@ -8,6 +8,7 @@ from pydantic import StrictBool
 from meshq.control import gc
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
+from meshq.control.api.instances import NoOptions
 from meshq.control.api.parameters import (
     EVENT_PATTERN,
     MAJOR_PATTERN,
@@ -17,6 +18,8 @@ from meshq.control.api.parameters import (
     Flag,
     Paging,
     ServiceFilter,
+    ServiceOrVersion,
+    parse_service_or_version,
     seconds_or_duration_field,
     string_param,
 )
@@ -50,6 +53,21 @@ async def list_queues(
         rows = [row for row in rows if (row["topic"] or "").rpartition(".v")[0] == service]
     _mark_incomplete(mesh, response)
     return paging.paginate(rows, "topic", "queue")
+
+
+@read_router.get("/v1/purge/{address}", response_model=models.Purge, responses=error_responses(404))
+async def preview_purge(address: ServiceOrVersion, mesh: Mesh) -> Any:
+    """Count the messages that a purge would remove. This reads only the queue statistics."""
+    return {"address": address, "dryRun": True, **await mesh.purge(*parse_service_or_version(address), dry_run=True)}
+
+
+@change_router.post("/v1/purge/{address}", response_model=models.Purge, responses=error_responses(404))
+async def purge_queues(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | None = None) -> Any:
+    """Remove the waiting calls and events of a service or a major version, and mark the jobs among them as cancelled.
+
+    Delayed, retrying, prefetched and running messages are not in the queues, so they stay.
+    """
+    return {"address": address, "dryRun": False, **await mesh.purge(*parse_service_or_version(address), dry_run=False)}
 
 
 @read_router.get("/v1/subscriptions", response_model=list[models.Subscription])

@@ -1,0 +1,101 @@
+"""`meshq queues`: shows the backlog of each topic, and purges the queues of a service."""
+
+import sys
+from typing import Annotated, Any
+
+import typer
+
+from meshq.cli import tables
+from meshq.cli.connect import build_request, open_client, request_json
+from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
+from meshq.cli.options import reject_ineffective_options
+from meshq.cli.output import (
+    ControlOption,
+    DryRunOption,
+    FormatOption,
+    OutputFormat,
+    WatchOption,
+    show_resource,
+    write_summary,
+)
+from meshq.cli.targets import Target, parse_target
+from meshq.core.units import pluralize
+
+PURGE_TIMEOUT_SECONDS = 180.0
+"""Longer than the time limit of a purge in the control API."""
+
+
+def queues(
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="SERVICE | purge SERVICE",
+            help="Only this service or major version (orders, orders@2 or orders.v2), or `purge` followed by one.",
+            show_default=False,
+        ),
+    ] = None,
+    include_all: Annotated[
+        bool, typer.Option("--all", help="List each queue instead of each topic, including delay and reply queues.")
+    ] = False,
+    output: FormatOption = OutputFormat.TABLE,
+    watch: WatchOption = False,
+    dry_run: DryRunOption = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Purge without a confirmation prompt. Required without a terminal.")
+    ] = False,
+    control: ControlOption = None,
+) -> None:
+    """Show backlogs and message rates, or purge a backlog.
+
+    A topic is one major version of a service, and its row adds up all of its queues. QUEUED messages are waiting for
+    delivery, IN FLIGHT messages are being processed, and RETRYING messages are waiting for their next attempt. JSON and
+    YAML output always has one record per queue.
+
+    `purge SERVICE` permanently removes the QUEUED calls and events, and marks the jobs among them as cancelled. In-flight,
+    delayed and retrying messages stay. It exits with 1 if a queue could not be purged.
+    """
+    match arguments or []:
+        case ["purge", name]:
+            reject_ineffective_options("with `purge`", {"--watch": watch, "--all": include_all})
+            _purge(control, parse_target(name), output, dry_run=dry_run, is_confirmed=yes)
+        case [] | [_] if arguments != ["purge"]:
+            reject_ineffective_options("without `purge`", {"--dry-run": dry_run, "--yes": yes})
+            target = parse_target(arguments[0]) if arguments else None
+            table_builder = tables.queues_table if include_all else tables.topics_table
+            query = {"service": target and target.service, "all": include_all}
+            show_resource(control, "/v1/queues", query, table_builder, output, watch, target=target)
+        case _:
+            raise typer.BadParameter("expected no arguments, SERVICE, or `purge SERVICE`")
+
+
+def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run: bool, is_confirmed: bool) -> None:
+    if not (dry_run or is_confirmed or sys.stdin.isatty()):
+        raise typer.BadParameter("there is no terminal to confirm the purge: preview it with --dry-run, then add --yes")
+    path = f"/v1/purge/{target.address}"
+    with open_client(control) as client:
+        if dry_run or not is_confirmed:
+            result = request_json(client, build_request("GET", path))
+        if not (dry_run or is_confirmed) and result["messages"]:
+            typer.echo("\n".join([_format_purge(result), *result["errors"]]), err=True)
+            is_confirmed = typer.confirm("remove them permanently?", abort=True, err=True)
+        if is_confirmed and not dry_run:
+            result = request_json(client, build_request("POST", path, {}), PURGE_TIMEOUT_SECONDS)
+    write_summary(result, _format_purge(result), output)
+    if result["errors"]:
+        exit_with_error(EXIT_FAILURE, *result["errors"])
+
+
+def _format_purge(result: dict[str, Any]) -> str:
+    verb = "would remove" if result["dryRun"] else "removed"
+    outcome = (
+        " and mark the jobs among them as cancelled" if result["dryRun"] else "; the jobs among them are cancelled"
+    )
+    count_text = pluralize(result["messages"], "waiting message")
+    return "\n".join(
+        [
+            f"{verb} {count_text} of {result['address']}{outcome if result['messages'] else ''}",
+            *(f"  {row['messages']:>9,}  {row['queue']}" for row in result["queues"]),
+            "Delayed and retrying messages are not in the queue, and will still be delivered.",
+            "Running and prefetched messages stay with their instances. Cancel such jobs with `meshq jobs cancel ID`.",
+        ]
+    )

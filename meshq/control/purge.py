@@ -1,0 +1,160 @@
+"""Removes the waiting messages of a service or a major version, and marks the jobs among them as cancelled.
+
+AMQP's Queue.Purge would not reveal which jobs it removed. So the messages are fetched in batches, and each batch is
+acknowledged only after its jobs are marked. A failure therefore never removes a job that still appears to be waiting.
+"""
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from meshq.core import names
+from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.registry.instances import ServiceRecord
+from meshq.core.subscriptions.model import SubscriptionMode
+from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, QueueStats, Store, StoreUnavailableError
+from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.jobs import record_purged
+
+logger = logging.getLogger(__name__)
+
+BATCH_MESSAGES = 2000
+"""The number of messages that are held in memory at a time. The broker adapter also limits their size to 64 MiB."""
+BUDGET_SECONDS = 120.0
+"""The time after which a purge starts no further batch, so that its request gets a response."""
+
+
+def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict[str, bool]:
+    """Map each queue with calls or events for `majors` to whether it has a single active consumer.
+
+    The queue of a subscription that another major version also declares is omitted.
+    """
+    queues: dict[str, bool] = {}
+    for topic in (names.topic_name(service.name, major) for major in majors):
+        queues |= dict.fromkeys((topology.call_queue(topic), topology.work_queue(topic)), False)
+        queues |= {topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)}
+    other_majors = service.majors.keys() - majors
+    shared = {
+        queue for item in service.subscriptions if item.major in other_majors for queue in item.queues(service.name)
+    }
+    for item in service.subscriptions:
+        is_serial = item.mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
+        if item.major in majors:
+            queues |= {queue: is_serial for queue in item.queues(service.name) if queue not in shared}
+        queues |= dict.fromkeys(item.version_queues(service.name, majors), False)
+    return queues
+
+
+@dataclass(slots=True)
+class Purge:
+    """One purge of one service's queues.
+
+    Attributes:
+        started_ms: The mesh time at which the purge began. Durable messages that were sent later stay.
+    """
+
+    service: str
+    broker: Broker
+    store: Store
+    claim_check: ClaimCheck
+    clock: Clock
+    started_ms: int
+    _removed: dict[str, int] = field(default_factory=dict)
+    _errors: list[str] = field(default_factory=list)
+
+    async def run(self, queues: dict[str, bool], *, dry_run: bool) -> dict[str, Any]:
+        """Purge the result of `list_purgeable_queues`, and return the fields of the control API's response.
+
+        A dry run reads only the queue statistics. A failure is reported in `errors`, next to the partial result.
+        """
+        deadline = self.clock.monotonic() + BUDGET_SECONDS
+        initial_stats = await self.broker.stats(list(queues))
+        counts = {stats.queue: count for stats in initial_stats if (count := self._count(stats, queues[stats.queue]))}
+        if dry_run:
+            self._removed = counts
+        else:
+            try:
+                for queue, count in counts.items():
+                    await self._purge_queue(queue, count, deadline)
+            except (BrokerUnavailableError, StoreUnavailableError, TimeoutError) as error:
+                self._errors.append(f"the purge stopped early: {error}. Run it again to remove the remaining messages")
+            finally:
+                logger.info("operator: purged the queues of %s (messages=%s)", self.service, self._removed)
+        return {
+            "messages": sum(self._removed.values()),
+            "queues": [{"queue": queue, "messages": count} for queue, count in self._removed.items()],
+            "errors": self._errors,
+        }
+
+    def _count(self, stats: QueueStats, has_single_consumer: bool) -> int:
+        """Return the number of messages to remove from a queue. If it cannot be purged, record why and return 0."""
+        if stats.ready is None:
+            self._errors.append(f"cannot purge {stats.queue}, which did not respond: try again")
+        elif stats.ready and stats.consumers and has_single_consumer:
+            self._errors.append(
+                f"cannot purge {stats.queue} ({stats.ready} waiting), which delivers only to its active consumer: "
+                f"run `meshq pause {self.service}`, wait for its in-flight messages, and purge again"
+            )
+        else:
+            return stats.ready
+        return 0
+
+    async def _purge_queue(self, queue: str, count: int, deadline: float) -> None:
+        while count > 0:
+            if self.clock.monotonic() >= deadline:
+                raise TimeoutError(f"it reached its time limit of {BUDGET_SECONDS:g} s")
+            requested_count = min(count, BATCH_MESSAGES)
+            batch = await self.broker.browse(queue, requested_count)
+            try:
+                removed_count = await self._remove(queue, batch.deliveries)
+            finally:
+                with suppress(BrokerUnavailableError):  # the broker has requeued the messages already
+                    await batch.release()
+            # Fetching a newer message again and again would use up its delivery limit.
+            if not removed_count or removed_count < len(batch.deliveries) or not batch.remaining:
+                return
+            count -= removed_count
+
+    async def _remove(self, queue: str, deliveries: Sequence[Delivery]) -> int:
+        """Remove the messages that were sent before the purge began, and return their number."""
+        old_deliveries, calls = [], list[Request]()
+        for delivery in deliveries:
+            requests = list(_decode_requests(delivery))
+            if all((request.accepted_ms or 0) <= self.started_ms for request in requests):
+                old_deliveries.append(delivery)
+                calls += (request for request in requests if self._is_genuine(request, delivery))
+        await record_purged(self.store, self.service, calls)
+        for delivery in old_deliveries:
+            if not delivery.can_settle:
+                raise BrokerUnavailableError("the connection to the broker was lost")
+            delivery.ack()
+            self._removed[queue] = self._removed.get(queue, 0) + 1
+        for call in calls:
+            await self._delete_body(call)
+        return len(old_deliveries)
+
+    def _is_genuine(self, request: Request, delivery: Delivery) -> bool:
+        """Return False if a sender has claimed another caller's name, to have that caller's job or body removed.
+
+        The operator has a broker user of its own only if the services do. A retry is published by the callee.
+        """
+        senders = (request.caller, self.service, names.OPERATOR_NAME)
+        return self.broker.user != names.OPERATOR_NAME or delivery.user_id in senders
+
+    async def _delete_body(self, call: Request) -> None:
+        """Delete a call's stored body. That of an event stays, because other subscribers may need it."""
+        if call.blob is not None:
+            with suppress(ValueError):  # not a key that meshq wrote
+                if BlobKey.parse(call.blob.key).belongs_to(call.caller, BlobKind.CALL, self.service, call.id):
+                    await self.claim_check.delete(call.blob.key)
+
+
+def _decode_requests(delivery: Delivery) -> Iterator[Request]:
+    """Yield the calls or events in a broker message. A native AMQP message has none."""
+    with suppress(DecodeError):
+        yield from (record for record in decode(delivery.body) if isinstance(record, Request))
