@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help demo demo-kubernetes check lint format clean
 .PHONY: test test-all test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
-.PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
+.PHONY: bench bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
 
@@ -142,6 +142,9 @@ bench-signals: $(ready)  ## Time one `meshq signals` cycle with 1,000 topics; AR
 
 bench-control: $(ready)  ## Time the control API with 1,000 topics and 5,000 instances
 	@$(bin)/python -m benchmarks.control $(ARGS)
+
+bench-jobs: $(ready)  ## Time job listings, and measure Redis memory, with 100,000 jobs
+	@$(bin)/python -m benchmarks.jobs $(ARGS)
 
 bench-dashboard: $(ready) need-node need-browser  ## Measure the dashboard's memory in Chromium for 30 minutes
 	@$(bin)/python -m benchmarks.dashboard $(ARGS)

@@ -120,7 +120,7 @@ def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
     """Return the JSON of a job at the mesh time `now_ms`."""
     record = job.record
     optional_fields = {
-        "status": record.is_finished and record.status,
+        "status": record.state in (JobState.SUCCEEDED, JobState.FAILED) and record.status,
         "reason": record.state == JobState.FAILED and record.reason,
         "stale": not record.is_finished and record.is_stale(now_ms),
     }

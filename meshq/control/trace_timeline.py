@@ -17,6 +17,7 @@ Rows = Sequence[Mapping[str, Any]]
 
 _HISTORY_STEPS = (
     "sent",
+    "accepted",
     "spooled",
     "result",
     "replayed",
@@ -132,13 +133,17 @@ def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
     record, step = data.job.record, {"id": data.id, "step": "job"}
     attempts = [each for each in data.history if each["step"] == "tried" and each["id"] == data.id]
     if data.sent_step is None:
-        yield step | {"at": record.created_ms, "by": data.job.caller, "detail": "the job was accepted"}
+        yield step | {"at": record.created_ms, "by": data.job.caller, "step": "accepted"}
     if record.started_ms and not any(
         (each["attempt"], each["replays"]) == (record.attempt, record.replays) for each in attempts
     ):
         instance = f"{data.job.service}/{record.version}/{record.instance}"
         yield step | {"at": record.started_ms, "by": instance, "detail": f"attempt {record.attempt} started"}
-    if record.finished_ms and not (attempts and attempts[-1]["decision"] == _FINAL_DECISIONS[record.state]):
+    if (
+        record.is_finished
+        and record.finished_ms
+        and not (attempts and attempts[-1]["decision"] == _FINAL_DECISIONS[record.state])
+    ):
         yield step | {"at": record.finished_ms, "by": data.job.service, "detail": _describe_job_end(data.job)}
 
 
@@ -206,6 +211,7 @@ _STEP_TEMPLATES = {
     "repeated": "deduplicated, because {detail}",
     "dead": "dead-lettered: {detail}",
     "left": "forwarded to {detail}",
+    "accepted": "the job was accepted",
     "job": "{detail}",
 }
 

@@ -40,7 +40,7 @@ FINISHED_STATES = frozenset((JobState.SUCCEEDED, JobState.FAILED, JobState.CANCE
 class JobRecord(NamedTuple):
     """The stored state of a job. Times are in mesh time (Unix milliseconds), and 0 if they do not apply.
 
-    The Redis store depends on the order of the fields (lua/store/update_jobs.lua).
+    The Redis store depends on the order of the fields (update_jobs.lua and scan_jobs.lua in lua/store/).
     """
 
     state: str = JobState.QUEUED
@@ -87,7 +87,7 @@ class JobRecord(NamedTuple):
         return 0 < self.lease_until_ms < now_ms
 
     def get_state(self, now_ms: int) -> JobState:
-        """Return the state at the mesh time `now_ms`."""
+        """Return the state at the mesh time `now_ms`. lua/store/scan_jobs.lua implements the same rule."""
         if (self.state == JobState.SCHEDULED and self.due_ms <= now_ms) or (
             self.state == JobState.RUNNING and self.is_stale(now_ms)
         ):

@@ -34,7 +34,7 @@ from meshq.core.jobs import (
 )
 
 QUOTA_HASH_TAG = "room"
-SCAN_PAGE_SIZE = 2000
+SCAN_PAGE_SIZE = 1000
 """The number of jobs that one function call examines. It blocks Redis for about 5 ms."""
 REPORT_INTERVAL_SECONDS = 5.0
 """How often a writer reports the size of a history and learns its share of the mesh-wide limit."""
@@ -97,38 +97,39 @@ class RedisJobHistory:
         return _decode_record(value) if value else None
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
-        (names,) = await self._batcher.call("list_histories", QUOTA_HASH_TAG, [self._sizes_key])
+        (names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
         states = query.states or frozenset(JobState)
         index_states = {"unfinished": states - FINISHED_STATES, "finished": states & FINISHED_STATES}
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
-        gaps = []
+        gaps, remaining_query = [], query
         for name in (name.decode(errors="replace") for name in names):
             if query.service in ("", name.partition("/")[0]):
                 for kind in filter(index_states.__getitem__, index_states):
-                    found, history_gaps = await self._scan(name, kind, query, now_ms)
+                    found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
                     jobs.update((job.id, job) for job in found)
                     gaps.append(history_gaps)
+                    if found and len(jobs) >= query.limit:  # only newer jobs can still enter the page
+                        page = build_listing(query, jobs.values(), ()).jobs
+                        jobs = {job.id: job for job in page}
+                        remaining_query = query._replace(since_ms=page[-1].record.created_ms)
         return build_listing(query, jobs.values(), gaps)
 
     async def _scan(self, name: str, kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
         """Return at least `query.limit` of the newest matching jobs in one index, if it has that many."""
         service, _, caller = name.partition("/")
         keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
-        stored_states = set(query.states)
-        if JobState.QUEUED in stored_states:  # see `JobRecord.get_state`
-            stored_states |= {JobState.SCHEDULED, JobState.RUNNING}
-        filters = (query.id_prefix, list(stored_states), query.label_patterns)
+        filters = (query.id_prefix, dict.fromkeys(query.states, True), now_ms, query.label_patterns)
         jobs: list[Job] = []
-        before, max_matches = query.before, query.limit
+        before = query.before
         while True:
             bounds = (f"({before}" if before else "+", f"[{query.since_ms:013d}")
-            args = (self._record_prefix(name), *bounds, SCAN_PAGE_SIZE, max_matches, *filters)
+            args = (self._record_prefix(name), *bounds, SCAN_PAGE_SIZE, query.limit, *filters)
             ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
             candidates = (Job(job_id, service, caller, record) for job_id, record in _decode_records(matches))
             jobs += (job for job in candidates if query.matches(job, now_ms))
             if not last_cursor or len(jobs) >= query.limit:
                 return jobs, HistoryGaps(*(int(time_ms) for time_ms in gap_times))
-            before, max_matches = last_cursor.decode(), SCAN_PAGE_SIZE
+            before = last_cursor.decode()
 
     def _record_prefix(self, name: str) -> str:
         return f"{self._key_prefix}:job:{{{name}}}:"

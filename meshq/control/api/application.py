@@ -60,8 +60,8 @@ _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     ).as_response(),
     StoreUnavailableError: lambda error: Problem(
         Code.UNAVAILABLE,
-        f"the job history is unavailable, so any listing would be incomplete: {error}. Jobs are still delivered; "
-        "try again when `meshq check` reports that Redis is available",
+        "the job history is unavailable, so any listing would be incomplete. Jobs are still delivered. Try again once "
+        f"this is resolved: {error}",
     ).as_response(),
 }
 

@@ -366,7 +366,7 @@ class Job(_Model):
     finished_at: Timestamp | None
     instance: str | None
     status: int | None = optional_field()
-    """The HTTP status with which a finished job ended."""
+    """The HTTP status with which the job succeeded or failed."""
     reason: str | None = optional_field()
     """The dead-letter reason of a failed job."""
     last_status: int | None = optional_field()

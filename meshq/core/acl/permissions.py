@@ -269,7 +269,7 @@ REDIS_COMMANDS = (
     *("fcall", "fcall_ro", "xread", "xrevrange", "srandmember", "hmget", "ping", "role", "select"),
     # used by their Redis functions, which run with the caller's ACL
     *("time", "info", "exists", "del", "pexpire"),
-    *("get", "set"),
+    *("get", "mget", "set"),
     *("hget", "hgetall", "hkeys", "hlen", "hexists", "hset", "hsetnx", "hdel", "hincrby"),
     *("sadd", "srem", "sismember"),
     *("zadd", "zrem", "zscore", "zcard", "zrange", "zrangebyscore", "zrangebylex"),

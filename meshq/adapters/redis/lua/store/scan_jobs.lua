@@ -1,31 +1,68 @@
--- Searches one page of a job index, from newer to older jobs. The filters are substring tests on the encoded records,
--- which are fast but can match too much.
+-- Searches one page of a job index, from newer to older jobs. Decoding is slow, so a record must first pass substring
+-- tests on its encoded form. The caller checks the labels again, because their test can match too much.
 -- KEYS: the index, the hash of gaps (see update_jobs.lua).
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
---   matches, ID prefix, substrings of which a record needs one, substrings of which it needs all.
+--   matches, ID prefix, set of states (empty for all), the mesh time, substrings of which a record needs all.
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
-local CURSOR_TIME_DIGITS = 13
+local ARRAY_HEADER_BYTES = 3 -- for 16 or more fields
+local ID_START = 14 -- the position of the ID in a cursor
+local find, sub = string.find, string.sub
 
-local function count_substrings(value, substrings)
-  local count = 0
-  for i = 1, #substrings do
-    count = count + (string.find(value, substrings[i], 1, true) and 1 or 0)
+-- Follows `JobRecord.get_state` in core/jobs.py.
+local function get_state(value, now)
+  -- Reading the fields one by one takes half as long as building a table.
+  local _, state, _, lease, _, _, _, _, _, _, _, _, due = cmsgpack.unpack_limit(value, 12, ARRAY_HEADER_BYTES)
+  if (state == 'scheduled' and due <= now) or (state == 'running' and 0 < lease and lease < now) then
+    return 'queued'
   end
-  return count
+  return state
 end
 
-return for_each_item(2, 8, function(key_offset, arg_offset)
-  local prefix, newest, oldest, page_size, limit, id_prefix, any_of, all_of = unpack(ARGS, arg_offset + 1, arg_offset + 8)
-  local cursors = redis.call('ZRANGE', KEYS[key_offset + 1], newest, oldest, 'BYLEX', 'REV', 'LIMIT', 0, page_size)
-  local matches, last_cursor = {}, cursors[page_size] or false
-  for _, cursor in ipairs(cursors) do
-    local id = cursor:sub(CURSOR_TIME_DIGITS + 1)
-    local value = (id_prefix == '' or id:sub(1, #id_prefix) == id_prefix) and redis.call('GET', prefix .. id)
-    if value and (#any_of == 0 or count_substrings(value, any_of) > 0) and count_substrings(value, all_of) == #all_of then
-      matches[#matches + 1] = id
+local function has_state(value, stored_states, states, now)
+  for i = 1, #stored_states do
+    if find(value, stored_states[i], 1, true) then
+      local is_valid, state = pcall(get_state, value, now)
+      return is_valid and states[state]
+    end
+  end
+  return false
+end
+
+local function has_all(value, substrings)
+  for i = 1, #substrings do
+    if not find(value, substrings[i], 1, true) then
+      return false
+    end
+  end
+  return true
+end
+
+return for_each_item(2, 9, function(key_offset, arg_offset)
+  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels = unpack(ARGS, arg_offset + 1, arg_offset + 9)
+  local stored_states = states.queued and {'scheduled', 'running'} or {}
+  for state in pairs(states) do
+    table.insert(stored_states, 1, state)
+  end
+  local page = redis.call('ZRANGE', KEYS[key_offset + 1], newest, oldest, 'BYLEX', 'REV', 'LIMIT', 0, page_size)
+  local cursors, keys = page, {}
+  if id_prefix ~= '' then
+    cursors = {}
+    for i = 1, #page do
+      cursors[#cursors + 1] = find(page[i], id_prefix, ID_START, true) == ID_START and page[i] or nil
+    end
+  end
+  for i = 1, #cursors do
+    keys[i] = prefix .. sub(cursors[i], ID_START)
+  end
+  local values = #keys > 0 and redis.call('MGET', unpack(keys)) or {}
+  local matches, last_cursor, any_state, any_labels = {}, page[page_size] or false, #stored_states == 0, #labels == 0
+  for i = 1, #values do
+    local value = values[i]
+    if value and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
+      matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value
       if #matches == 2 * limit then
-        last_cursor = cursor
+        last_cursor = cursors[i]
         break
       end
     end
