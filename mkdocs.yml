@@ -109,6 +109,7 @@ nav:
       - Operate:
           - Connect the CLI: how-to/connect-the-cli.md
           - Release a canary: how-to/release-a-canary.md
+          - Find, inspect and cancel jobs: how-to/operate-jobs.md
           - Find and replay dead letters: how-to/replay-dead-letters.md
           - Autoscale a service: how-to/autoscale.md
           - Monitor: how-to/monitor.md
