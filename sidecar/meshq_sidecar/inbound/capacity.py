@@ -133,6 +133,8 @@ class LongJobTracker(Protocol):
     on_change: Callable[[], None]
 
     @property
+    def is_any_running(self) -> bool: ...
+    @property
     def occupies_all_slots(self) -> bool: ...
     def update(self, service_time_seconds: float) -> None: ...
 
@@ -227,6 +229,9 @@ class CapacityController:
                 if self._service_time_seconds is None
                 else max(service_time_seconds, SERVICE_TIME_DECAY * self._service_time_seconds)
             )
+        elif self._service_time_seconds is None and self._long_jobs.is_any_running:
+            # The lower bound below would raise the prefetch, only for those messages to be requeued a second later.
+            self._service_time_seconds = 2 * MAX_PREFETCH_SECONDS
         elif self._limiter.in_flight:
             # A lower bound. The estimate falls only when the app finishes a message.
             self._service_time_seconds = max(self._service_time_seconds or 0.0, now - self._last_progress_at)

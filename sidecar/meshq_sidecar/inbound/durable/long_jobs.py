@@ -39,6 +39,10 @@ class LongJobs:
         """Called when `occupies_all_slots` may have changed between two calls of `update`."""
 
     @property
+    def is_any_running(self) -> bool:
+        return bool(self._running_jobs)
+
+    @property
     def occupies_all_slots(self) -> bool:
         """Whether the slow jobs leave no slot for a request-reply call."""
         return len(self._slow_jobs) >= max(1, self._limiter.limit)

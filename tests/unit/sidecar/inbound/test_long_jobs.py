@@ -58,15 +58,13 @@ async def test_idle_instance_takes_the_jobs_that_a_busy_one_cannot_start(
 async def test_backlog_of_long_jobs_is_fetched_in_order_as_slots_become_free(harness: Harness) -> None:
     orders, checkout = await start_worker(harness, 2), await harness.start_client("checkout")
     ids = [await checkout.send("orders", "POST /long") for _ in range(6)]
-    await asyncio.sleep(4)
-    requeued_count = await orders.metric("meshq_requeued_total")
 
     for finished in range(4):
         await asyncio.sleep(30)
         assert (list_running(orders), await harness.depth(WORK)) == (ids[finished : finished + 2], (4 - finished, 2))
         orders.app.in_flight[0].respond()
 
-    assert await orders.metric("meshq_requeued_total") == requeued_count
+    assert await orders.metric("meshq_requeued_total") == 0
 
 
 async def test_cancelled_long_job_frees_its_slot(harness: Harness) -> None:
