@@ -37,6 +37,8 @@ OPERATOR_REQUESTS = [
     ("PUT", "/v1/routes/orders"),
     ("DELETE", "/v1/routes/orders"),
     ("POST", "/v1/instances/host-a/pause"),
+    ("POST", "/v1/services/orders/pause"),
+    ("POST", "/v1/purge/orders"),
     ("POST", "/v1/retire/orders@1"),
     ("POST", "/v1/gc"),
 ]

@@ -110,6 +110,14 @@ async def test_registration_response_includes_pause_and_drain_commands_from_the_
     assert obeyed.json()["state"] == "draining"
 
 
+async def test_registration_and_heartbeat_responses_include_the_pause_of_the_service(harness: Harness) -> None:
+    await register(harness, "orders", "host-a")
+    await harness.cli("pause", "orders", "--reason", "migration")
+    for _ in range(2):
+        response = (await put(harness)).json()
+        assert (response["state"], response["commands"]["pause"]) == ("paused", {"reason": "migration", "until": None})
+
+
 async def test_state_reported_during_a_pause_is_visible_after_resume(harness: Harness) -> None:
     await put(harness)
     await harness.cli("pause", "pod-7")
