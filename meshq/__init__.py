@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from meshq.sdk.sync import SyncMesh as SyncMesh
     from meshq.sdk.sync import SyncStreamedResponse as SyncStreamedResponse
     from meshq.sdk.sync import SyncTicket as SyncTicket
+    from meshq.sdk.ticket import JobStatus as JobStatus
     from meshq.sdk.ticket import Ticket as Ticket
     from meshq.sdk.views import ServiceView as ServiceView
     from meshq.sdk.views import VersionView as VersionView
@@ -40,6 +41,7 @@ _EXPORT_MODULES = {
     "CallError": "meshq.sdk.errors",
     "Code": "meshq.core.errors",
     "Context": "meshq.sdk.service",
+    "JobStatus": "meshq.sdk.ticket",
     "Mesh": "meshq.sdk.mesh",
     "MeshError": "meshq.sdk.errors",
     "Problem": "meshq.sdk.errors",

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 from anyio import BrokenResourceError
 from anyio.to_thread import current_default_thread_limiter
 from starlette.requests import ClientDisconnect
-from starlette.types import ASGIApp, Message, Scope
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocketDisconnect
 
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header
@@ -28,6 +28,8 @@ LINK_SCOPE_KEY = "meshq.link"
 """The ASGI scope key that marks a request as having arrived over the link, and therefore from the sidecar."""
 UPLOAD_SCOPE_KEY = "meshq.upload"
 """The ASGI scope key that marks a request whose body is streamed. The caller sends it once the app starts to read."""
+ABANDONED_SCOPE_KEY = "meshq.abandoned"
+"""The ASGI scope key that is added when the sidecar stops waiting for the response."""
 THREAD_POLL_SECONDS = 0.1
 """How often to check whether a streaming handler whose caller has disconnected has left its thread."""
 MAX_COLLECTION_SHARE = 0.01
@@ -184,6 +186,43 @@ def must_propagate(error: BaseException) -> bool:
     return (task is not None and task.cancelling() > 0) or isinstance(error, KeyboardInterrupt | GeneratorExit)
 
 
+def _has_sync_handler(scope: Scope) -> bool:
+    endpoint = scope.get("endpoint")
+    return endpoint is not None and not inspect.iscoroutinefunction(inspect.unwrap(endpoint))
+
+
+async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Call `app` with a request from an ASGI server, and cancel it as on the link if the client disconnects."""
+    messages = asyncio.Queue[Message](1)
+    has_responded = False
+
+    async def watch() -> None:
+        while (message := await receive())["type"] != "http.disconnect":
+            await messages.put(message)
+        if not has_responded:  # a server also reports a disconnect once the response is complete
+            scope[ABANDONED_SCOPE_KEY] = True
+            if not _has_sync_handler(scope):
+                cancel_scope.reschedule(0)
+        while True:
+            await messages.put(message)
+
+    async def send_response(message: Message) -> None:
+        nonlocal has_responded
+        has_responded = True
+        await send(message)
+
+    try:
+        async with asyncio.timeout(None) as cancel_scope:
+            watcher = asyncio.get_running_loop().create_task(watch(), name="watch for a disconnect")
+            try:
+                await app(scope, messages.get, send_response)
+            finally:
+                watcher.cancel()
+    except TimeoutError:
+        if not cancel_scope.expired():
+            raise
+
+
 class AsgiRequestCycle:
     """Runs one request from the link as an ASGI call.
 
@@ -262,7 +301,7 @@ class AsgiRequestCycle:
 
     def _on_disconnect(self) -> None:
         if not self._is_disconnected:
-            self._is_disconnected = True
+            self._is_disconnected = self._scope[ABANDONED_SCOPE_KEY] = True
             self._changed.set()
             self._cancel_handler()
 
@@ -276,8 +315,7 @@ class AsgiRequestCycle:
         if task is None or task.cancelling() or self._is_complete or not self._cancels_handler:
             return
         if not self._status:
-            endpoint = self._scope.get("endpoint")
-            if endpoint is None or inspect.iscoroutinefunction(inspect.unwrap(endpoint)):
+            if not _has_sync_handler(self._scope):
                 task.cancel()
         elif task in current_default_thread_limiter().statistics().borrowers:
             task.get_loop().call_later(THREAD_POLL_SECONDS, self._cancel_handler)

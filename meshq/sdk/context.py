@@ -1,13 +1,14 @@
 """`Context`: the metadata of the message that a handler is processing, and methods to retry or reject it."""
 
 import time
-from collections.abc import Mapping
-from functools import cached_property
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 from urllib.parse import unquote
 
 from meshq.core.http import HttpRequest
-from meshq.sdk.errors import REJECTED_CODE, UNPROCESSABLE_STATUS, Problem
+from meshq.sdk.errors import CANCELLED_CODE, REJECTED_CODE, UNPROCESSABLE_STATUS, Problem
+from meshq.sdk.progress import ProgressReporter
 from meshq.sdk.propagation import NestedCalls
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.times import Seconds
@@ -39,6 +40,7 @@ class Context:
     Args:
         request: The request as delivered by the sidecar.
         mesh: The client for the handler's own calls, or None if it makes none.
+        is_abandoned: Returns whether the sidecar has stopped waiting for the handler's response.
 
     Examples:
         >>> from meshq.core.http import HttpRequest
@@ -48,7 +50,7 @@ class Context:
         ('7f', 2, '')
     """
 
-    def __init__(self, request: HttpRequest, mesh: "Mesh | None") -> None:
+    def __init__(self, request: HttpRequest, mesh: "Mesh | None", is_abandoned: Callable[[], object] = bool) -> None:
         self.request = request
         self.finished = False
         """Whether the handler has finished."""
@@ -61,6 +63,9 @@ class Context:
         """
         self.raised_problem: Problem | None = None
         """The Problem that `retry` or `reject` raised. It becomes the response even if the handler catches it."""
+        self.progress_reporter: ProgressReporter | None = None
+        """Created by the first progress report of a job. Internal."""
+        self._is_abandoned = is_abandoned
         self._mesh = mesh
         self._loop = get_running_loop_or_none()
 
@@ -149,6 +154,38 @@ class Context:
         if "ce-type" not in self.headers:
             return None
         return Event(*(unquote(self.headers.get(f"ce-{name}", "")) for name in Event._fields))
+
+    def progress(self, percent: float | None = None, message: str = "") -> None:
+        """Report the progress of a job to its caller and to operators.
+
+        Do not await this method. It returns immediately, in an async or a synchronous handler, and can be called in a
+        tight loop: the SDK sends the latest report up to four times per second. A report that cannot be sent is logged,
+        and does not fail the job. Reports about an event or a request-reply call are ignored.
+
+        Args:
+            percent: The finished share of the work. It is clamped to the range from 0 to 100. Default: unknown.
+            message: The current step, such as `page 8 of 20`. The first 200 characters are kept.
+
+        Raises:
+            Problem: The job was cancelled, or this attempt timed out or lost its sidecar (`cancelled`). This stops a
+                synchronous handler, whose thread cannot be interrupted.
+        """
+        if self.finished:
+            return
+        if self._is_abandoned():
+            detail = "the handler's response is no longer awaited"
+            self.raised_problem = Problem(CANCELLED_CODE, detail, status=RETRY_STATUS)
+            raise self.raised_problem
+        if self.progress_reporter is None:
+            if not self.is_job or self._mesh is None or self._loop is None:
+                return
+            self.progress_reporter = ProgressReporter(partial(self._mesh.progress, self.message_id), self._loop)
+        self.progress_reporter.report((percent, message))
+
+    @property
+    def is_job(self) -> bool:
+        """Whether the message is a durable call."""
+        return "meshq-durable" in self.headers and "meshq-event" not in self.headers
 
     def retry(self, after: Seconds | None = None, reason: str = "") -> NoReturn:
         """End the handler and request another attempt.

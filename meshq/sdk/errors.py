@@ -19,6 +19,8 @@ INVALID_CODE = "invalid"
 """The error code for a body or parameter that fails validation."""
 REJECTED_CODE = "rejected"
 """The error code that `Context.reject` uses."""
+CANCELLED_CODE = "cancelled"
+"""The error code with which `Context.progress` stops a handler."""
 HANDLER_FAILED_CODE = "handler-failed"
 """The error code for a handler that raised an exception other than `Problem`."""
 

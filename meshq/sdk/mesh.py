@@ -24,6 +24,7 @@ from meshq.sdk.requests import (
     SendOptions,
     SidecarRequestBuilder,
     build_headers_and_body,
+    build_label_header,
     encode_header,
     format_duration_header,
     merge_headers,
@@ -51,6 +52,8 @@ ENDLESS_BODY_TIMEOUT_SECONDS = 60.0
 """How long a call without `timeout` reads a streamed response of unknown length, which may never end."""
 SIDECAR_API_TIMEOUT_SECONDS = 15.0
 """Timeout for a request to the sidecar's own API."""
+MAX_PROGRESS_MESSAGE_LENGTH = 1000
+"""Longer progress messages are cut, because the sidecar rejects a large report."""
 WATCH_TIMEOUT_SECONDS = 30.0
 """How long one long poll of `Mesh.watch` waits for a change."""
 WATCH_RETRY_DELAY_SECONDS = 0.5
@@ -383,6 +386,7 @@ class Mesh:
         params: Mapping[str, object] | None = None,
         delay: Seconds | None = None,
         callback: str | None = None,
+        labels: Mapping[str, object] | None = None,
         idempotency_key: str | None = None,
         retry: Retry | None = None,
         **options: Unpack[Options],
@@ -401,12 +405,14 @@ class Mesh:
             params: Path and query parameters, as for `call`.
             delay: How long to delay delivery, up to 12 days.
             callback: A path of this app. The result is posted to it as a durable message.
+            labels: Names and values by which operators search for the job, such as `{"order": 7}`. Values are
+                converted with `str`, and must be printable ASCII without commas. At most 8 labels and 256 characters.
             idempotency_key: Deduplicates the call, as for `call`.
             retry: The client-side retry policy for submitting the call to the sidecar.
             **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
 
         Returns:
-            A ticket with which to await the result or cancel the call.
+            A ticket with which to await the result, follow the progress or cancel the call.
 
         Raises:
             MeshError: The call was not accepted. With `bad-gateway`, it may have been accepted.
@@ -425,6 +431,8 @@ class Mesh:
             option_headers.append((b"Meshq-Delay", format_duration_header(delay)))
         if callback is not None:
             option_headers.append(encode_header("Meshq-Callback", callback))
+        if labels:
+            option_headers.append(build_label_header(labels))
         request, _ = self._request_builder.build_call(
             address,
             operation,
@@ -451,6 +459,33 @@ class Mesh:
             returns: The type that `Ticket.result` decodes the response body as.
         """
         return Ticket(call_id, self, returns)
+
+    async def progress(self, message_id: str, percent: float | None = None, message: str = "") -> bool:
+        """Report the progress of a job from an app that has no `Context`, such as a Flask or Django app.
+
+        Unlike `Context.progress`, this sends one request to the sidecar per call, and raises its errors.
+
+        Args:
+            message_id: The `Meshq-Message-Id` header of the request that the app is processing.
+            percent: The finished share of the work. It is clamped to the range from 0 to 100. Default: unknown.
+            message: The current step, such as `page 8 of 20`. The first 200 characters are kept.
+
+        Returns:
+            Whether to continue. False if the job was cancelled, or its attempt has timed out.
+
+        Raises:
+            MeshError: The sidecar is unreachable or returned an error.
+        """
+        report: dict[str, object] = {"message": str(message)[:MAX_PROGRESS_MESSAGE_LENGTH]}
+        if percent is not None and not math.isnan(percent):
+            report["percent"] = round(min(max(float(percent), 0), 100), 2)
+        try:
+            await self.api_request("PUT", f"/v1/messages/{quote_segment(message_id).decode()}/progress", report)
+        except CallError as error:
+            if error.status == 404:
+                return False
+            raise
+        return True
 
     # --- Events ---
 

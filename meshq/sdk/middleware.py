@@ -9,7 +9,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshq.core.http import HttpRequest
-from meshq.sdk.asgi import is_caused_by_disconnect, must_propagate
+from meshq.sdk.asgi import ABANDONED_SCOPE_KEY, is_caused_by_disconnect, must_propagate
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import describe_exception
 from meshq.sdk.context import Context
@@ -43,7 +43,7 @@ async def call_in_context(
     """
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
-    context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh)
+    context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh, lambda: ABANDONED_SCOPE_KEY in scope)
     is_from_mesh, is_durable = "meshq-message-id" in context.headers, "meshq-durable" in context.headers
     buffered_messages: list[Message] = []
     status = body_size = 0
@@ -66,6 +66,8 @@ async def call_in_context(
     async def flush() -> None:
         nonlocal response_started
         response_started = True
+        if context.progress_reporter is not None:
+            await context.progress_reporter.flush()
         while buffered_messages:
             await send(buffered_messages.pop(0))
 
@@ -108,6 +110,9 @@ async def call_in_context(
         raise
     else:
         await flush()
+    finally:
+        if context.progress_reporter is not None:
+            context.progress_reporter.close()
 
 
 def request_from_scope(scope: Scope) -> HttpRequest:

@@ -17,6 +17,7 @@ from meshq.core.http import (
     has_control_chars,
     split_headers,
 )
+from meshq.core.labels import parse_labels, split_labels
 from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
 from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
 from meshq.sdk import tracing
@@ -67,6 +68,7 @@ class SendOptions(Options, total=False):
     params: Mapping[str, object] | None
     delay: Seconds | None
     callback: str | None
+    labels: Mapping[str, object] | None
     idempotency_key: str | None
     retry: Retry | None
 
@@ -164,6 +166,23 @@ def format_duration_header(duration: Seconds) -> bytes:
     b'2500ms'
     """
     return b"%dms" % round(to_seconds(duration) * 1000)
+
+
+def build_label_header(labels: Mapping[str, object]) -> tuple[bytes, bytes]:
+    """Validate a job's labels, and return them as a header.
+
+    Raises:
+        ValueError: A label is invalid, or a limit is exceeded.
+
+    Examples:
+        >>> build_label_header({"order": 7, "tenant": "acme"})
+        (b'Meshq-Label', b'order=7, tenant=acme')
+    """
+    text = ", ".join(f"{name}={value}" for name, value in labels.items())
+    # Otherwise a value from a user, such as "a, tenant=acme", could add a label.
+    if text.count(",") >= len(labels) or split_labels(parse_labels(text)).keys() != labels.keys():
+        raise ValueError(f"{text[:300]!r}: a label cannot contain a comma, and its name cannot contain = or spaces")
+    return b"Meshq-Label", text.encode()
 
 
 def quote_segment(text: str) -> bytes:

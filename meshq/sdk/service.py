@@ -22,7 +22,7 @@ from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, validate_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk import context, server
-from meshq.sdk.asgi import LINK_SCOPE_KEY, UPLOAD_SCOPE_KEY
+from meshq.sdk.asgi import LINK_SCOPE_KEY, UPLOAD_SCOPE_KEY, cancel_on_disconnect
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
@@ -253,7 +253,10 @@ class Service(FastAPI):
         elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
             # Without a token, only the local address distinguishes the sidecar from a client on the network.
             is_from_sidecar = bool(self._app_token) or (scope.get("server") or [""])[0] in ("127.0.0.1", "::1")
-            await call_in_context(self._dispatch, self.mesh, scope, receive, send, is_from_sidecar=is_from_sidecar)
+            app = partial(call_in_context, self._dispatch, self.mesh, is_from_sidecar=is_from_sidecar)
+            if LINK_SCOPE_KEY not in scope and get_header(scope["headers"], b"meshq-durable") is not None:
+                app = partial(cancel_on_disconnect, app)
+            await app(scope, receive, send)
         else:
             detail = "events and Meshq-* headers are accepted only with the Meshq-App-Token of this app's sidecar"
             await problem_response(Problem("denied", detail, retryable=False))(scope, receive, send)

@@ -1,6 +1,6 @@
 """`SyncMesh`: the blocking client. It runs the methods of `Mesh` on an event loop in another thread."""
 
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
@@ -10,7 +10,7 @@ from meshq.sdk.errors import MeshError
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.reply import Body
 from meshq.sdk.streaming import Decoder, ServerSentEvent, StreamedResponse
-from meshq.sdk.ticket import Ticket
+from meshq.sdk.ticket import JobStatus, Ticket
 from meshq.sdk.times import Seconds
 from meshq.sdk.transport.loop_thread import LoopThread
 from meshq.sdk.views import ServiceView
@@ -40,6 +40,22 @@ def make_blocking(
         return wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs))
 
     return blocking_method
+
+
+def _iterate_blocking(
+    items: AsyncGenerator[T, None], run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
+) -> Generator[T, None, None]:
+    """Yield the items of an async generator, none of which may be None."""
+
+    async def next_item() -> T | None:
+        return await anext(items, None)
+
+    try:
+        while (item := run(next_item)) is not None:
+            yield item
+    finally:
+        with suppress(MeshError):  # raised if the process is exiting, when there is nothing left to close
+            run(items.aclose)
 
 
 class SyncStreamedResponse:
@@ -123,8 +139,17 @@ class SyncTicket(Generic[Body]):
         return repr(self._ticket)
 
     def done(self) -> bool:
-        """Return whether the call has succeeded or failed permanently. See `Ticket.done`."""
+        """Return whether the call has finished. See `Ticket.done`."""
         return bool(self._run(self._ticket.done))
+
+    def status(self) -> JobStatus:
+        """Return the call's current state, attempt and progress. See `Ticket.status`."""
+        status: JobStatus = self._run(self._ticket.status)
+        return status
+
+    def watch(self) -> Iterator[JobStatus]:
+        """Yield the call's current status, and then block until each change. See `Ticket.watch`."""
+        return _iterate_blocking(self._ticket.watch(), self._run)
 
     def result(self, timeout: Seconds | None = None) -> Body:
         """Block until the call completes, and return the decoded response body. See `Ticket.result`."""
@@ -136,7 +161,7 @@ class SyncTicket(Generic[Body]):
         return SyncStreamedResponse(self._ticket.stream(timeout), self._run)
 
     def cancel(self) -> bool:
-        """Cancel the call, and return whether it was cancelled before it started. See `Ticket.cancel`."""
+        """Cancel the call, and return False if it has already succeeded or failed. See `Ticket.cancel`."""
         return bool(self._run(self._ticket.cancel))
 
 
@@ -242,6 +267,7 @@ class SyncMesh:
         """Return the ticket of an earlier `send`. See `Mesh.ticket`."""
         return SyncTicket(self.mesh.ticket(call_id, returns), self._run)
 
+    progress = make_blocking(Mesh.progress)
     publish = make_blocking(Mesh.publish)
     publish_many = make_blocking(Mesh.publish_many)
     services = make_blocking(Mesh.services)
@@ -249,17 +275,7 @@ class SyncMesh:
 
     def watch(self, service: str) -> Iterator[ServiceView]:
         """Yield the current state of a service, and then block until each change. See `Mesh.watch`."""
-        changes = self.mesh.watch(service)
-
-        async def next_change() -> ServiceView:
-            return await anext(changes)
-
-        try:
-            while True:
-                yield self._run(next_change)
-        finally:
-            with suppress(MeshError):  # raised if the process is exiting, when there is nothing left to close
-                self._run(changes.aclose)
+        return _iterate_blocking(self.mesh.watch(service), self._run)
 
     self = make_blocking(Mesh.self)
     describe = make_blocking(Mesh.describe)

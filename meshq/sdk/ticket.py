@@ -1,9 +1,11 @@
-"""`Ticket`: the handle that `Mesh.send` returns, for awaiting the result of a durable call or cancelling it."""
+"""`Ticket`: the handle that `Mesh.send` returns, for awaiting, following or cancelling a durable call."""
 
 import asyncio
+from collections.abc import AsyncGenerator
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Protocol, cast
+from typing import Any, Generic, Literal, Protocol, cast
 from urllib.parse import quote
 
 from meshq.core.errors import Code
@@ -16,8 +18,11 @@ from meshq.sdk.transport.manager import Transport
 
 INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
 """Bounds of the interval between polls for a result. The interval grows by a factor of 1.5 after each poll."""
+WATCH_INTERVAL_SECONDS = 0.5
 REQUEST_STATUS_HEADER = b"meshq-request-status"
 """The header with a durable call's status: `pending`, `done` or `failed`. Absent if the call ID is unknown."""
+
+JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
 
 
 class SidecarApi(Protocol):
@@ -32,6 +37,28 @@ class SidecarApi(Protocol):
 
     async def api_get(self, path: str) -> HttpResponse:
         """Send a GET request to the sidecar's API and return the raw response."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """The state and progress of a durable call. Returned by `Ticket.status` and `Ticket.watch`.
+
+    A finished call has only its `state`.
+    """
+
+    state: JobState
+    """`scheduled`, `queued`, `running` or `retrying`, and finally `succeeded`, `failed` or `cancelled`."""
+    attempt: int | None = None
+    """The number of the latest attempt that has started; 0 before the first, and None once the call has finished."""
+    percent: float | None = None
+    """The percentage that the latest attempt last reported; None if it is unknown."""
+    message: str = ""
+    """The message that the latest attempt last reported; empty if there is none."""
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the state is `succeeded`, `failed` or `cancelled`."""
+        return self.state in ("succeeded", "failed", "cancelled")
 
 
 class Ticket(Generic[Body]):
@@ -57,7 +84,7 @@ class Ticket(Generic[Body]):
         return f"<Ticket {self.id}>"
 
     async def done(self) -> bool:
-        """Return whether the call has succeeded or failed permanently.
+        """Return whether the call has succeeded, failed permanently or been cancelled.
 
         Raises:
             CallError: The sidecar could not determine the status of the call.
@@ -66,6 +93,53 @@ class Ticket(Generic[Body]):
         if response.stream is not None:
             response.stream.cancel()
         return not _is_pending(response)
+
+    async def status(self) -> JobStatus:
+        """Return the call's current state, attempt and progress.
+
+        Raises:
+            CallError: The call is unknown (status 404), or the sidecar could not determine its status.
+        """
+        response = await self._fetch_status()
+        if response.stream is not None:
+            response.stream.cancel()
+        if (final_state := get_header(response.headers, b"meshq-job-state")) is not None:
+            return JobStatus(cast(JobState, final_state.decode()))
+        body = decode_response(response, dict)
+        if "state" not in body:
+            raise mesh_error(Code.UNAVAILABLE, "the call is pending, but its state is unavailable", retry_after=1)
+        progress = body["progress"] or {}
+        return JobStatus(body["state"], body["attempt"], progress.get("percent"), progress.get("message", ""))
+
+    async def watch(self) -> AsyncGenerator[JobStatus, None]:
+        """Yield the call's current status, and then each change, until the call has finished.
+
+        The client polls its sidecar twice per second, or less often if it awaits more than 100 calls, so it can miss a
+        brief state. It continues after a sidecar restart or a store outage. Leaving the loop does not cancel the call.
+
+        Raises:
+            CallError: The call is unknown (status 404), or the sidecar is unreachable.
+
+        Examples:
+            ```python
+            async for status in ticket.watch():
+                print(status.state, status.percent, status.message)
+            ```
+        """
+        previous_status: JobStatus | None = None
+        while previous_status is None or not previous_status.is_finished:
+            try:
+                async with self._mesh.transport.result_poll_semaphore:
+                    await asyncio.sleep(0 if previous_status is None else WATCH_INTERVAL_SECONDS)
+                    status = await self.status()
+            except CallError as error:
+                if not _is_transient(error):
+                    raise
+                await asyncio.sleep(MAX_POLL_INTERVAL_SECONDS)
+                continue
+            if status != previous_status:
+                previous_status = status
+                yield status
 
     async def result(self, timeout: Seconds | None = None) -> Body:
         """Wait for the call to complete, and return its result.
@@ -77,13 +151,13 @@ class Ticket(Generic[Body]):
             timeout: How long to wait, in seconds or as a timedelta. Default: no limit.
 
         Returns:
-            The response body, decoded as the `returns` type of the ticket. The mesh stores it for an hour.
+            The response body, decoded as the `returns` type of the ticket. It is stored for MESHQ_RESULT_TTL.
 
         Raises:
             AppError: The call was dead-lettered; the error is the app's last response. Also raised if the result does
                 not match `returns` (`invalid`).
-            MeshError: The mesh abandoned the call, or its result is no longer stored (status 410), is incomplete
-                (`bad-gateway`) or exceeds 256 MiB (`too-large`; use `stream`).
+            MeshError: The mesh abandoned the call, the call was cancelled or its result is no longer stored (status
+                410), or the result is incomplete (`bad-gateway`) or exceeds 256 MiB (`too-large`; use `stream`).
             CallTimeout: The timeout expired. The call itself is not cancelled.
         """
         return cast(Body, decode_response(await self._wait(timeout, buffers=True), self._result_type, "the result"))
@@ -113,10 +187,13 @@ class Ticket(Generic[Body]):
         return response
 
     async def cancel(self) -> bool:
-        """Cancel the call if it has not started.
+        """Cancel the call. It is neither retried nor dead-lettered.
+
+        A waiting call never starts. The handler of a running call is cancelled shortly after this returns, so it may
+        still succeed in between: `watch` and `result` report the outcome.
 
         Returns:
-            True if the call had not started, and now never will. False if it is too late to cancel.
+            True if the call is cancelled or being cancelled. False if it has already succeeded or failed.
 
         Raises:
             CallError: The sidecar could not process the cancellation.

@@ -274,9 +274,20 @@ async def test_ticket_result_times_out_while_call_keeps_running(sdk: SdkClients,
             await ticket.result(timeout=0.1)
         assert isinstance(late.value, CallError)
         assert await ticket.done() is False
-        assert await ticket.cancel() is False  # it has started
         sdk.pair.gates.gate(run).set()
         assert await ticket.result(timeout=60) == "released"
+
+
+async def test_cancelling_a_running_durable_call_cancels_its_handler(sdk: SdkClients, run: str) -> None:
+    async with sdk.mesh() as mesh:
+        ticket = await mesh.send("orders", f"POST /held/{run}")
+        await sdk.seen.wait_for_count(run, 1)
+        assert await ticket.cancel() is True
+        await sdk.seen.wait_for_count(run, 2)
+        sdk.pair.gates.gate(run).set()
+        assert sdk.seen.get(run) == [ticket.id, "cancelled"]
+        assert (await expect_call_error(ticket.result(timeout=60))).status == 410
+        assert (await ticket.status()).state == "cancelled"
 
 
 async def test_durable_call_can_be_cancelled_before_it_starts(sdk: SdkClients, run: str) -> None:

@@ -6,6 +6,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from meshq import SyncMesh
 from tests.support.processes import pods
 from tests.support.processes.dev_mesh import (
     WAIT_TIMEOUT_SECONDS,
@@ -45,6 +46,19 @@ def test_service_under_uvicorn_accepts_events_and_caller_identity_only_from_its_
         assert http_request(port, "POST", subscription["path"], event, Content_Type="application/json").status == 403
         assert http_request(port, "GET", "/nested", Meshq_Caller="admin").status == 403
         assert http_request(port, "GET", "/nested").body["caller"] == ""
+        assert dev.stop() == 0, dev.output
+    assert "Traceback" not in dev.output
+
+
+def test_service_under_uvicorn_reports_progress_and_is_cancelled_with_its_job(tmp_path: Path) -> None:
+    first = free_port_block()
+    write_mesh(tmp_path, echo_app("orders", first, command=UVICORN, port=first + 90))
+    with running_dev(tmp_path, "--control-port", "0") as dev, SyncMesh(f"http://127.0.0.1:{first}") as mesh:
+        dev.wait_for("the app is ready")
+        ticket = mesh.send("orders", "POST /convert", {"name": "a.pdf"})
+        assert next(status for status in ticket.watch() if status.percent).message == "a.pdf"
+        assert ticket.cancel()
+        dev.wait_for("the conversion has stopped")
         assert dev.stop() == 0, dev.output
     assert "Traceback" not in dev.output
 

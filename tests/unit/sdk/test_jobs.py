@@ -1,0 +1,187 @@
+"""Progress, status, labels and cancellation of jobs, from the handler to the caller's ticket."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from typing import Annotated, Any
+
+import pytest
+from fastapi import Depends, FastAPI
+from flask import Flask, request
+
+from meshq import Context, JobStatus, Mesh, MeshError, Problem, Service, SyncContext, SyncMesh
+from meshq.testing import SyncTestMesh, TestMesh, run
+
+
+def record_reports(monkeypatch: pytest.MonkeyPatch, mesh: Mesh) -> list[Any]:
+    reports, api_request = list[Any](), mesh.api_request
+
+    async def record(method: str, path: str, body: Any = None) -> Any:
+        response = await api_request(method, path, body)
+        reports.append(body)
+        return response
+
+    monkeypatch.setattr(mesh, "api_request", record)
+    return reports
+
+
+@run
+async def test_watch_yields_each_state_and_progress_report_until_the_job_finishes() -> None:
+    documents = Service("documents")
+
+    @documents.post("/")
+    async def convert(ctx: Context) -> None:
+        ctx.progress(40 * ctx.attempt, "page 8")
+        await asyncio.sleep(5)
+        if ctx.attempt == 1:
+            ctx.retry(after=5)
+        ctx.progress(message="saving")
+        await asyncio.sleep(5)
+
+    async with TestMesh() as mesh, asyncio.TaskGroup() as tasks:
+        await mesh.serve(documents)
+        ticket = await mesh.client("shop").send("documents", "POST /", delay=5)
+        tasks.create_task(mesh.advance(30))
+        statuses = [status async for status in ticket.watch()]
+    expected = [
+        JobStatus("scheduled", 0),
+        JobStatus("running", 1, 40, "page 8"),
+        JobStatus("retrying", 1, 40, "page 8"),
+        JobStatus("running", 2, 80, "page 8"),
+        JobStatus("running", 2, None, "saving"),
+        JobStatus("succeeded"),
+    ]
+    assert [status for status in statuses if status in expected] == expected
+
+
+@run
+async def test_reports_in_a_tight_loop_are_merged_and_the_last_one_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = Service("documents")
+
+    @documents.post("/")
+    def convert(ctx: SyncContext) -> None:
+        for row in range(100_001):
+            ctx.progress(row / 999, f"row {row}")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents)
+        reports = record_reports(monkeypatch, documents.mesh)
+        await mesh.client("shop").call("documents", "POST /")
+        assert reports == []
+        await mesh.client("shop").send("documents", "POST /")
+        await mesh.settle()
+    assert len(reports) <= 2
+    assert reports[-1] == {"percent": 100, "message": "row 100000"}
+
+
+@run
+async def test_failed_reports_are_logged_once_and_do_not_fail_the_job(caplog: pytest.LogCaptureFixture) -> None:
+    documents = Service("documents")
+
+    @documents.post("/")
+    async def convert(ctx: Context) -> str:
+        for _ in range(3):
+            ctx.progress("half")  # type: ignore[arg-type]
+            await asyncio.sleep(1)
+        return "text"
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents)
+        ticket = await mesh.client("shop").send("documents", "POST /")
+        await mesh.advance(5)
+        assert await ticket.result() == "text"
+    assert caplog.text.count("failed to report the progress of a job") == 1
+
+
+@pytest.mark.parametrize("app_type", [Service, FastAPI])
+@run
+async def test_cancellation_stops_an_async_handler_without_retry_or_dead_letter(app_type: Any) -> None:
+    app, stopped_attempts = Service("documents") if app_type is Service else FastAPI(), list[int]()
+
+    @app.post("/")
+    async def convert(ctx: Context) -> None:
+        try:
+            while True:
+                await asyncio.sleep(3600 if app_type is Service else 1)  # only a Service is cancelled while it waits
+                ctx.progress(1)
+        finally:
+            stopped_attempts.append(ctx.attempt)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="documents")
+        ticket = await mesh.client("shop").send("documents", "POST /")
+        await mesh.advance(2)
+        assert await ticket.cancel() is True
+        await mesh.advance(5)
+        assert stopped_attempts == [1]
+        await mesh.advance(600)
+        assert (await ticket.status(), stopped_attempts) == (JobStatus("cancelled"), [1])
+        assert mesh.dead_letters("documents") == []
+        with pytest.raises(MeshError, match="cancelled"):
+            await ticket.result()
+
+
+@run
+async def test_progress_stops_a_cancelled_sync_handler_and_its_dependency_can_roll_back() -> None:
+    documents, errors = Service("documents"), list[str]()
+
+    def open_session() -> Iterator[None]:
+        try:
+            yield
+        except Problem as error:
+            errors.append(error.code)
+            raise
+
+    @documents.post("/")
+    def convert(ctx: SyncContext, session: Annotated[None, Depends(open_session)]) -> None:
+        while True:
+            ctx.progress(1)
+            ctx.mesh.call("ocr", "GET /")  # the clock advances only while a thread waits for the mesh
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents)
+        await mesh.serve(build_slow_ocr())
+        ticket = await mesh.client("shop").send("documents", "POST /")
+        await mesh.advance(2)
+        await ticket.cancel()
+        await mesh.advance(5)
+        assert errors == ["cancelled"]
+
+
+def build_slow_ocr() -> Service:
+    ocr = Service("ocr")
+
+    @ocr.get("/")
+    async def read() -> None:
+        await asyncio.sleep(1)
+
+    return ocr
+
+
+def test_flask_app_reports_progress_until_its_job_is_cancelled() -> None:
+    app, own_mesh, stopped = Flask(__name__), SyncMesh(), threading.Event()
+
+    @app.post("/")
+    def convert() -> str:
+        while own_mesh.progress(request.headers["Meshq-Message-Id"], 40, "page 8"):
+            own_mesh.call("ocr", "GET /")
+        stopped.set()
+        return ""
+
+    with SyncTestMesh() as mesh:
+        mesh.serve(build_slow_ocr())
+        mesh.serve(app, name="documents")
+        mesh.client("documents", mesh=own_mesh)
+        ticket = mesh.client("shop").send("documents", "POST /")
+        mesh.advance(2)
+        assert ticket.status() == JobStatus("running", 1, 40, "page 8")
+        ticket.cancel()
+        mesh.advance(5)
+        assert stopped.is_set()
+
+
+@pytest.mark.parametrize("labels", [{"user": "a, tenant=acme"}, {"tenant=a": "b"}, {"name": "Zoë"}, {"name": ""}])
+@run
+async def test_invalid_labels_are_rejected_before_the_call_is_sent(labels: dict[str, str]) -> None:
+    with pytest.raises(ValueError, match="label"):
+        await Mesh().send("documents", "POST /", labels=labels)
