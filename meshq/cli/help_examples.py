@@ -11,7 +11,7 @@ EXAMPLES = {
     "dev": ("dev", "dev --reload", "dev --restart orders@2", "dev shop/mesh.yaml --for 20s"),
     "call": (
         "call orders /orders/7",
-        'call orders@^2 /orders -d \'{"item": "tea"}\' --async',
+        'call orders@^2 /orders -d \'{"item": "tea"}\' --async --label tenant=acme',
         "call documents /convert -d @scan.pdf",
     ),
     "publish": ("publish payments.settled -d '{\"order\": 7}'",),

@@ -23,6 +23,7 @@ from meshq.cli.output import ControlOption, OutputFormat, format_option, write_o
 from meshq.cli.targets import Target, address_callback, check_registered
 from meshq.core.errors import Code
 from meshq.core.http import HttpRequest, HttpResponse, are_valid_header_names, get_error_code, get_header
+from meshq.core.labels import parse_labels
 from meshq.core.names import parse_event
 from meshq.core.selectors import parse_address
 from meshq.core.units import parse_duration_ms
@@ -54,6 +55,10 @@ AsyncOption = Annotated[
     bool,
     typer.Option("--async", help="Make a durable call and print its ID and topic, without waiting for the response."),
 ]
+LabelOptions = Annotated[
+    list[str] | None,
+    typer.Option("--label", metavar="NAME=VALUE", help="Label by which to find the job, with --async. Repeatable."),
+]
 AsyncFormatOption = Annotated[
     OutputFormat | None, format_option("Output format for --async. Default: the raw JSON response.")
 ]
@@ -70,6 +75,7 @@ def call(
     headers: HeaderOptions = None,
     timeout: TimeoutOption = None,
     durable: AsyncOption = False,
+    labels: LabelOptions = None,
     output: AsyncFormatOption = None,
     include: IncludeHeadersOption = False,
     control: ControlOption = None,
@@ -89,6 +95,8 @@ def call(
         raise typer.BadParameter(
             "requires --async; without it, the app's response is printed unchanged", param_hint="-o"
         )
+    if labels:
+        request.headers.append((b"Meshq-Label", _format_labels(labels, durable)))
     timeout_seconds = DEFAULT_TIMEOUT_SECONDS
     if timeout is not None:
         timeout_seconds = parse_duration_ms(timeout) / 1000
@@ -131,6 +139,15 @@ def build_call_request(
         raise typer.BadParameter(f"{method!r} is not a valid HTTP method", param_hint="-X")
     headers, body = parse_headers_and_body(raw_headers, data, b"application/x-www-form-urlencoded")
     return HttpRequest(verb, target.encode(), headers, body)
+
+
+def _format_labels(labels: list[str], is_durable: bool) -> bytes:
+    if not is_durable:
+        raise typer.BadParameter("requires --async; only jobs have labels", param_hint="--label")
+    try:
+        return parse_labels(",".join(labels)).strip(",").encode()
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--label") from None
 
 
 def _print_head(response: HttpResponse) -> None:

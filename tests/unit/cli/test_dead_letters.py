@@ -249,6 +249,17 @@ def test_unreachable_mesh_exits_with_69(arguments: list[str], free_port: int) ->
 # --- call --async -------------------------------------------------------------------------------------------------------------
 
 
+async def test_call_async_labels_the_job(harness: Harness) -> None:
+    await declare(harness, QUEUES)
+    accepted = await harness.cli("call", "orders@2", "/", "--async", "--label", "order=7", "--label", "tenant=acme")
+
+    (job,) = (await harness.cli("jobs", "list", "--label", "order=7", "-o", "json")).json()
+
+    assert (job["id"], job["labels"]) == (accepted.json()["id"], {"order": "7", "tenant": "acme"})
+    assert (await harness.cli("call", "orders@2", "/", "--label", "order=7")).code == 2
+    assert (await harness.cli("call", "orders@2", "/", "--async", "--label", "order")).code == 2
+
+
 async def test_call_async_enqueues_call_and_prints_its_id(harness: Harness) -> None:
     await declare(harness, QUEUES)
     result = await harness.cli("call", "orders@2", "/list", "--async", "-d", "x")
