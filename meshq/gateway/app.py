@@ -142,7 +142,7 @@ class Gateway:
         )
         self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
-        self._async_results = AsyncResults(self.sidecar.requests_api.get_outcome, broker.secret)
+        self._async_results = AsyncResults(self.sidecar.requests_api.get_status, broker.secret)
         self._proxy = GatewayProxy(
             compile_config(loaded_config, self._guard_factory),
             self.sidecar.caller,

@@ -8,11 +8,13 @@ import json
 import logging
 import re
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from hashlib import blake2b, sha256
 from hmac import compare_digest
 from html import escape
 from pathlib import Path
+from typing import Any
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
@@ -24,11 +26,12 @@ from meshq.core.http import (
     method_not_allowed_response,
     not_found_response,
 )
+from meshq.core.streams import BodyStream
 from meshq.gateway.access import AccessGuard
 from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy, strip_cors_headers
 from meshq.gateway.rules import CompiledConfig
-from meshq.gateway.sanitize import redact_error, strip_internal_headers
+from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
 
@@ -36,9 +39,14 @@ logger = logging.getLogger(__name__)
 
 SIGNATURE_BYTES, PRINCIPAL_HASH_BYTES = 16, 8
 UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
+MAX_EVENT_STREAMS_PER_CLIENT = 50
+"""Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
 
-ResultFetcher = Callable[[str], Awaitable[HttpResponse]]
-"""Returns a durable call's response or pending status, given its message ID. Raises StoreUnavailableError."""
+ResultFetcher = Callable[[str, bytes], Awaitable[HttpResponse]]
+"""Returns a durable call's response, pending status or status events, given its message ID and an Accept header.
+
+Raises StoreUnavailableError.
+"""
 
 _ALLOW_ANY_ORIGIN_POLICY = CorsPolicy(
     Cors.model_validate(
@@ -50,6 +58,12 @@ _SANDBOX_CSP = b"sandbox allow-downloads allow-forms allow-popups allow-popups-t
 _IMMEDIATE_REFRESH_HTML = '<meta http-equiv="refresh" content="0; url={url}">'
 """Redirects the browser to the status URL, so that reloading fetches the result instead of repeating a POST."""
 _NOSCRIPT_REFRESH_HTML = '<noscript><meta http-equiv="refresh" content="5; url={url}"></noscript>'
+_STATE_TEXTS = {
+    "scheduled": "Waiting to start",
+    "queued": "Waiting to start",
+    "running": "In progress",
+    "retrying": "Waiting for another attempt",
+}
 _PROGRESS_PAGE = Path(__file__).with_name("progress.html").read_text("utf-8")
 _INLINE_CSP_HASHES = " ".join(
     f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"
@@ -74,6 +88,8 @@ class AsyncResults:
         self._fetch_result = fetch_result
         self._signing_key = secret
         self._tasks = BackgroundTasks()
+        self._stream_counts = Counter[str]()
+        """The number of open status streams by client address."""
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -102,7 +118,7 @@ class AsyncResults:
             *_PRIVACY_HEADERS,
         ]
         if _accepts_html(request_headers):
-            return _render_progress_page(url, headers, _IMMEDIATE_REFRESH_HTML)
+            return _render_progress_page(url, headers, _IMMEDIATE_REFRESH_HTML, {"state": "queued"})
         body = {"id": message_id, "status": "accepted", "url": url}
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
 
@@ -153,7 +169,7 @@ class AsyncResults:
         else:
             url = path.decode("latin-1")
             self._tasks.start(
-                self._respond_with_result(exchange, message_id, url, reservation),
+                self._respond_with_result(exchange, message_id, url, client_id, reservation),
                 "serve the result of an async request",
             )
 
@@ -171,27 +187,50 @@ class AsyncResults:
         return rejection
 
     async def _respond_with_result(
-        self, exchange: HttpExchange, message_id: str, url: str, reservation: object
+        self, exchange: HttpExchange, message_id: str, url: str, client_id: str, reservation: object
     ) -> None:
+        request = exchange.request
+        accept = (get_header(request.headers, b"accept") or b"") if request.method == b"GET" else b""
         try:
-            response = await self._fetch_result(message_id)
+            response = await self._fetch_result(message_id, accept)
         except StoreUnavailableError as store_error:
             logger.warning("failed to read the result of message %s: %s; responding with 503", message_id, store_error)
             response = Problem(Code.UNAVAILABLE, "the result store is unavailable: retry later").as_response()
             error_code = ""
         else:
             error_code = get_error_code(response)
+        call_status = get_header(response.headers, b"meshq-request-status")
+        if response.stream is not None and call_status is None:  # a stored result always has a status
+            response = self._relay_events(response, response.stream, client_id)
         if response.stream is not None:
             response.stream.add_done_callback(lambda _: reservation)  # keeps it alive
         response.headers.append((b"Meshq-Message-Id", message_id.encode()))
         if error_code:
             response = redact_error(response, Code(error_code), is_final=True)
-        is_pending = get_header(response.headers, b"meshq-request-status") == b"pending"
-        if is_pending and _accepts_html(exchange.request.headers):
-            response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH_HTML)
-        elif not is_pending:
+        if call_status != b"pending":
             response = response._replace(headers=_sandbox_headers(response.headers))
+        elif _accepts_html(request.headers):
+            response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH_HTML, json.loads(response.body))
+        else:
+            response = response._replace(body=redact_status(response.body) + b"\n")
         _respond(exchange, response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS))
+
+    def _relay_events(self, response: HttpResponse, source: BodyStream, client_id: str) -> HttpResponse:
+        """Return a response with the redacted events of `source`, or an error if the client has too many streams."""
+        if self._stream_counts[client_id] >= MAX_EVENT_STREAMS_PER_CLIENT:
+            source.cancel()
+            return Problem(Code.OVERLOADED, "too many status streams from this client: poll instead").as_response()
+
+        def release(_: BodyStream) -> None:
+            self._stream_counts -= Counter([client_id])  # also removes a count of 0
+
+        self._stream_counts[client_id] += 1
+        events = BodyStream()
+        events.add_done_callback(release)
+        self._tasks.start(redact_status_events(source, events), "relay the status of an async request")
+        return response._replace(
+            headers=[pair for pair in response.headers if pair not in _PRIVACY_HEADERS], stream=events
+        )
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
@@ -215,8 +254,18 @@ def _accepts_html(headers: Headers) -> bool:
     return (get_header(headers, b"accept") or b"").lower().startswith(b"text/html")
 
 
-def _render_progress_page(url: str, headers: Headers, refresh_html: str) -> HttpResponse:
-    """Render the HTML progress page for a pending request whose status URL is `url`."""
+def _render_progress_page(url: str, headers: Headers, refresh_html: str, status: dict[str, Any]) -> HttpResponse:
+    """Render the HTML progress page for a pending request with this status URL and status JSON."""
     other_headers = [pair for pair in headers if pair[0].lower() != b"content-type"]
-    page = _PROGRESS_PAGE.replace("{refresh}", refresh_html).replace("{url}", escape(url))
+    progress = status.get("progress") or {}
+    percent = progress.get("percent")
+    values = {
+        "refresh": refresh_html.replace("{url}", escape(url)),
+        "url": escape(url),
+        "state": _STATE_TEXTS.get(status.get("state", ""), "Not finished yet"),
+        "value": "" if percent is None else f'value="{percent:g}"',
+        "percent": "" if percent is None else f"{int(percent)}%",
+        "message": escape(progress.get("message", "")),
+    }
+    page = re.sub(r"\{(\w+)\}", lambda match: values[match[1]], _PROGRESS_PAGE)  # one pass: the message may have braces
     return HttpResponse(202, [*_PROGRESS_PAGE_HEADERS, *other_headers], page.encode())

@@ -2,15 +2,22 @@
 
 import json
 import logging
+from collections.abc import AsyncIterator
+from contextlib import suppress
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header
+from meshq.core.streams import BodyStream
+from meshq.stream_io import StreamAbortedError, fill_stream, iterate_stream
 
 logger = logging.getLogger(__name__)
 
 _INTERNAL_HEADERS = frozenset({b"Meshq-Served-By", b"Meshq-Attempt"})
-_OUTCOME_HEADER_PREFIXES = (b"Meshq-Message-Id", b"Meshq-Request-")
+_OUTCOME_HEADER_PREFIXES = (b"Meshq-Message-Id", b"Meshq-Request-", b"Meshq-Job-State")
 """Name prefixes of the headers that are kept in a redacted error response."""
+_PUBLIC_STATUS_FIELDS = frozenset(
+    {"id", "status", "state", "reason", "attempt", "progress", "lastStatus", "nextAt", "cancelRequested"}
+)
 _PUBLIC_ERROR_CODES = {
     Code.UNKNOWN_SERVICE: Code.NO_INSTANCE,  # the client's path is valid, and the service may still start
     Code.NO_SUCH_VERSION: Code.NO_INSTANCE,
@@ -22,6 +29,31 @@ _CLIENT_ERROR_CODES = frozenset({Code.BAD_REQUEST, Code.TOO_LARGE, Code.KEY_REUS
 def strip_internal_headers(headers: Headers) -> Headers:
     """Remove the headers that reveal the serving instance and the attempt number."""
     return [pair for pair in headers if pair[0] not in _INTERNAL_HEADERS]
+
+
+def redact_status(status_json: bytes) -> bytes:
+    """Return the JSON of a job's status on one line, without internal fields such as the instance."""
+    fields = json.loads(status_json)
+    return json.dumps({name: value for name, value in fields.items() if name in _PUBLIC_STATUS_FIELDS}).encode()
+
+
+async def redact_status_events(source: BodyStream, target: BodyStream) -> None:
+    """Copy the server-sent events of a job's status through `redact_status`, until either stream ends."""
+
+    async def read_redacted() -> AsyncIterator[bytes]:
+        partial_line = b""
+        async for chunk in iterate_stream(source):
+            *lines, partial_line = (partial_line + chunk).split(b"\n")
+            yield b"".join(
+                b"data: %b\n" % redact_status(line[5:]) if line.startswith(b"data:") else line + b"\n" for line in lines
+            )
+
+    target.add_done_callback(lambda _: source.cancel())
+    try:
+        with suppress(StreamAbortedError):  # `fill_stream` has aborted the target
+            await fill_stream(target, read_redacted())
+    finally:
+        source.cancel()
 
 
 def redact_error(response: HttpResponse, code: Code, *, is_final: bool = False) -> HttpResponse:

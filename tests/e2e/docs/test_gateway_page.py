@@ -10,9 +10,10 @@ import pytest
 
 from meshq.core.http import HttpResponse
 from meshq.interfaces import HttpExchange
-from tests.support.browser import browser_page
+from tests.support.browser import browser_page, find_accessibility_violations
 from tests.support.gateway import RunningGateway, run
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RecordingHandler
+from tests.support.processes.example_mesh import running_example
 from tests.support.servers.processes import LOOPBACK
 
 if TYPE_CHECKING:
@@ -113,3 +114,22 @@ def test_status_page_shows_finished_when_the_response_is_a_file_download(tmp_pat
         page.wait_for_selector(FINISHED_HEADING)
 
     browse(tmp_path, visit, scripts=True)
+
+
+def test_status_page_updates_its_progress_bar_without_reloading(tmp_path: Path) -> None:
+    with running_example("jobs", tmp_path / "examples") as example, browser_page() as page:
+        page.goto(f"{example.app_urls['gateway']}/convert/book.pdf?pages=1000")
+        page.wait_for_url("**/.meshq/requests/*")
+        bar = page.wait_for_selector("progress[value]")
+        assert bar is not None
+        message, value = page.inner_text("#message"), bar.get_attribute("value")
+
+        page.wait_for_selector(f"#message:not(:text-is('{message}')) >> text=of 1000")
+        page.wait_for_selector(f"progress[value]:not([value='{value}'])")
+
+        assert bar.is_visible()
+        assert page.get_by_role("status").inner_text() == "In progress"
+        assert find_accessibility_violations(page) == []
+        message_id = urlsplit(page.url).path.rpartition("/")[2][:32]
+        page.request.delete(f"{example.dev.control_url}/v1/jobs/{message_id}", headers={"Meshq-Api": "1"})
+        page.wait_for_selector("text=cancelled")

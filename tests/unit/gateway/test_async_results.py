@@ -3,13 +3,15 @@
 import asyncio
 import json
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import pytest
 
+from meshq import Mesh
 from meshq.core.delivery.results import as_result_response
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
+from meshq.core.jobs import JobQuery
 from meshq.core.protocol.message import ErrorReply
 from meshq.gateway.async_results import AsyncResults, ResultFetcher
 from meshq.gateway.matching import RouteTable
@@ -18,7 +20,7 @@ from meshq.interfaces import HttpExchange
 from tests.support.fakes.doubles import until
 from tests.support.fakes.exchange import FakeHttpExchange, header_text
 from tests.support.gateway import RunningGateway, poll_until, run
-from tests.support.http_tools import RecordingHandler
+from tests.support.http_tools import RawPeer, RecordingHandler, connected, with_timeout
 
 ROUTES = """
 listeners: [{port: PORT}]
@@ -86,7 +88,7 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
 
 
 def test_status_url_hides_internal_failure_details() -> None:
-    async def outcome(message_id: str) -> HttpResponse:
+    async def outcome(message_id: str, accept: bytes) -> HttpResponse:
         error = ErrorReply(
             message_id, Code.BAD_GATEWAY, "orders-7d9f broke off", False, "orders/1.0.0/orders-7d9f", "attempts"
         )
@@ -104,7 +106,7 @@ def test_status_url_hides_internal_failure_details() -> None:
     [((), False), ((b"text/html",), False), ((b"application/pdf",), True), ((b"application/pdf", b"text/html"), False)],
 )
 def test_async_results_except_pdfs_are_served_with_csp_sandbox(kinds: tuple[bytes, ...], is_unsandboxed: bool) -> None:
-    async def outcome(message_id: str) -> HttpResponse:
+    async def outcome(message_id: str, accept: bytes) -> HttpResponse:
         return HttpResponse(200, [(b"Content-Type", kind) for kind in kinds], b"%PDF-1.7")
 
     response = asyncio.run(fetch_status_url(outcome))
@@ -156,7 +158,7 @@ def test_concurrent_status_url_requests_are_limited_per_client(tmp_path: Path, m
     (tmp_path / "clients").write_text("acme: k1\n")
     may_respond = asyncio.Event()
 
-    async def outcome(message_id: str) -> HttpResponse:
+    async def outcome(message_id: str, accept: bytes) -> HttpResponse:
         await may_respond.wait()
         return HttpResponse(200, [], message_id.encode())
 
@@ -201,5 +203,71 @@ def test_browser_gets_progress_page_then_sandboxed_result_without_cookies(tmp_pa
             assert page.body == b"<p>done"
             assert page.get(b"set-cookie") is None
             assert (page.get(b"content-security-policy") or b"").startswith(b"sandbox")
+
+    run(scenario())
+
+
+async def open_status_stream(peer: RawPeer, url: str) -> bytes:
+    """Request the events of a status URL, and return the response's status line."""
+    peer.send(f"GET {url} HTTP/1.1\r\nHost: a\r\nAccept: text/event-stream\r\n\r\n".encode())
+    return (await peer.read_head())[0]
+
+
+async def read_event_with(peer: RawPeer, text: bytes) -> Any:
+    while text not in (line := await with_timeout(peer.reader.readuntil(b"\n"))):
+        pass
+    return json.loads(line.removeprefix(b"data:"))
+
+
+def test_status_url_reports_progress_in_each_format_without_the_instance(tmp_path: Path) -> None:
+    (tmp_path / "clients").write_text("acme: k1\n")
+    progress = {"percent": 40, "message": "<b>{url}"}
+
+    async def scenario() -> None:
+        async with RunningGateway(tmp_path, ROUTES) as gateway, connected(gateway.port) as peer:
+            handler = RecordingHandler()
+            sidecar = await gateway.start_service("orders", handler)
+            receipt = json.loads((await gateway.request("POST /jobs\nMeshq-Label: tenant=acme", b"work")).body)
+            assert await open_status_stream(peer, receipt["url"]) == b"HTTP/1.1 200 OK"
+            await handler.wait_for_requests(1)
+            async with Mesh(f"http://127.0.0.1:{sidecar.settings.port}") as mesh:
+                await mesh.progress(receipt["id"], 40, "<b>{url}")
+
+            running = {"id": receipt["id"], "status": "pending", "state": "running", "attempt": 1, "progress": progress}
+            assert await read_event_with(peer, b"percent") == running
+            assert json.loads((await gateway.request(f"GET {receipt['url']}")).body) == running
+            page = (await gateway.request(f"GET {receipt['url']}\nAccept: text/html")).body
+            assert b'value="40"' in page
+            assert b">&lt;b&gt;{url}<" in page
+
+            handler.respond(0, b"done")
+            assert (await read_event_with(peer, b"done"))["state"] == "succeeded"
+            await with_timeout(peer.reader.readuntil(b"0\r\n\r\n"))
+            (job,) = (await gateway._store.list_jobs(JobQuery(), 0)).jobs
+            assert job.record.labels == ""
+
+    run(scenario())
+
+
+def test_status_streams_are_limited_per_client_until_one_closes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.gateway.async_results.MAX_EVENT_STREAMS_PER_CLIENT", 1)
+    (tmp_path / "clients").write_text("acme: k1\n")
+
+    async def scenario() -> None:
+        async with RunningGateway(tmp_path, ROUTES) as gateway:
+            await gateway.start_service("orders", RecordingHandler())
+            url = json.loads((await gateway.request("POST /jobs", b"work")).body)["url"]
+
+            async def can_stream() -> bool:
+                async with connected(gateway.port) as other_peer:
+                    return b" 200 " in await open_status_stream(other_peer, url)
+
+            async with connected(gateway.port) as peer:
+                await open_status_stream(peer, url)
+                assert (await gateway.request(f"GET {url}\nAccept: text/event-stream")).status == 429
+                assert (await gateway.request(f"GET {url}")).status == 202
+            await poll_until(can_stream)
 
     run(scenario())
