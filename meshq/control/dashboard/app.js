@@ -3,6 +3,7 @@
 // A page is a function (render, ...pathArguments) that returns {title, draw}. It calls `render` when its state changes.
 import { takeTokenFromUrl } from "./api.js";
 import { h, renderInto } from "./dom.js";
+import { jobPage, jobsPage } from "./jobs.js";
 import { live, subscribe } from "./live.js";
 import { messagePage } from "./message.js";
 import { overviewPage } from "./overview.js";
@@ -14,13 +15,15 @@ import { formatDuration } from "./format.js";
 const PAGES = {
   "": overviewPage,
   queues: queuesPage,
+  jobs: jobsPage,
+  job: jobPage,
   services: servicesPage,
   service: servicePage,
   topic: topicPage,
   message: messagePage,
 };
 // The navigation entry that is highlighted on each detail page.
-const PARENT_PAGES = { topic: "queues", message: "queues", service: "services" };
+const PARENT_PAGES = { topic: "queues", message: "queues", job: "jobs", service: "services" };
 const MAX_ANNOUNCED_PROBLEMS = 20;
 
 const byId = (id) => document.getElementById(id);
@@ -32,7 +35,8 @@ let lastUpdateMs = Date.now();
 
 function openPage() {
   takeTokenFromUrl();
-  const [name = "", ...pathArguments] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
+  const [path] = location.hash.replace(/^#\/?/, "").split("?");
+  const [name = "", ...pathArguments] = path.split("/").map(decodeURIComponent);
   page = (PAGES[name] ?? overviewPage)(render, ...pathArguments);
   for (const link of document.querySelectorAll("nav a")) {
     const isCurrent = link.getAttribute("href").slice(2) === PARENT_PAGES[name] || link.hash === `#/${name}`;

@@ -2,7 +2,7 @@
 import { h } from "./dom.js";
 
 // Resolves to the form's data, or to null if the user cancels.
-export function openDialog({ title, text, fields = [], confirmLabel, isDestructive = false }) {
+export function openDialog({ title, text, fields = [], confirmLabel, dismissLabel = "Cancel", isDestructive = false }) {
   return new Promise((resolve) => {
     const form = h(
       "form",
@@ -13,7 +13,7 @@ export function openDialog({ title, text, fields = [], confirmLabel, isDestructi
       h(
         "p.buttons",
         null,
-        h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"),
+        h("button", { type: "button", onclick: () => dialog.close() }, dismissLabel),
         h(isDestructive ? "button.danger" : "button.primary", { type: "submit", value: "confirm" }, confirmLabel),
       ),
     );

@@ -3,6 +3,7 @@ import { getJson, request } from "./api.js";
 import { lineChart } from "./chart.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
+import { jobsUrl } from "./jobs.js";
 import { getRecords, live } from "./live.js";
 import { policyEditor } from "./policy.js";
 import { getHealth, getProblems, healthIcon, problemList } from "./problems.js";
@@ -103,7 +104,7 @@ export function servicePage(render, name) {
       const callers = versions.flatMap(({ version, callers }) => callers.map((row) => ({ ...row, version })));
       return [
         ...header,
-        h("p.subtitle", null, drawDependencies(name)),
+        h("p.subtitle", null, drawDependencies(name), h("a", { href: jobsUrl({ service: name }) }, "Show its jobs")),
         drawPauseControls(record),
         problemList(
           getProblems((problem) => problem.service === name || live.state.topics[problem.topic]?.service === name),

@@ -20,6 +20,7 @@ from tests.support.processes.dev_mesh import (
     running_dev,
     write_mesh,
 )
+from tests.support.processes.example_mesh import running_example
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 
@@ -171,6 +172,8 @@ def test_every_page_is_accessible_and_fits_the_screen(
         "queues": "text=Dead",
         "topic/orders.v1": 'a[href^="#/message/"]',
         f"message/{dead_letter['id']}": "pre",
+        "jobs": 'a[href^="#/job/"]',
+        f"job/{dead_letter['id']}": "text=Dead letter and trace",
         "services": "text=RPS",
         "service/orders": '[aria-label="Callers"]',
     }
@@ -255,6 +258,76 @@ def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_pat
             page.wait_for_selector("text=Saved.")
             page.wait_for_selector(f"text=Unversioned calls: 100% to v{major}.")
             until(partial(_is_served_by, dev.control_url, f"orders/{major}.0.0/"))
+
+
+def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()))
+    with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
+        send = partial(http_request, dev.control_url, "POST", Prefer="respond-async")
+        rows = page.locator("tbody tr")
+        page.goto(f"{dev.control_url}/#/jobs")
+        page.wait_for_selector("text=There are no jobs yet")
+
+        send("/v1/call/orders/missing", "{}", Meshq_Label="note=<img src=x>&a")
+        read_row(page, "Jobs", "failed")
+        for number in range(50):
+            send("/v1/call/orders/a", "{}", Meshq_Label=f"order={number}, tenant=acme", Meshq_Delay="1h")
+        page.click("text=Older jobs")
+        page.wait_for_selector("text=Newest jobs")
+        page.click("a:text-is('note=<img src=x>&a')")
+        page.wait_for_selector("text=Newest jobs", state="detached")
+        assert page.get_by_label("Labels").input_value() == "note=<img src=x>&a"
+
+        page.get_by_label("State").select_option("scheduled")
+        page.wait_for_selector("text=No job matches these filters")
+        page.get_by_label("Created").select_option("1h")
+        page.get_by_label("Labels").fill("tenant=acme, order=7")
+        page.keyboard.press("Enter")
+        page.reload()
+        assert read_row(page, "Jobs", "scheduled")["Labels"] == "order=7tenant=acme"
+        assert (rows.count(), page.get_by_label("Created").input_value()) == (1, "1h")
+
+        page.click("nav >> text=Jobs")
+        page.wait_for_selector("text=Older jobs")
+        page.get_by_label("State").select_option("failed")
+        page.click("a:text-is('/missing')")
+        page.click("text=Dead letter and trace")
+        page.wait_for_selector("[aria-label='Dead letter']")
+
+
+def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page: "Page", tmp_path: Path) -> None:
+    with running_example("jobs", tmp_path / "examples") as example:
+        http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=1000", "")
+        page.goto(f"{example.dev.control_url}/#/jobs")
+        row = page.locator("tbody tr", has_text="book.pdf")
+        message = row.get_by_text("of 1000").inner_text()
+        row.filter(has_not_text=message).get_by_role("progressbar").wait_for()
+        assert find_accessibility_violations(page) == []
+
+        row.get_by_role("link", name="book.pdf").click()
+        page.click("main button:text-is('Cancel job')")
+        page.click("text=Keep job")
+        page.click("main button:text-is('Cancel job')")
+        page.click("dialog button.danger")
+
+        page.wait_for_selector("dd :text-is('cancelled')")
+        example.dev.wait_for("closed book.pdf")
+
+
+def test_jobs_page_says_when_the_history_is_incomplete_or_unavailable(
+    page: "Page", busy_mesh: tuple[DevProcess, str]
+) -> None:
+    def add_gap(route: Any) -> None:
+        route.fulfill(json=route.fetch().json() | {"incomplete": ["Some jobs were evicted."]})
+
+    page.route("**/v1/jobs?*", add_gap)
+    page.goto(f"{busy_mesh[0].control_url}/#/jobs")
+    page.wait_for_selector(".problems:has-text('incomplete') >> text=Some jobs were evicted.")
+
+    page.route("**/v1/jobs?*", lambda route: route.fulfill(status=503, json={"detail": "Redis is unavailable"}))
+    page.wait_for_selector(".problems:has-text('out of date') >> text=Redis is unavailable")
+    assert read_row(page, "Jobs", "/missing")["State"] == "failed"
 
 
 def test_page_suggests_reload_when_a_script_fails_to_load(page: "Page", tmp_path: Path) -> None:

@@ -1,0 +1,290 @@
+// The job history: a list with filters, and the page of one job.
+import { getJson, request } from "./api.js";
+import { REASON_LABELS } from "./dead_letters.js";
+import { openDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { formatDuration, formatInlineCode, formatTimestamp, notApplicable } from "./format.js";
+import { live } from "./live.js";
+import { healthIcon } from "./problems.js";
+import { createTable } from "./table.js";
+
+const PAGE_SIZE = 50;
+const MIN_POLL_INTERVAL_MS = 1000;
+const FILTER_NAMES = ["service", "state", "since", "label"];
+const PENDING_STATES = ["scheduled", "queued", "running", "retrying"];
+const STATES = [...PENDING_STATES, "succeeded", "failed", "cancelled"];
+const PERIODS = { "15m": "Last 15 minutes", "1h": "Last hour", "6h": "Last 6 hours", "24h": "Last 24 hours" };
+
+let listCount = 0;
+
+export const jobsUrl = (filters) => `#/jobs?${new URLSearchParams(filters)}`.replace(/\?$/, "");
+
+// Keeps the response for a path current. Pages are drawn after each update of the mesh, and call `poll` when they are.
+function createPoller(render) {
+  let path = null;
+  let result = {};
+  let latestRequest = 0;
+  let nextPollAt = 0;
+
+  async function reload() {
+    const number = ++latestRequest;
+    nextPollAt = Infinity;
+    const outcome = await getJson(path).then(
+      (body) => ({ body }),
+      (error) => ({ body: result.body, error }),
+    );
+    if (number !== latestRequest) return;
+    result = outcome;
+    // After a 403, each poll would prompt for a token again.
+    nextPollAt = result.error?.status === 403 ? Infinity : performance.now() + MIN_POLL_INTERVAL_MS;
+    render();
+  }
+
+  // Returns {body, error}. After an error, `body` is that of the last successful request.
+  function poll(currentPath) {
+    if (currentPath !== path) [path, result, nextPollAt] = [currentPath, {}, 0];
+    if (performance.now() >= nextPollAt) reload();
+    return result;
+  }
+
+  return { poll, reload };
+}
+
+export function jobsPage(render) {
+  const query = new URLSearchParams(location.hash.split("?")[1]);
+  const formId = `job-filters-${++listCount}`; // a new id replaces the form, which would keep the user's earlier input
+  const poller = createPoller(render);
+  const getFilters = () => [...query].filter(([name, value]) => FILTER_NAMES.includes(name) && value);
+
+  function setFilter({ target: { name, value } }) {
+    query.delete("before");
+    query.delete(name);
+    if (value.trim()) query.set(name, value.trim());
+    history.pushState(null, "", jobsUrl(query)); // assigning to location.hash would move the focus
+    render();
+  }
+
+  function drawSelect(name, label, anyLabel, options) {
+    const current = query.get(name) ?? "";
+    const labels = new Map([["", anyLabel], ...options]);
+    if (!labels.has(current)) labels.set(current, current);
+    const drawOption = ([value, text]) =>
+      h("option", { id: `${name}=${value}`, value, selected: value === current }, text);
+    return h(
+      "p",
+      null,
+      h("label", { for: `filter-${name}` }, label),
+      h("select", { id: `filter-${name}`, name }, [...labels].map(drawOption)),
+    );
+  }
+
+  const asOptions = (values) => values.map((value) => [value, value]);
+  const drawFilters = () =>
+    h(
+      "form.filters",
+      { id: formId, "aria-label": "Filters", onchange: setFilter, onsubmit: (event) => event.preventDefault() },
+      drawSelect("service", "Service", "All services", asOptions(Object.keys(live.state.services).sort())),
+      drawSelect("state", "State", "All states", asOptions(STATES)),
+      drawSelect("since", "Created", "At any time", Object.entries(PERIODS)),
+      h(
+        "p",
+        null,
+        h("label", { for: "filter-label" }, "Labels"),
+        h("input", {
+          id: "filter-label",
+          name: "label",
+          value: query.get("label"),
+          placeholder: "order=7, tenant=acme",
+          autocomplete: "off",
+          spellcheck: "false",
+        }),
+      ),
+    );
+
+  const drawTable = createTable(render, "Jobs", [
+    {
+      name: "Job",
+      cell: ({ jobId, path, service }) => [
+        h("a.clipped", { href: `#/job/${encodeURIComponent(jobId)}`, title: path }, path || jobId),
+        h("span.muted.clipped", null, service),
+      ],
+    },
+    { name: "State", cell: drawState },
+    { name: "Progress", cell: (job) => drawProgress(job) || notApplicable() },
+    { name: "Labels", wideOnly: true, cell: (job) => drawLabels(job) || notApplicable() },
+    { name: "Caller", wideOnly: true, cell: ({ caller }) => h("span.clipped", null, caller) },
+    { name: "Attempt", numeric: true, wideOnly: true, cell: ({ attempt }) => attempt || notApplicable() },
+    { name: "Created", numeric: true, wideOnly: true, cell: ({ createdAt }) => formatTimestamp(createdAt) },
+    { name: "Run time", numeric: true, wideOnly: true, cell: (job) => formatRunTime(job) ?? notApplicable() },
+  ]);
+
+  function buildPath() {
+    const parameters = getFilters().flatMap(([name, value]) =>
+      (name === "label" ? value.split(",") : [value]).filter((item) => item.trim()).map((item) => [name, item.trim()]),
+    );
+    if (query.get("before")) parameters.push(["before", query.get("before")]);
+    return `/v1/jobs?${new URLSearchParams([...parameters, ["limit", PAGE_SIZE]])}`;
+  }
+
+  function drawEmptyList({ incomplete }) {
+    if (query.get("before")) return "There are no older jobs.";
+    if (getFilters().length) return ["No job matches these filters. ", h("a", { href: "#/jobs" }, "Show all jobs")];
+    if (incomplete.length) return "No jobs can be shown.";
+    return formatInlineCode("There are no jobs yet. To start one, run `meshq call SERVICE PATH --async`.");
+  }
+
+  const drawPaging = ({ next }) =>
+    h(
+      "p.buttons",
+      null,
+      query.get("before") && h("a", { href: jobsUrl(getFilters()) }, "Newest jobs"),
+      next && h("a.align-end", { id: "older", href: jobsUrl([...getFilters(), ["before", next]]) }, "Older jobs"),
+    );
+
+  return {
+    title: () => "Jobs",
+    draw: () => {
+      const { body, error } = poller.poll(buildPath());
+      return [
+        h("h1", null, "Jobs"),
+        h("p.subtitle", null, "Durable calls, newest first."),
+        drawFilters(),
+        drawNotices([
+          error && ["bad", body ? "This list is out of date" : "Cannot list the jobs", error.message],
+          body?.incomplete.length > 0 && ["warning", "This list is incomplete", ...body.incomplete],
+        ]),
+        h(
+          "div",
+          { id: "job-list" },
+          !body && !error && h("p.empty", null, "Loading…"),
+          body?.jobs.length === 0 && h("p.empty", null, drawEmptyList(body)),
+          body?.jobs.length > 0 && drawTable(body.jobs.map((job) => ({ ...job, jobId: job.id, id: `job-${job.id}` }))),
+          body && drawPaging(body),
+        ),
+      ];
+    },
+  };
+}
+
+export function jobPage(render, id) {
+  const poller = createPoller(render);
+  let cancelError = null;
+
+  async function cancel(job) {
+    const formData = await openDialog({
+      title: `Cancel this job of ${job.service}?`,
+      text:
+        "The job is neither retried nor dead-lettered. " +
+        "If it is running, its handler is asked to stop, and the work that it has already done is not undone.",
+      confirmLabel: "Cancel job",
+      dismissLabel: "Keep job",
+      isDestructive: true,
+    });
+    if (formData === null) return;
+    cancelError = null;
+    await request("DELETE", `/v1/jobs/${encodeURIComponent(job.id)}`).catch((error) => (cancelError = error));
+    poller.reload();
+  }
+
+  return {
+    title: () => "Job",
+    draw: () => {
+      const { body: job, error } = poller.poll(`/v1/jobs/${encodeURIComponent(id)}`);
+      const messageUrl = `#/message/${encodeURIComponent(job?.id ?? id)}`;
+      return [
+        h("p.breadcrumb", null, h("a", { href: "#/jobs" }, "Jobs")),
+        h("h1", null, job?.path || "Job"),
+        h("p.id", null, job?.id ?? id),
+        drawNotices([
+          error && ["bad", job ? "This page is out of date" : "Cannot show the job", error.message],
+          cancelError && ["bad", "The job was not cancelled", cancelError.message],
+          job?.stale && ["warning", "This state is unconfirmed", "The job's instance has stopped reporting."],
+        ]),
+        !job && !error && h("p.empty", null, "Loading…"),
+        job && drawDetails(job),
+        h(
+          "p.buttons.links",
+          { id: "job-actions" },
+          h("a", { href: messageUrl }, job?.state === "failed" ? "Dead letter and trace" : "Trace"),
+          PENDING_STATES.includes(job?.state) &&
+            !job.cancelRequested &&
+            h("button", { type: "button", onclick: () => cancel(job) }, "Cancel job"),
+        ),
+      ];
+    },
+  };
+}
+
+function drawDetails(job) {
+  const serviceLink = (name) => h("a", { href: `#/service/${encodeURIComponent(name)}` }, name);
+  const details = [
+    ["State", h("span", { role: "status" }, drawState(job))],
+    ["Progress", drawProgress(job)],
+    ["Reason", job.reason && (REASON_LABELS[job.reason] ?? job.reason)],
+    ["App response", job.status ?? job.lastStatus],
+    ["Service", [serviceLink(job.service), job.version && ` ${job.version}`]],
+    ["Caller", job.caller && serviceLink(job.caller)],
+    ["Labels", drawLabels(job)],
+    ["Attempt", job.attempt],
+    ["Instance", job.instance],
+    ["Created", job.createdAt && formatTimestamp(job.createdAt)],
+    ["Started", job.startedAt && formatTimestamp(job.startedAt)],
+    ["Next attempt", job.nextAt && formatTimestamp(job.nextAt)],
+    ["Finished", job.finishedAt && formatTimestamp(job.finishedAt)],
+    ["Run time", formatRunTime(job)],
+  ];
+  return h(
+    "dl",
+    { id: "job-details" },
+    details.filter(([, value]) => value).map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
+  );
+}
+
+// Each notice is [severity, summary, ...sentences], or falsy.
+function drawNotices(notices) {
+  const drawNotice = ([severity, summary, ...sentences]) =>
+    h(
+      "li",
+      null,
+      healthIcon(severity),
+      h(
+        "div",
+        null,
+        h("p.summary", null, summary),
+        sentences.map((text) => h("p", null, formatInlineCode(text))),
+      ),
+    );
+  const items = notices.filter(Boolean).map(drawNotice);
+  return h("div", { id: "job-notices", role: "status" }, items.length > 0 && h("ul.problems", null, items));
+}
+
+const drawState = ({ state, cancelRequested, stale }) =>
+  h("span.job-state", { "data-state": state }, state, cancelRequested && " (cancelling)", stale && " (stale)");
+
+// The last report of a job that has succeeded is omitted: it is rarely 100%.
+function drawProgress({ state, progress }) {
+  if (!progress || state === "succeeded") return null;
+  const { percent, message } = progress;
+  return h(
+    "span.job-progress",
+    { class: state === "running" ? null : "stopped" },
+    percent !== undefined && [
+      h("progress", { max: 100, value: percent, "aria-label": "Progress" }),
+      h("span", { "aria-hidden": "true" }, `${Math.floor(percent)}%`),
+    ],
+    message && h("span.muted.clipped", { title: message }, message),
+  );
+}
+
+function drawLabels({ labels }) {
+  const texts = Object.entries(labels ?? {}).map(([name, value]) => `${name}=${value}`);
+  const drawLabel = (label) => h("a.clipped", { href: jobsUrl({ label }), title: label }, label);
+  return texts.length > 0 && h("span.job-labels", null, texts.map(drawLabel));
+}
+
+// The duration of the latest attempt, if it is running or has finished the job.
+function formatRunTime({ state, startedAt, finishedAt }) {
+  const endMs = state === "running" ? live.at : Date.parse(finishedAt);
+  const seconds = (endMs - Date.parse(startedAt)) / 1000;
+  return Number.isNaN(seconds) ? null : formatDuration(Math.max(0, seconds));
+}
