@@ -73,6 +73,8 @@ class JobRecord(NamedTuple):
     """The latest attempt's progress as [percent or -1, message]; 0 if it has reported none."""
     replays: int = 0
     """How often the job was replayed from the dead-letter queue."""
+    received_ms: int = 0
+    """When `instance` received the message, which orders the reports of successive holders."""
 
     @property
     def is_finished(self) -> bool:
@@ -142,6 +144,7 @@ class JobUpdate(NamedTuple):
     reason: str | None = None
     progress: list[Any] | int | None = None
     replays: int | None = None
+    received_ms: int | None = None
 
 
 def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> JobRecord | None:
@@ -155,7 +158,7 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
     elif stored is not None:
         if update.instance is None:  # an instance was faster than the caller
             return stored._replace(labels=update.labels or "", path=update.path or stored.path)
-        if _is_superseded(stored, update):
+        if _is_superseded(stored, update, now_ms):
             return None
     record = JobRecord(*(old if new is None else new for old, new in zip(stored or JobRecord(), update, strict=True)))  # type: ignore[arg-type]
     if record.cancelled_by and not record.lease_until_ms and not record.is_finished:
@@ -166,14 +169,17 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
     )
 
 
-def _is_superseded(stored: JobRecord, report: JobUpdate) -> bool:
+def _is_superseded(stored: JobRecord, report: JobUpdate, now_ms: int) -> bool:
     if stored.state == JobState.SUCCEEDED:  # the report is about a duplicate delivery
         return True
     if stored.state == JobState.CANCELLED:
         return report.state not in (JobState.CANCELLED, JobState.SUCCEEDED)
-    is_release = not report.lease_until_ms and report.state not in FINISHED_STATES
-    # Another instance can receive a requeued message before the previous holder's report is written.
-    return is_release and stored.instance not in ("", report.instance) and stored.attempt >= (report.attempt or 0)
+    if report.instance == stored.instance or report.state in (JobState.SUCCEEDED, JobState.CANCELLED):
+        return False
+    # The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
+    received_ms = report.received_ms or 0
+    is_earlier = received_ms < stored.received_ms or (received_ms == stored.received_ms and not report.lease_until_ms)
+    return is_earlier and (stored.lease_until_ms > now_ms or stored.state == JobState.FAILED)
 
 
 def get_job_path(target: bytes) -> str:

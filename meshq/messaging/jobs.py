@@ -104,24 +104,27 @@ class JobWriter:
             self._is_flushing = False
 
     async def _flush(self) -> bool:
-        """Write the updates that are waiting now. Return False if the store is unavailable."""
-        for history, updates in list(self._unwritten.items()):
-            job_ids = list(updates)
-            for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
-                batch = {job_id: updates[job_id] for job_id in job_ids[start : start + MAX_UPDATES_PER_WRITE]}
-                lost_until_ms = self._lost_until_ms.get(history, 0)
-                try:
-                    await self._store.update_jobs(*history, batch, lost_until_ms)
-                except StoreUnavailableError as error:
-                    logger.debug("failed to write the job history: %s", error)
-                    return False
-                if self._lost_until_ms.get(history) == lost_until_ms:
-                    del self._lost_until_ms[history]
-                for job_id, update in batch.items():
-                    if updates[job_id] is update:
-                        del updates[job_id]
-            if not updates:
-                del self._unwritten[history]
+        """Write the updates that are waiting now. Return False if any history could not be written."""
+        return all([await self._flush_history(history) for history in list(self._unwritten)])
+
+    async def _flush_history(self, history: tuple[str, str]) -> bool:
+        updates = self._unwritten[history]
+        job_ids = list(updates)
+        for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
+            batch = {job_id: updates[job_id] for job_id in job_ids[start : start + MAX_UPDATES_PER_WRITE]}
+            lost_until_ms = self._lost_until_ms.get(history, 0)
+            try:
+                await self._store.update_jobs(*history, batch, lost_until_ms)
+            except StoreUnavailableError as error:
+                logger.debug("failed to write the job history: %s", error)
+                return False
+            if self._lost_until_ms.get(history) == lost_until_ms:
+                del self._lost_until_ms[history]
+            for job_id, update in batch.items():
+                if updates[job_id] is update:
+                    del updates[job_id]
+        if not updates:
+            del self._unwritten[history]
         return True
 
 

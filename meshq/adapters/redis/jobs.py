@@ -15,6 +15,7 @@ the number of jobs bounds the cost of a scan.
 
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgpack
@@ -32,6 +33,7 @@ from meshq.core.jobs import (
     JobUpdate,
     build_listing,
 )
+from meshq.interfaces import StoreUnavailableError
 
 QUOTA_HASH_TAG = "room"
 SCAN_PAGE_SIZE = 1000
@@ -81,7 +83,8 @@ class RedisJobHistory:
         ((size, cancellations),) = await self._batcher.call("update_jobs", name, keys, args)
         # A history that is no larger than this update may be new, because Redis has lost its data.
         if time.monotonic() >= report_due_at or size <= len(updates):
-            await self._report_size(name, size)
+            with suppress(StoreUnavailableError):  # the cancellations matter more, and the next update tries again
+                await self._report_size(name, size)
         return dict(_decode_records(cancellations))
 
     async def _report_size(self, name: str, size: int) -> None:
@@ -97,15 +100,19 @@ class RedisJobHistory:
         return _decode_record(value) if value else None
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
-        (names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
+        names = await self._list_histories()
         states = query.states or frozenset(JobState)
         index_states = {"unfinished": states - FINISHED_STATES, "finished": states & FINISHED_STATES}
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
         gaps, remaining_query = [], query
-        for name in (name.decode(errors="replace") for name in names):
+        for name in names:
             if query.service in ("", name.partition("/")[0]):
                 for kind in filter(index_states.__getitem__, index_states):
-                    found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
+                    try:
+                        found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
+                    except (StoreUnavailableError, ValueError):
+                        await self._list_histories()  # raises if Redis has failed, and not just this history
+                        found, history_gaps = [], HistoryGaps(missed_ms=now_ms)
                     jobs.update((job.id, job) for job in found)
                     gaps.append(history_gaps)
                     if found and len(jobs) >= query.limit:  # only newer jobs can still enter the page
@@ -113,6 +120,10 @@ class RedisJobHistory:
                         jobs = {job.id: job for job in page}
                         remaining_query = query._replace(since_ms=page[-1].record.created_ms)
         return build_listing(query, jobs.values(), gaps)
+
+    async def _list_histories(self) -> list[str]:
+        (names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
+        return [name.decode(errors="replace") for name in names]
 
     async def _scan(self, name: str, kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
         """Return at least `query.limit` of the newest matching jobs in one index, if it has that many."""

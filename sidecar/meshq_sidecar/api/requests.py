@@ -236,11 +236,12 @@ class RequestsApi:
     async def _read_pending_job(self, call_id: str, callee: str, record: RequestRecord | None) -> JobRecord | None:
         """Return the job's record, or None if the call's stored result is its current outcome."""
         if record is not None and _is_finished(record):
-            if not _is_dead_lettered(record):
+            if not (record.expired or _is_dead_lettered(record)):
                 return None
             job = await self._store.get_job(callee, self._service, call_id)
-            is_replayed = job is not None and job.replays and job.state != JobState.FAILED
-            return job if is_replayed else None
+            if job is None or not job.replays or job.state == JobState.FAILED or (record.expired and job.is_finished):
+                return None
+            return job
         acceptance = self._job_writer.get(callee, self._service, call_id)
         job = await self._store.get_job(callee, self._service, call_id)
         return job or (acceptance and merge_update(None, acceptance, 0)) or JobRecord()

@@ -9,7 +9,8 @@ from meshq.core.jobs import HistoryGaps, JobQuery, JobRecord, JobState, JobUpdat
 from meshq.interfaces import Store
 from tests.contract.store.backends import SHORT_TTL_SECONDS, StoreBackend
 
-NOW_MS = 1_800_000_000_000
+NOW_MS = 4_000_000_000_000
+"""Later than any store's clock, so that a lease is valid for all of them."""
 LEASE_MS = NOW_MS + 30_000
 CANCEL = JobUpdate(cancelled_by="caller")
 SMALL_HISTORY = RetentionLimits(max_jobs=0, min_jobs_per_history=3, evicted_job_ttl=SHORT_TTL_SECONDS)
@@ -80,7 +81,9 @@ async def test_success_is_final_but_a_failed_job_can_be_replayed(stores: StoreBa
 
 
 async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
-    record = await apply(await stores.connect(), "j1", held(), held(instance="b"), released(JobState.QUEUED))
+    record = await apply(
+        await stores.connect(), "j1", held(), held(instance="b", received_ms=2), released(JobState.QUEUED)
+    )
     assert record
     assert (record.instance, record.lease_until_ms) == ("b", LEASE_MS)
 
@@ -89,14 +92,14 @@ async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> No
     store, rng = await stores.connect(), random.Random(1)
     expected: dict[str, JobRecord | None] = {}
     for step in range(1500):
-        job_id, instance, attempt = f"j{step // 6}", rng.choice("ab"), rng.choice([None, 1, 2])
+        job_id, instance, received_ms = f"j{step // 6}", rng.choice("ab"), rng.choice([1, 2])
         update = rng.choice(
             [
                 accepted(labels=",a=b,", path="/x"),
                 CANCEL,
                 JobUpdate(),
-                held(rng.choice([JobState.QUEUED, JobState.RUNNING]), instance, attempt=attempt),
-                released(rng.choice(list(JobState)[1:]), instance, attempt=attempt),
+                held(rng.choice([JobState.QUEUED, JobState.RUNNING]), instance, received_ms=received_ms),
+                released(rng.choice(list(JobState)[1:]), instance, received_ms=received_ms),
             ]
         )
         model = expected[job_id] = merge_update(expected.get(job_id), update, NOW_MS) or expected.get(job_id)
@@ -184,3 +187,13 @@ async def test_finished_job_expires_before_unfinished_one(stores: StoreBackend) 
     await store.update_jobs("ocr", "front", {"done": released(JobState.SUCCEEDED), "waiting": accepted()})
     await stores.advance(SHORT_TTL_SECONDS * 2)
     assert await find(store) == ["waiting"]
+
+
+async def test_late_update_does_not_keep_an_evicted_job_beyond_the_limit(stores: StoreBackend) -> None:
+    stores.retention = SMALL_HISTORY
+    store = await stores.connect()
+    ids = [f"j{n}" for n in range(1, 9)]
+    for update in (accepted(), CANCEL, released(JobState.CANCELLED)):
+        await store.update_jobs("ocr", "front", dict.fromkeys(ids, update))
+    await stores.advance(SHORT_TTL_SECONDS * 2)
+    assert len([job_id for job_id in ids if await store.get_job("ocr", "front", job_id)]) == 3

@@ -12,7 +12,7 @@ from meshq.adapters.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
-from meshq.core.jobs import JobUpdate
+from meshq.core.jobs import JobQuery, JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreUnavailableError
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
@@ -375,3 +375,13 @@ async def test_storage_quota_is_released_after_stored_data_expires(stores: Redis
         await store.put_result("shop", "r3", "orders", bytes(200), 200)
         assert await store.get_request("shop", "r3") == RequestRecord(bytes(200), "orders")
         assert int(await client.hget(ledger, "total")) == 200
+
+
+async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_others(stores: RedisStoreBackend) -> None:
+    store = await stores.connect()
+    for caller in ("evil", "shop"):
+        await store.update_jobs("orders", caller, {f"{caller}-1": JobUpdate("queued")})
+    async with stores.redis() as client:
+        await client.set("meshq:test:jobs:{orders/evil}:unfinished", "not an index")
+    jobs, gaps = await store.list_jobs(JobQuery(), 7)
+    assert ([job.id for job in jobs], gaps.missed_ms) == (["shop-1"], 7)

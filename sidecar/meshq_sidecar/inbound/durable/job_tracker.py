@@ -51,25 +51,26 @@ class JobTracker:
 
         During a store outage, every job may start.
         """
-        lease_until_ms = self._clock.mesh_ms() + LEASE_MS
+        now_ms = self._clock.mesh_ms()
         for job in jobs:
-            self._held[job] = self._build_first_report(job, lease_until_ms)
+            self._held[job] = self._build_first_report(job, now_ms)
         if not self._is_watching:
             self._is_watching = True
             self._tasks.start(self._watch(), "watch jobs for cancellation")
         await self._synchronize(jobs, changed=jobs)
 
-    def _build_first_report(self, job: DurableJob, lease_until_ms: int) -> JobUpdate:
+    def _build_first_report(self, job: DurableJob, now_ms: int) -> JobUpdate:
         request = job.request
         return JobUpdate(
             _get_waiting_state(job),
             self._instance,
-            lease_until_ms,
+            now_ms + LEASE_MS,
             created_ms=request.accepted_ms,
             path=get_job_path(request.target),
             version=self._version,
             reason="",
             replays=request.replays,
+            received_ms=now_ms,
         )
 
     async def check_cancellation(self, job: DurableJob) -> None:
@@ -113,7 +114,7 @@ class JobTracker:
             # Positional, because `_replace` takes three times as long.
             report = JobUpdate(
                 JobState.RUNNING, last.instance, now_ms + LEASE_MS, None, job.request.attempt, last.created_ms, None,
-                None, last.path, last.version, now_ms, 0, last.status, "", 0, last.replays,
+                None, last.path, last.version, now_ms, 0, last.status, "", 0, last.replays, last.received_ms,
             )  # fmt: skip
             self._report(job, report)
 
@@ -134,11 +135,11 @@ class JobTracker:
         last = self._held.pop(job, None)
         if last is None and not job.is_tracked:
             return
-        last = last or self._build_first_report(job, 0)
+        last = last or self._build_first_report(job, self._clock.mesh_ms())
         finished_ms = None if state is JobState.CANCELLED else self._clock.mesh_ms()  # keep the time of the request
         report = JobUpdate(
             state, last.instance, 0, "", last.attempt, last.created_ms, finished_ms, None, last.path, last.version,
-            last.started_ms, 0, status or 0, reason, last.progress, last.replays,
+            last.started_ms, 0, status or 0, reason, last.progress, last.replays, last.received_ms,
         )  # fmt: skip
         self._writer.put(self._service, job.sender.name, job.request.id, report)
 

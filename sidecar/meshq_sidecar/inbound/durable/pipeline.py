@@ -271,12 +271,20 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         """
         if job.requeued or job.consumer.stopping:  # a stopping consumer requeues the job itself
             return
-        request = job.request
-        if not request.durable:
+        if not job.request.durable:
             job.mark_active()
             job.on_settled = partial(self._on_job_done, job)
             self._request_reply_pipeline.admit(job)
-        elif job.decode_error:
+        elif job.is_tracked:
+            if not self._jobs_awaiting_cancel_check:
+                asyncio.get_running_loop().call_soon(self._check_cancellations)
+            self._jobs_awaiting_cancel_check.append(job)
+        else:
+            self._admit_uncancelled(job)
+
+    def _admit_uncancelled(self, job: DurableJob) -> None:
+        request = job.request
+        if job.decode_error:
             self._dead_letter(job, SendToDeadLetters(dead_letters.UNDECODABLE, job.decode_error))
         elif (rejection := self._check_admission(job) or self._apply_path_template(job)) is not None:
             self._reject(job, rejection)
@@ -286,12 +294,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
             self._republish(
                 job, job.request, seconds_until_eta
             )  # also in an ordered queue: the ETA must not block the key
-        elif not job.is_tracked:
-            self._enqueue(job)
         else:
-            if not self._jobs_awaiting_cancel_check:
-                asyncio.get_running_loop().call_soon(self._check_cancellations)
-            self._jobs_awaiting_cancel_check.append(job)
+            self._enqueue(job)
 
     def _apply_path_template(self, job: DurableJob) -> Problem | None:
         """Set the request path from the subscription's path template, if any. Return an error if a field is missing."""
@@ -314,8 +318,8 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
         for job in jobs:
             if job.cancelled_by:
                 self._cancel(job)
-            elif not job.requeued:
-                self._enqueue(job)
+            elif not (job.requeued or job.consumer.stopping):
+                self._admit_uncancelled(job)
 
     # --- cancelled ----------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ import pytest
 
 from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, JobListing, JobQuery, JobRecord
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT
+from meshq.interfaces import StoreUnavailableError
 from meshq.messaging import jobs
 from tests.support.harness import Harness, Pod
 
@@ -78,7 +79,7 @@ async def test_history_has_labels_path_and_times_after_both_services_have_stoppe
     ((_, service, caller, record),) = (await list_jobs(harness)).jobs
     times = [time_ms - created_ms for time_ms in (record.created_ms, record.started_ms, record.finished_ms)]
     assert (service, caller, times) == ("ocr", "front", pytest.approx([0, 0, 5000], abs=100))
-    assert record._replace(created_ms=0, started_ms=0, finished_ms=0) == JobRecord(
+    assert record._replace(created_ms=0, started_ms=0, finished_ms=0, received_ms=0) == JobRecord(
         "failed", "ocr-1", attempt=1, labels=",order=7,tenant=acme corp,k=a=b,", path="/read", version="1.0.0",
         status=422, reason="rejected",
     )  # fmt: skip
@@ -210,6 +211,23 @@ async def test_job_that_waits_for_a_retry_is_cancelled(harness: Harness, headers
     assert (await get_final_state(front, job_id), len(ocr.app.requests)) == ("cancelled", 1)
 
 
+async def test_cancelled_job_is_not_dead_lettered_when_the_worker_would_reject_it(harness: Harness) -> None:
+    _, front = await start_pods(harness, MESHQ_MAX_BODY="1KiB")
+    job_id = await front.send("ocr", body=bytes(2000), headers={"Meshq-Delay": "5s"})
+    assert await cancel(front, job_id) == 204
+    await asyncio.sleep(10)
+    assert await harness.dead_letters("ocr.v1") == []
+
+
+async def test_job_that_is_replayed_after_its_result_has_expired_is_pending_again(harness: Harness) -> None:
+    ocr, front = await harness.start("ocr"), await harness.start_client("front", MESHQ_RESULT_TTL="5s")
+    job_id = await front.send("ocr")
+    (await ocr.app.next_request()).respond(422)
+    await asyncio.sleep(10)
+    await harness.control("POST /v1/dead/ocr.v1/replay", json={"ids": [job_id]})
+    assert (await get_status(front, job_id))["state"] == "running"
+
+
 async def test_callback_reports_only_a_cancellation_by_an_operator(harness: Harness) -> None:
     await harness.start("ocr")
     front = await harness.start("front")
@@ -237,3 +255,36 @@ async def test_history_catches_up_after_a_store_outage_and_reports_the_updates_t
     listing = await list_jobs(harness)
     assert {job.id: job.record.state for job in listing.jobs} == dict.fromkeys(ids[:2], "succeeded")
     assert listing.gaps != HistoryGaps()
+
+
+async def test_history_that_cannot_be_written_does_not_hold_up_the_others(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    update_jobs = harness.store.update_jobs
+
+    async def fail_for_one_caller(service: str, caller: str, *args: Any) -> dict[str, JobRecord]:
+        if caller == "broken":
+            raise StoreUnavailableError("the keys hold data that meshq did not write")
+        return await update_jobs(service, caller, *args)
+
+    monkeypatch.setattr(harness.store, "update_jobs", fail_for_one_caller)
+    ocr, front = await start_pods(harness)
+    ocr.app.respond_with(200)
+    await (await harness.start_client("broken")).send("ocr")
+    await asyncio.sleep(1)
+    await front.send("ocr")
+    assert [job.record.state for job in (await list_jobs(harness)).jobs] == ["succeeded"]
+
+
+async def test_instance_that_lost_its_messages_does_not_overwrite_the_reports_of_the_next(harness: Harness) -> None:
+    first, front = await start_pods(harness, MESHQ_APP_TIMEOUT="50s")
+    for _ in range(INITIAL_LIMIT + 1):  # the last one is only prefetched
+        await front.send("ocr")
+    await asyncio.sleep(1)
+    with harness.faults.outage("broker", first):
+        second = await harness.start("ocr")
+        for _ in range(INITIAL_LIMIT + 1):
+            (await second.app.next_request()).respond(422)
+        await asyncio.sleep(20)  # the first instance renews its leases
+        records = [job.record for job in (await list_jobs(harness)).jobs]
+    assert {(record.state, record.instance) for record in records} == {("failed", "ocr-2")}

@@ -6,6 +6,7 @@
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
 local ARRAY_HEADER_BYTES = 3 -- for 16 or more fields
 local ID_START = 14 -- the position of the ID in a cursor
+local MAX_RECORD_BYTES = 4096 -- meshq writes none that is larger
 local find, sub = string.find, string.sub
 
 -- Follows `JobRecord.get_state` in core/jobs.py.
@@ -58,7 +59,7 @@ return for_each_item(2, 9, function(key_offset, arg_offset)
   local matches, last_cursor, any_state, any_labels = {}, page[page_size] or false, #stored_states == 0, #labels == 0
   for i = 1, #values do
     local value = values[i]
-    if value and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
+    if value and #value <= MAX_RECORD_BYTES and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
       matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value
       if #matches == 2 * limit then

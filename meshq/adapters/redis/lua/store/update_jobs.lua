@@ -4,7 +4,8 @@
 -- ARGS: key prefix of the records, map of job ID to `JobUpdate`, an empty `JobRecord`, maximum number of indexed jobs,
 --   creation time up to which updates were lost (or 0), TTL of an unfinished, a finished and an evicted record.
 -- Returns: {number of indexed jobs, a flat list of ID and record for each job with a cancellation}.
-local STATE, INSTANCE, LEASE, CANCELLED_BY, ATTEMPT, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 5, 6, 7, 8, 9
+local STATE, INSTANCE, LEASE, CANCELLED_BY, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 6, 7, 8, 9
+local RECEIVED = 17
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
 local CURSOR_TIME_DIGITS = 13
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
@@ -17,8 +18,12 @@ local function is_superseded(stored, report)
   if stored[STATE] == 'cancelled' then
     return report[STATE] ~= 'cancelled' and report[STATE] ~= 'succeeded'
   end
-  return (report[LEASE] or 0) == 0 and not IS_FINISHED[report[STATE]] and stored[INSTANCE] ~= ''
-    and stored[INSTANCE] ~= report[INSTANCE] and stored[ATTEMPT] >= (report[ATTEMPT] or 0)
+  if report[INSTANCE] == stored[INSTANCE] or report[STATE] == 'succeeded' or report[STATE] == 'cancelled' then
+    return false
+  end
+  local received = report[RECEIVED] or 0
+  local is_earlier = received < stored[RECEIVED] or (received == stored[RECEIVED] and (report[LEASE] or 0) == 0)
+  return is_earlier and (stored[LEASE] > now or stored[STATE] == 'failed')
 end
 
 -- Follows `merge_update` in core/jobs.py, but changes `stored` in place.
@@ -102,9 +107,9 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     local record = merge_update(stored, update, empty_record)
     if record then
       local is_finished, must_store = IS_FINISHED[record[STATE]], true
-      if is_finished and not was_finished then
+      if is_finished then -- also if it was finished before: it may have been evicted, and gets a new TTL
         finished[#finished + 1] = string.format('%013d', record[CREATED]) .. id
-      elseif not is_finished and (was_finished or not stored) then
+      elseif was_finished or not stored then
         local cursor = string.format('%013d', record[CREATED]) .. id
         replayed[#replayed + 1] = was_finished and cursor or nil
         if #added < room then
