@@ -219,7 +219,7 @@ class RoutePolicy(StrictModel):
     """The services that may call this one. Default: all. An empty list allows none."""
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
-    managed_by: str | None = None
+    managed_by: str | None = Field(default=None, json_schema_extra={"readOnly": True})
     """Read-only: the MeshService that defines this policy. Such a policy can be changed only through that resource."""
 
     # Unlike model validators, field validators also run when another key is invalid. Invalid keys are missing from
