@@ -201,7 +201,13 @@ class DeadLetterManager:
         return await self._republish(
             topic,
             selection,
-            lambda dead_letter: plan_replay(dead_letter, target_route, self._clock.mesh_ms(), force),
+            lambda dead_letter: plan_replay(
+                dead_letter,
+                target_route,
+                self._clock.mesh_ms(),
+                force,
+                is_operator=self._broker.user == names.OPERATOR_NAME,
+            ),
             dry_run,
             force,
         )

@@ -62,7 +62,7 @@ class ReplaySkipped(NamedTuple):
 
 
 def plan_replay(
-    dead_letter: DeadLetterEntry, target_route: Route | None, now_ms: int, force: bool
+    dead_letter: DeadLetterEntry, target_route: Route | None, now_ms: int, force: bool, *, is_operator: bool = True
 ) -> ReplayMessage | ReplaySkipped:
     """Decide how to replay a dead letter.
 
@@ -71,6 +71,8 @@ def plan_replay(
         target_route: The route to another address, or None for the message's original queue.
         now_ms: The current mesh time, in Unix milliseconds.
         force: Replay even if the message has reached `MAX_REPLAYS` or names a queue of another topic.
+        is_operator: Whether the operator's broker user publishes the replay, so that services will trust it. It does not
+            if all services share one user, and no dead letter then shows which of them sent it.
     """
     if dead_letter.truncated:
         return ReplaySkipped(
@@ -91,7 +93,7 @@ def plan_replay(
         )
     if target_route is not None:
         return ReplaySkipped("the message is a reply, which can only go to the service that made the call: omit --to")
-    return _plan_reply_replay(dead_letter, replies, force)
+    return _plan_reply_replay(dead_letter, replies, force, is_operator)
 
 
 def _plan_request_replay(
@@ -252,7 +254,7 @@ def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
 
 
 def _plan_reply_replay(
-    dead_letter: DeadLetterEntry, replies: list[Response | ErrorReply], force: bool
+    dead_letter: DeadLetterEntry, replies: list[Response | ErrorReply], force: bool, is_operator: bool
 ) -> ReplayMessage | ReplaySkipped:
     service = parse_results_service(dead_letter.queue)
     if service is None:
@@ -262,7 +264,7 @@ def _plan_reply_replay(
     if is_foreign and not force:
         return _skip_foreign_queue(dead_letter)
     publisher = owner if is_foreign or dead_letter.reason == UNSENDABLE else dead_letter.sender
-    if any(get_serving_service(reply) != publisher for reply in replies):
+    if is_operator and any(get_serving_service(reply) != publisher for reply in replies):
         if is_foreign:  # --force was needed to get here, so it does not show that the operator knows of this
             return ReplaySkipped(f"cannot replay: {owner} dead-lettered a result in the name of another service")
         if not force:
