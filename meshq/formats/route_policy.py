@@ -215,6 +215,8 @@ class RoutePolicy(StrictModel):
     """Retries of durable calls: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
     backlog_limit: Annotated[int, integer(0, MAX_BACKLOG_LIMIT)] | None = None
     """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
+    fast_path: Annotated[bool, Field(strict=True)] | None = None
+    """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
     allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
     """The services that may call this one. Default: all. An empty list allows none."""
     scale: ServiceScaling | None = None
@@ -280,6 +282,7 @@ class RoutePolicy(StrictModel):
             timeout_ms=self.timeout,
             retry=None if self.retry is None else self.retry.to_retry_policy(),
             backlog_limit=self.backlog_limit,
+            fast_path=bool(self.fast_path),
             allow=None if self.allow is None else frozenset(self.allow),
             scale=None if self.scale is None else self.scale.to_scaling_policies(),
         )

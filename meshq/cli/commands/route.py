@@ -146,6 +146,13 @@ BacklogLimitOption = Annotated[
         metavar="N", min=0, help="Maximum number of queued messages. Further calls are rejected with `overloaded`."
     ),
 ]
+FastPathOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--fast-path/--no-fast-path",
+        help="Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait.",
+    ),
+]
 AllowedCallersOption = Annotated[
     list[str] | None,
     typer.Option(metavar="SERVICE", help="Service that may call this one. Can be repeated. Default: all services."),
@@ -172,6 +179,7 @@ def set_policy(
     timeout: TimeoutOption = None,
     retry: RetryOption = None,
     backlog_limit: BacklogLimitOption = None,
+    fast_path: FastPathOption = None,
     allow: AllowedCallersOption = None,
     unset: UnsetKeysOption = None,
     dry_run: DryRunOption = False,
@@ -186,7 +194,7 @@ def set_policy(
     overrides = {
         "current": current, "weights": weight, "sticky": sticky, "mirror": mirror, "fallback": fallback,
         "whenAbsent": None if when_absent is None else when_absent.value, "deprecated": deprecate, "timeout": timeout,
-        "retry": retry, "backlogLimit": backlog_limit, "allow": allow,
+        "retry": retry, "backlogLimit": backlog_limit, "fastPath": fast_path, "allow": allow,
     }  # fmt: skip
     if file is None and not unset and all(value is None for value in overrides.values()):
         raise typer.BadParameter("nothing to set: pass an option such as --weight 1=90 --weight 2=10, or --file")

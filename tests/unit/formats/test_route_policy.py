@@ -229,6 +229,7 @@ def test_deprecation_start_defaults_to_now_and_survives_policy_updates() -> None
         ({"backlogLimit": -1}, "backlogLimit", "greater than or equal to 0"),
         ({"backlogLimit": "100"}, "backlogLimit", "must be a whole number"),
         ({"backlogLimit": True}, "backlogLimit", "must be a whole number"),
+        ({"fastPath": "yes"}, "fastPath", "true or false"),
         ({"allow": "checkout"}, "allow", "must be a list"),
         ({"allow": ["Checkout"]}, "allow.0", "'Checkout' is not a service name"),
         ({"allow": ["a"] * 1001}, "allow", "at most 1000 entries"),

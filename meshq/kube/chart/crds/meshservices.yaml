@@ -205,6 +205,11 @@ spec:
                     nullable: true
                     description: The maximum number of queued messages. Further
                       calls are rejected with `overloaded`.
+                  fastPath:
+                    type: boolean
+                    nullable: true
+                    description: Send request-reply calls to a ready instance's
+                      own queue, and to the shared queue only if they must wait.
                   allow:
                     type: array
                     maxItems: 1000
