@@ -7,20 +7,24 @@ unknown is omitted.
 Counts are stored in plain lists and dicts, and converted to metrics on each scrape. prometheus-client's own counters
 and histograms take a lock for every update, which costs more than parsing the message, and each adds a `_created`
 series.
+
+prometheus-client is imported on the first scrape. It loads an HTTP server and client, which cost 2 MB of memory.
 """
+
+from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
-from prometheus_client import generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
-from prometheus_client.utils import floatToGoString
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+    from prometheus_client.registry import Collector
 
 LATENCY_BUCKETS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
-CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 EVENT_COUNTERS = {
     "late_reply": ("late_replies", "Replies that arrived after their call had completed or been abandoned"),
@@ -118,6 +122,8 @@ class _RequestMetrics:
         histogram[1][0] += seconds
 
     def collect(self) -> Iterator[Metric]:
+        from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
+
         counter = CounterMetricFamily(f"{self._name}_requests", self._counter_help, labels=self._labels)
         for labels, count in self._counts.items():
             counter.add_metric(labels, count)
@@ -131,13 +137,27 @@ class _RequestMetrics:
 
 
 def _to_cumulative_buckets(bounds: Sequence[float], buckets: list[int]) -> list[tuple[str, float]]:
+    from prometheus_client.utils import floatToGoString
+
     return list(zip((*map(floatToGoString, bounds), "+Inf"), map(float, accumulate(buckets)), strict=True))
 
 
+def _build_gauge(name: str, help: str, value: float, **labels: str) -> Metric:
+    from prometheus_client.core import GaugeMetricFamily
+
+    gauge = GaugeMetricFamily(f"meshq_{name}", help, labels=list(labels))
+    gauge.add_metric(list(labels.values()), value)
+    return gauge
+
+
 def _build_info(**labels: str) -> Metric:
-    info = GaugeMetricFamily("meshq_build_info", "The running version; always 1", labels=list(labels))
-    info.add_metric(list(labels.values()), 1)
-    return info
+    return _build_gauge("build_info", "The running version; always 1", 1, **labels)
+
+
+def _render(collector: Collector) -> bytes:
+    from prometheus_client import generate_latest
+
+    return generate_latest(collector)
 
 
 class PrometheusMetrics:
@@ -171,10 +191,12 @@ class PrometheusMetrics:
         self._inbound_requests.observe((topic, code), seconds)
 
     def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
-        self._collectors.append(lambda: GaugeMetricFamily(f"meshq_{name}", help, value=float(value())))
+        self._collectors.append(lambda: _build_gauge(name, help, float(value())))
 
     def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
         def compute() -> Metric:
+            from prometheus_client.core import CounterMetricFamily
+
             counter = CounterMetricFamily(f"meshq_{name}", help, labels=[label])
             for label_value, count in value().items():
                 counter.add_metric([label_value], count)
@@ -186,6 +208,8 @@ class PrometheusMetrics:
         self._collectors.append(lambda: _build_info(**labels))
 
     def collect(self) -> Iterator[Metric]:
+        from prometheus_client.core import CounterMetricFamily
+
         yield from self._outbound_requests.collect()
         yield from self._inbound_requests.collect()
         families = {
@@ -200,7 +224,7 @@ class PrometheusMetrics:
 
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text exposition format 0.0.4."""
-        return generate_latest(self)
+        return _render(self)
 
 
 EVALUATION_BUCKETS_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
@@ -237,6 +261,8 @@ class SignalMetrics:
         self._total_evaluation_seconds += seconds
 
     def collect(self) -> Iterator[Metric]:
+        from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily
+
         families = {
             name: GaugeMetricFamily(f"meshq_scale_{name}", help, labels=self.labels)
             for name, help in self.gauges.items()
@@ -260,4 +286,4 @@ class SignalMetrics:
 
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text exposition format 0.0.4."""
-        return generate_latest(self)
+        return _render(self)
