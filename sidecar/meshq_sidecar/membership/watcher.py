@@ -16,7 +16,7 @@ from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, Snapshot
 from meshq.core.registry.snapshot_codec import CachedSnapshot
 from meshq.interfaces import Clock, Registry
 from meshq.registry_restore import RegistryRestorer
-from meshq.tasks import call_logging_errors
+from meshq.tasks import call_logging_errors, wait_for_event
 from meshq_sidecar.membership.registry_errors import describe_registry_error
 from meshq_sidecar.membership.throttle import TokenBucket
 
@@ -31,6 +31,11 @@ SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST = 4.0, 2
 """Rate limit on reading registry snapshots. The burst lets two changes in quick succession be read immediately."""
 SAVE_INTERVAL_SECONDS = 5.0
 """Minimum interval between writes of the snapshot to disk."""
+SAVE_DELAY_SECONDS_PER_INSTANCE = 0.02
+"""Additional delay between writes, because each one encodes every instance: a minute for 3,000 instances.
+
+It does not apply once a route policy or a service's pause has changed.
+"""
 
 
 class SnapshotStorage(Protocol):
@@ -76,6 +81,7 @@ class RegistryWatcher:
         self._callbacks: list[Callable[[Snapshot], None]] = []
         self._unsaved_snapshot: Snapshot | None = None
         self._save_requested = asyncio.Event()
+        self._urgent_save_requested = asyncio.Event()
 
     @property
     def has_snapshot(self) -> bool:
@@ -121,16 +127,19 @@ class RegistryWatcher:
             await self._save_requested.wait()
             await self.save()
             await asyncio.sleep(SAVE_INTERVAL_SECONDS)
+            delay_seconds = SAVE_DELAY_SECONDS_PER_INSTANCE * self.snapshot.instance_count
+            await wait_for_event(self._urgent_save_requested, delay_seconds)
 
     async def save(self) -> None:
         """Write the latest snapshot to disk, unless it is already saved."""
         snapshot, self._unsaved_snapshot = self._unsaved_snapshot, None
         self._save_requested.clear()
+        self._urgent_save_requested.clear()
         if self._cache is not None and snapshot is not None:
             await asyncio.to_thread(self._cache.save, snapshot, self._clock.mesh_ms())
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
-        now = self._clock.monotonic()
+        now, previous = self._clock.monotonic(), self.snapshot
         if self._recovery.on_snapshot(snapshot, now):
             logger.warning(
                 "the registry lost data; keeping the lost instances for %g s, so that they can register again",
@@ -140,6 +149,8 @@ class RegistryWatcher:
         self.is_snapshot_from_disk = False
         self._set_snapshot(self._recovery.snapshot)
         self._set_error("")
+        if (self.snapshot.policy_updated_ms, self.snapshot.pauses) != (previous.policy_updated_ms, previous.pauses):
+            self._urgent_save_requested.set()
         if not self._recovery.is_recovering:
             self._unsaved_snapshot = self.snapshot
             self._save_requested.set()

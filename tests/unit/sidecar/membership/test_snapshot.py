@@ -280,6 +280,24 @@ async def test_snapshot_is_saved_at_most_every_five_seconds_and_at_shutdown(harn
     assert saved_revision(tmp_path) == last
 
 
+async def test_large_snapshot_is_saved_less_often_unless_a_route_policy_changes(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq_sidecar.membership.watcher.SAVE_DELAY_SECONDS_PER_INSTANCE", 20)
+    checkout = await harness.start_client("checkout", **disk_cache_settings(tmp_path))
+    await asyncio.sleep(30)
+    await deny_all_callers(harness, "a")
+    await asyncio.sleep(5.1)
+    saved = saved_revision(tmp_path)
+    assert saved == checkout.revision
+
+    await harness.start_client("batch")
+    await asyncio.sleep(10)
+    assert saved_revision(tmp_path) == saved < checkout.revision
+    await asyncio.sleep(40)
+    assert saved_revision(tmp_path) == checkout.revision
+
+
 async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
     harness: Harness, tmp_path: Path
 ) -> None:
