@@ -11,7 +11,7 @@ import asyncio
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, cast
 from urllib.parse import urlsplit
@@ -19,7 +19,6 @@ from urllib.parse import urlsplit
 from redis.exceptions import ResponseError
 
 from meshq.adapters.redis import snapshot
-from meshq.adapters.redis.change_log import MeshState
 from meshq.adapters.redis.connection import RedisCommand
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.snapshot import ServiceDecoder, ServiceSnapshot
@@ -208,19 +207,6 @@ class CachingServiceDecoder(ServiceDecoder):
         return part
 
 
-def cache_last_snapshot(join: Callable[..., Snapshot]) -> Callable[..., Snapshot]:
-    """Wrap `join` so that each snapshot is assembled only once per process."""
-    cache: dict[str, Snapshot] = {}
-
-    def cached_join(position: MeshState, parts: Mapping[str, ServiceSnapshot]) -> Snapshot:
-        if position.change_id not in cache:
-            cache.clear()
-            cache[position.change_id] = join(position, parts)
-        return cache[position.change_id]
-
-    return cached_join
-
-
 class RegistryFactory:
     """Creates the registry adapters of one process. With `light`, they use `LightRedisConnection` connections."""
 
@@ -229,7 +215,6 @@ class RegistryFactory:
         self._mesh = mesh
         self._light = light
         self._decoder = CachingServiceDecoder()
-        snapshot._build_snapshot = cache_last_snapshot(snapshot._build_snapshot)
         self._template = self.create_registry()
 
     def create_registry(self) -> RedisRegistry:
@@ -249,12 +234,8 @@ class RegistryFactory:
     def seed_snapshot(self, registry: RedisRegistry) -> int:
         """Give an adapter the shared snapshot, as if it had read it at a random earlier time. Return the revision."""
         source, target = self._template._snapshot_reader, registry._snapshot_reader
-        target._last_state, target._services, target.instance_count = (
-            source._last_state,
-            source._services,
-            source.instance_count,
-        )
-        full_read_interval = source.instance_count * source.instance_count / snapshot.MAX_INSTANCE_READS_PER_SECOND
+        target._last_state, target._services, target._snapshot = source._last_state, source._services, source._snapshot
+        full_read_interval = self._snapshot.instance_count**2 / snapshot.MAX_INSTANCE_READS_PER_SECOND
         target._last_full_read_at = asyncio.get_running_loop().time() - random.uniform(0, full_read_interval)
         return self._snapshot.revision
 

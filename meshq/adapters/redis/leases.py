@@ -12,6 +12,8 @@ import random
 from contextlib import suppress
 from typing import NamedTuple
 
+import msgpack
+
 from meshq.adapters.redis.change_log import ChangeLog, LogCursor, MeshState, format_subjects, get_earliest_ms
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.scripts import FunctionCall, ScriptRunner, build_mark_logged_call
@@ -76,7 +78,9 @@ class LeaseSweeper:
             [FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services]
         )
         replies_by_service = {
-            name: reply for name, reply in zip(services, raw_replies, strict=True) if reply is not None
+            name: msgpack.unpackb(reply, raw=True)
+            for name, reply in zip(services, raw_replies, strict=True)
+            if reply is not None
         }
         replies = replies_by_service.values()
         changed_ids_by_service = {
@@ -106,6 +110,7 @@ class LeaseSweeper:
         subjects = [
             subject
             for name, instance_ids in changed_ids_by_service.items()
+            if instance_ids
             for subject in format_subjects(name, sorted(instance_ids))
         ]
         empty_services = [name for name, reply in replies_by_service.items() if not reply[8]]

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
 
@@ -29,6 +30,7 @@ CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
 WHOLE_SERVICE = "all"
 """The field of the hash `pauses` for the pause of the whole service. The other fields are major versions."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
+NO_COMMANDS = OperatorCommands()
 T = TypeVar("T")
 
 
@@ -180,7 +182,7 @@ def decode_instance(
     is_expired = now_ms >= lease_expiry_ms
     packed_commands = fields.get(instance_id + b":wants")
     own_pause, commands, has_pause_ended = (
-        (None, OperatorCommands(), False) if packed_commands is None else _decode_commands(packed_commands, now_ms)
+        (None, NO_COMMANDS, False) if packed_commands is None else _decode_commands(packed_commands, now_ms)
     )
     packed_metadata = fields.get(_metadata_field(instance_id))
     instance = Instance(
@@ -195,7 +197,7 @@ def decode_instance(
         NO_METADATA
         if packed_metadata is None
         else cache.get_or_parse(_metadata_field(instance_id), packed_metadata, _decode_string_map),
-        InstanceLoad(in_flight, capacity),
+        _share(InstanceLoad(in_flight, capacity)),
         min(lease_expiry_ms - ttl, now_ms),
         parse_int(generation),
         record.endpoints,
@@ -240,8 +242,20 @@ def _decode_record(packed: bytes) -> InstanceRecord:
     if not is_valid:
         raise ValueError("a field of the instance record has an invalid type")
     return InstanceRecord(
-        parse_version(version), tuple(majors), address, _validate_string_map(endpoints), ttl, workload, inbox
+        _share(parse_version(version)),
+        _share(tuple(majors)),
+        address,
+        _validate_string_map(endpoints),
+        _share(ttl),
+        _share(workload),
+        inbox,
     )
+
+
+@lru_cache(maxsize=1024, typed=True)
+def _share(value: T) -> T:
+    """Return an equal object from an earlier call, if there is one. Many instances have the same values."""
+    return value
 
 
 def _decode_string_map(packed: bytes) -> Mapping[str, str]:

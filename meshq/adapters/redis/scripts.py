@@ -140,13 +140,17 @@ async def _check_library(connection: RedisConnection, keys: set[str]) -> tuple[b
 
 def _build_fcall(call: FunctionCall) -> RedisCommand:
     command_name = "FCALL_RO" if call.name in READ_ONLY_FUNCTIONS else "FCALL"
-    return RedisCommand(call.keys[0], (command_name, function_name(call.name), len(call.keys), *call.keys, *call.args))
+    keys = map(str.encode, call.keys)  # several times faster than redis-py's encoder
+    return RedisCommand(call.keys[0], (command_name, function_name(call.name), len(call.keys), *keys, *call.args))
 
 
 CALL_TIMEOUT_SECONDS = 2.0
 """Timeout for one registry call."""
-MAX_BLOCKING_READ_SECONDS = 2.0
-"""Maximum duration of one blocking read, so that a dead connection is detected quickly."""
+MAX_BLOCKING_READ_SECONDS = 2.5
+"""Maximum duration of one blocking read, so that a dead connection is detected quickly.
+
+A sidecar's long poll of 5 s takes exactly two reads.
+"""
 MAX_BATCH_SIZE = 1000
 """Maximum number of function calls in one round trip."""
 MAX_LOGGED_ERRORS = 1000

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgpack
 
@@ -29,6 +29,7 @@ from meshq.adapters.redis.leases import LeaseSweeper
 from meshq.adapters.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
 from meshq.core.names import Version, parse_major, parse_version
 from meshq.core.registry.instances import (
+    EMPTY_SNAPSHOT,
     CurrentVersionRecord,
     ServicePause,
     ServiceRecord,
@@ -39,6 +40,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 MAX_LOGGED_NAME_CHARS = 100
 """Maximum length of an instance ID in a log message."""
@@ -260,6 +262,7 @@ class SnapshotReader:
         self._sweeper = sweeper
         self._decoder = ServiceDecoder()
         self._services: Mapping[str, ServiceSnapshot] = {}
+        self._snapshot = EMPTY_SNAPSHOT
         self._last_state: MeshState | None = None
         """The mesh-wide state at the last snapshot."""
         self._last_full_read_at = 0.0
@@ -268,8 +271,6 @@ class SnapshotReader:
         self._has_seen_change = False
         """Whether `wait_for_change` has reported a change since the last snapshot."""
         self._next_notify_at = 0.0
-        self.instance_count = 0
-        """The number of instances in the last snapshot."""
         self._read_duration = 0.0
         """How long the last snapshot took to read, in seconds."""
 
@@ -292,11 +293,11 @@ class SnapshotReader:
 
     async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
         """Wait for the next change, for at most `remaining_seconds`, and return the mesh-wide state."""
-        if self.instance_count > POLLING_THRESHOLD_INSTANCES:
+        if self._snapshot.instance_count > POLLING_THRESHOLD_INSTANCES:
             await self._blocking_runner.connection.close_idle()
             await asyncio.sleep(min(remaining_seconds, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
             return await self._sweeper.change_log.poll_revision(state)
-        if state.next_sweep_in_ms is not None and self.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
+        if state.next_sweep_in_ms is not None and self._snapshot.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
             remaining_seconds = min(remaining_seconds, state.next_sweep_in_ms / 1000)
         with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
             await self._blocking_runner.read_stream(self._keys.change_log_key, state.change_id, 1, remaining_seconds)
@@ -309,11 +310,12 @@ class SnapshotReader:
             2 * MAX_FULL_READ_INTERVAL_SECONDS
             if self._has_seen_change
             else min(
-                self.instance_count * self.instance_count / MAX_INSTANCE_READS_PER_SECOND,
+                self._snapshot.instance_count**2 / MAX_INSTANCE_READS_PER_SECOND,
                 MAX_FULL_READ_INTERVAL_SECONDS,
             )
         )
         can_read_incrementally = self._is_watching and started_at - self._last_full_read_at < full_read_interval
+        previous_services, previous_snapshot = self._services, self._snapshot  # a concurrent read may replace them
         state, services = await self._read_services(full_read=not can_read_incrementally)
         if state.can_evict_instances and _is_sweep_needed(state, services, self._sweeper.eviction_grace_ms):
             await self._sweeper.sweep(state.now_ms)
@@ -328,16 +330,21 @@ class SnapshotReader:
         if state.lists_all_services:
             self._last_full_read_at = started_at
         self._is_watching = self._has_seen_change = False
-        self._last_state, self._services = state, {name: entry for name, entry in services.items() if entry.has_data}
-        self.instance_count = sum(len(entry.service.instances) for entry in services.values())
+        if state.lists_all_services:
+            previous_services, previous_snapshot = {}, EMPTY_SNAPSHOT
+        self._last_state, self._snapshot = state, _update_snapshot(previous_snapshot, state, services)
+        self._services = _merge(
+            previous_services, {name: entry if entry.has_data else None for name, entry in services.items()}
+        )
         self._read_duration = clock() - started_at
-        return _build_snapshot(state, services)
+        return self._snapshot
 
     async def read_pauses(self, service: str) -> Sequence[ServicePause]:
         (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_read_call(service, [])])
         return () if reply is None else self._decoder.decode(service, reply, None, []).pauses
 
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
+        """Return the mesh-wide state and the services that have changed, or all services if the state lists all."""
         # Read the registry revision first. A change during the read is then seen twice, but never missed.
         previous_services, last_state = self._services, self._last_state
         log_cursor = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
@@ -354,7 +361,7 @@ class SnapshotReader:
                 services[name] = self._decoder.decode(name, reply, previous_services.get(name), instance_ids)
             elif name in previous_services:
                 services[name] = previous_services[name]
-        return state, services if state.lists_all_services else {**previous_services, **services}
+        return state, services
 
     def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
         function = "service/snapshot" if instance_ids is None else "service/read_instances"
@@ -413,28 +420,39 @@ def _has_lost_data(
     In an incremental read, a missing creation time is attributed to retirement instead.
     """
     creation_times = (
-        (old.created_at, current_services[name].created_at)
-        for name, old in previous_services.items()
-        if old.created_at and name in current_services
+        (previous_services[name].created_at, entry.created_at)
+        for name, entry in current_services.items()
+        if name in previous_services
     )
-    return any(new != old and (new or is_full_read) for old, new in creation_times)
+    return any(old and new != old and (new or is_full_read) for old, new in creation_times)
 
 
-def _build_snapshot(state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:
-    service_records: dict[str, ServiceRecord] = {
-        name: entry.service.with_pauses(entry.pauses)
-        for name, entry in sorted(services.items())
-        if entry.service.majors or entry.service.instances
+def _update_snapshot(previous: Snapshot, state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:
+    """Return `previous` with the given services replaced. The others are not examined, because a mesh has many."""
+    entries = services.items()
+    service_records = {
+        name: entry.service.with_pauses(entry.pauses) if entry.service.majors or entry.service.instances else None
+        for name, entry in entries
     }
-    policies = {name: entry.policy for name, entry in sorted(services.items()) if entry.policy is not None}
     return Snapshot(
         state.revision,
-        MappingProxyType(service_records),
-        policies=MappingProxyType(policies),
-        policy_updated_ms=MappingProxyType(
-            {name: entry.policy_updated_ms for name, entry in sorted(services.items()) if entry.policy_updated_ms}
+        _merge(previous.services, service_records),
+        policies=_merge(previous.policies, {name: entry.policy for name, entry in entries}),
+        policy_updated_ms=_merge(
+            previous.policy_updated_ms, {name: entry.policy_updated_ms or None for name, entry in entries}
         ),
         epoch=state.epoch,
         self_preservation=state.self_preservation,
-        pauses=MappingProxyType({name: entry.pauses for name, entry in services.items() if entry.pauses}),
+        pauses=_merge(previous.pauses, {name: entry.pauses or None for name, entry in entries}),
     )
+
+
+def _merge(previous: Mapping[str, T], changes: Mapping[str, T | None]) -> Mapping[str, T]:
+    """Return a read-only copy of `previous` with the changes applied, sorted by key. None removes a key."""
+    updates = {key: value for key, value in changes.items() if value is not None}
+    merged = previous | updates  # type: ignore[operator]  # copies a MappingProxyType ten times faster than `dict`
+    if len(merged) > len(previous):
+        merged = dict(sorted(merged.items()))
+    for key in changes.keys() - updates.keys():
+        merged.pop(key, None)
+    return MappingProxyType(merged)

@@ -237,13 +237,9 @@ def _latest_current_version_records(
     """Return each service's latest current-version record, dropping records whose major version is gone."""
     latest_records: dict[str, CurrentVersionRecord] = {}
     for name, service in snapshot.services.items():
-        records = [
-            record
-            for record in (previous_records.get(name), service.current)
-            if record and record.major in service.majors
-        ]
-        if records:
-            latest_records[name] = max(records)
+        for record in (previous_records.get(name), service.current):
+            if record and record.major in service.majors and record >= latest_records.get(name, record):
+                latest_records[name] = record
     return latest_records
 
 

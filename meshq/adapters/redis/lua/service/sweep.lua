@@ -3,7 +3,7 @@
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: eviction guard period, retention of an evicted instance, retention of its operator pause after that (all in
 --   ms).
--- Returns:
+-- Returns: msgpack of
 --   1  IDs of the instances with unreported changes ('' for the whole service)
 --   2  number of leases, excluding evicted instances
 --   3  number of expired leases
@@ -88,7 +88,7 @@ if oldest[2] then
 end
 local changed = redis.call('ZRANGEBYSCORE', UNREPORTED, '-inf', '+inf', 'LIMIT', 0, MAX_LISTED_INSTANCES)
 local recovered_ms = tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0
-return {
+return pack_reply({
   changed, redis.call('ZCARD', LEASES), #expired / 2, due_ms or -1, is_guarded, candidates, recovered_ms, NOW,
   redis.call('EXISTS', INSTANCES, SERVICE_INFO, RETAINED_PAUSES, KEYS[10], KEYS[11]),
-}
+})
