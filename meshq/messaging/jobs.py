@@ -15,7 +15,7 @@ from meshq.core.protocol.call import DurableOptions
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
 from meshq.interfaces import Store, StoreUnavailableError
-from meshq.tasks import BackgroundTasks
+from meshq.messaging.flush_loop import FlushLoop
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +24,6 @@ MAX_UNWRITTEN_UPDATES = 10_000
 MAX_UPDATES_PER_WRITE = 500
 FLUSH_INTERVAL_SECONDS = 0.1
 """The minimum time between two writes. A job that starts and finishes within it needs only one update."""
-FLUSH_RETRY_SECONDS = 1.0
 CANCELLATION_CHECK_SECONDS = 0.5
 """How often an instance asks the store whether a job that it holds was cancelled."""
 _CONFIRMATION_POLL_SECONDS = 0.1
@@ -41,14 +40,11 @@ class JobWriter:
         self._unwritten: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
         """Maps (service, caller) to the updates by job ID."""
         self._lost_until_ms: dict[tuple[str, str], int] = {}
-        self._is_flushing = False
-        self._tasks = BackgroundTasks()
+        self._flush_loop = FlushLoop("write the job history", self._unwritten, self._flush, FLUSH_INTERVAL_SECONDS)
 
     async def close(self) -> None:
         """Write the remaining updates, unless the store is unavailable."""
-        self._is_flushing = True  # prevents a new flush task from starting
-        await self._tasks.close()
-        await self._flush()
+        await self._flush_loop.close()
 
     def put(self, service: str, caller: str, job_id: str, update: JobUpdate) -> None:
         """Queue an update, replacing an unwritten one for the same job."""
@@ -58,9 +54,7 @@ class JobWriter:
             updates[job_id] = update
         else:
             self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms or 0)
-        if not self._is_flushing:
-            self._is_flushing = True
-            self._tasks.start(self._flush_loop(), "write the job history")
+        self._flush_loop.wake()
 
     def put_accepted(self, request: Request, callee: str, options: DurableOptions) -> None:
         """Queue the caller's record of a durable call that the broker or the spool has accepted."""
@@ -94,14 +88,6 @@ class JobWriter:
         except StoreUnavailableError as error:
             logger.debug("failed to check jobs for cancellation: %s", error)
         return cancellations
-
-    async def _flush_loop(self) -> None:
-        try:
-            while self._unwritten:
-                succeeded = await self._flush()
-                await asyncio.sleep(FLUSH_INTERVAL_SECONDS if succeeded else FLUSH_RETRY_SECONDS)
-        finally:
-            self._is_flushing = False
 
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""

@@ -43,6 +43,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
 from meshq.stream_io import wait_writable
 from meshq.tasks import BackgroundTasks
@@ -60,8 +61,6 @@ PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
 It exceeds the longest possible delivery delay plus the time for all retries.
 """
 FLUSH_INTERVAL_SECONDS = 0.05
-FLUSH_RETRY_SECONDS = 1.0
-"""Delay before the next attempt to write accepted calls to the store, after the store was unavailable."""
 LOOKUP_RETRY_SECONDS = 0.1
 """Delay before a call that is not in the store is looked up a second time.
 
@@ -106,15 +105,15 @@ class RequestsApi:
         """Maps call ids to the called service, for accepted calls that are not yet written to the store."""
         self._recorded_calls: OrderedDict[str, str] = OrderedDict()
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
-        self._is_flushing = False
+        self._flush_loop = FlushLoop(
+            "record accepted calls", self._unrecorded_calls, self._flush, FLUSH_INTERVAL_SECONDS
+        )
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
         """Write the remaining accepted calls to the store."""
-        self._is_flushing = True  # prevents a new flush task from starting
         await self._tasks.close()
-        while self._unrecorded_calls and await self._flush_batch():
-            pass
+        await self._flush_loop.close()
         await self._job_writer.close()
 
     def abort_event_streams(self) -> None:
@@ -129,9 +128,7 @@ class RequestsApi:
         self._unrecorded_calls[request.id] = callee
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)
-        if not self._is_flushing:
-            self._is_flushing = True
-            self._tasks.start(self._flush_loop(), "record accepted calls")
+        self._flush_loop.wake()
 
     def get_callee(self, call_id: str) -> str:
         """Return the service that a call was sent to, or "" if this sidecar did not accept the call."""
@@ -304,31 +301,24 @@ class RequestsApi:
             self._claim_check.delete_soon(str(make_call_key(self._service, self._secret, callee, call_id)))
         return HttpResponse(204, [])
 
-    async def _flush_loop(self) -> None:
-        try:
-            while self._unrecorded_calls:
-                succeeded = await self._flush_batch()
-                await asyncio.sleep(FLUSH_INTERVAL_SECONDS if succeeded else FLUSH_RETRY_SECONDS)
-        finally:
-            self._is_flushing = False
-
-    async def _flush_batch(self) -> bool:
-        """Write one batch of accepted calls to the store. Return False if the store is unavailable."""
-        batch = dict(islice(self._unrecorded_calls.items(), FLUSH_BATCH_SIZE))
-        call_ids_by_service: defaultdict[str, list[str]] = defaultdict(list)
-        for call_id, callee in batch.items():
-            call_ids_by_service[callee].append(call_id)
-        try:
-            for callee, call_ids in call_ids_by_service.items():
-                await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
-        except StoreUnavailableError as store_error:
-            logger.debug("failed to record accepted calls in the store: %s", store_error)
-            return False
-        for call_id, callee in batch.items():
-            self._unrecorded_calls.pop(call_id, None)
-            self._recorded_calls[call_id] = callee
-        while len(self._recorded_calls) > MAX_RECORDED_CALLS:
-            self._recorded_calls.popitem(last=False)
+    async def _flush(self) -> bool:
+        """Write the accepted calls to the store. Return False if the store is unavailable."""
+        for _ in range(0, len(self._unrecorded_calls), FLUSH_BATCH_SIZE):
+            batch = dict(islice(self._unrecorded_calls.items(), FLUSH_BATCH_SIZE))
+            call_ids_by_service: defaultdict[str, list[str]] = defaultdict(list)
+            for call_id, callee in batch.items():
+                call_ids_by_service[callee].append(call_id)
+            try:
+                for callee, call_ids in call_ids_by_service.items():
+                    await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
+            except StoreUnavailableError as store_error:
+                logger.debug("failed to record accepted calls in the store: %s", store_error)
+                return False
+            for call_id, callee in batch.items():
+                self._unrecorded_calls.pop(call_id, None)
+                self._recorded_calls[call_id] = callee
+            while len(self._recorded_calls) > MAX_RECORDED_CALLS:
+                self._recorded_calls.popitem(last=False)
         return True
 
 
