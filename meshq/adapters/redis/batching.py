@@ -136,7 +136,7 @@ class RedisBatcher:
     def _enqueue(self, call: _PendingCall) -> None:
         if self._unavailable_reason or self._closed:
             raise StoreUnavailableError(self._unavailable_reason or CLOSED_MESSAGE)
-        size = ESTIMATED_KEY_BYTES * len(call.keys) + sum(len(arg) for arg in call.args if type(arg) is bytes)
+        size = ESTIMATED_KEY_BYTES * len(call.keys) + sum([len(arg) for arg in call.args if type(arg) is bytes])
         if self._pending_calls and self._pending_bytes + size > MAX_PENDING_BYTES:
             raise StoreUnavailableError(
                 f"the write queue for Redis at {self._url.location} is full ({self._pending_bytes} bytes are waiting)"
@@ -212,7 +212,12 @@ class RedisBatcher:
 def _build_function_call(group: list[_PendingCall]) -> FunctionCall:
     keys = [key for call in group for key in call.keys]
     args = msgpack.packb([arg for call in group for arg in call.args], use_bin_type=False)
-    return FunctionCall(f"store/{group[0].script}", keys, (args,))
+    name, positions = f"store/{group[0].script}", dict.fromkeys(keys, 0)
+    if len(positions) == len(keys):
+        return FunctionCall(name, keys, (args,))
+    # redis-py encodes each key in Python, so keys that the items share, such as quota counters, are sent only once.
+    positions = {key: position for position, key in enumerate(positions, 1)}
+    return FunctionCall(name, list(positions), (args, msgpack.packb([positions[key] for key in keys])))
 
 
 def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
@@ -228,8 +233,8 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
     """Maps each Redis key to the index of the latest group that uses it."""
     for call in calls:
         group_index, item_count = last_group_by_script.get((call.script, call.hash_tag), (-1, MAX_ITEMS_PER_CALL))
-        if item_count + call.item_count > MAX_ITEMS_PER_CALL or any(
-            last_group_by_key.get(key, -1) > group_index for key in call.keys
+        if item_count + call.item_count > MAX_ITEMS_PER_CALL or (
+            group_index < len(groups) - 1 and any(last_group_by_key.get(key, -1) > group_index for key in call.keys)
         ):
             group_index, item_count = len(groups), 0
             groups.append([])

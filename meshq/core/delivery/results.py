@@ -67,7 +67,7 @@ def _trace_headers(request: Request) -> tuple[str, str, str]:
         return text if is_valid_trace_list(text) else ""
 
     traceparent = (get_header(request.headers, b"traceparent") or b"").decode("latin-1")
-    if not re.fullmatch("[!-~]{0,200}", traceparent):
+    if traceparent and not re.fullmatch("[!-~]{0,200}", traceparent):
         traceparent = ""
     return (
         (traceparent, join_values(b"tracestate"), join_values(b"baggage"))

@@ -2,12 +2,20 @@
 --
 -- KEYS: the keys of all items, concatenated. They share one hash slot.
 -- ARGV: one msgpack array with the arguments of all items, concatenated, and decoded into ARGS. A Python client encodes
---   this much faster than separate strings.
+--   this much faster than separate strings. If items share keys, each key is sent only once, and a second msgpack array
+--   lists the position in KEYS of every key of every item.
 -- Returns: one msgpack array with a reply for each item.
 --
 -- The header of each script describes a single item. Times are in milliseconds and come from this server's clock.
 
 local ARGS = cmsgpack.unpack(ARGV[1])
+if ARGV[2] then
+  local distinct_keys = KEYS
+  KEYS = {}
+  for i, position in ipairs(cmsgpack.unpack(ARGV[2])) do
+    KEYS[i] = distinct_keys[position]
+  end
+end
 
 -- Calls `handle_item(key_offset, arg_offset)` for each item. The offsets count the preceding items' keys and arguments.
 local function for_each_item(keys_per_item, args_per_item, handle_item)
