@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from meshq.core.streams import BodyStream
 
@@ -70,7 +70,10 @@ class HttpResponse(NamedTuple):
     """
 
 
-class BaseHttpExchange:
+ConnectionT = TypeVar("ConnectionT")
+
+
+class BaseHttpExchange(Generic[ConnectionT]):
     """The base implementation of `meshq.interfaces.HttpExchange` for HTTP/1, HTTP/2 and the link.
 
     Each subclass sets `request`, `_connection` and `_disconnect_callback`, and implements `respond`. Only HTTP/1
@@ -81,7 +84,7 @@ class BaseHttpExchange:
 
     request: HttpRequest
     accepts_stream = True
-    _connection: object
+    _connection: ConnectionT | None
     """The client's connection; None once the response is sent or the client has disconnected."""
     _disconnect_callback: Callable[[], object] | None
 

@@ -59,7 +59,7 @@ _LINK_BROKEN_FAILURE = RequestFailure(
 _CANCELLED_FAILURE = RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request")
 
 
-class LinkExchange(BaseHttpExchange):
+class LinkExchange(BaseHttpExchange["Link"]):
     """Implementation of `interfaces.HttpExchange` for a request received over a link."""
 
     __slots__ = ("_discard_request_stream", "accepts_stream", "max_buffered_body", "request_id")
@@ -71,7 +71,7 @@ class LinkExchange(BaseHttpExchange):
         self.max_buffered_body = link.peer_max_body
         """The size of the largest response body that the peer accepts without a stream, in bytes."""
         self._discard_request_stream: Callable[[], None] | None = None
-        self._connection: Link | None = link
+        self._connection = link
         self._disconnect_callback = None
 
     def respond(self, response: HttpResponse) -> None:

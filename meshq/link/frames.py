@@ -342,6 +342,7 @@ def decode_hello(frame: list[Any]) -> Hello:
 def decode_request(frame: list[Any]) -> HttpRequest:
     if len(frame) < 6:
         raise DecodeError("the REQUEST frame has too few elements")
+    body: Any
     _, _, method, target, flat_headers, body = frame[:6]
     if not isinstance(method, bytes) or not is_valid_method(method):
         raise DecodeError("the REQUEST frame has no valid method")

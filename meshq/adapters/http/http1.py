@@ -104,7 +104,7 @@ _OPEN, _LAST_REQUEST, _LINGERING, _CLOSED = _ConnectionState
 _IDLE, _HEAD, _BODY, _RESPONSE = _TimeoutPhase
 
 
-class _Http1Exchange(BaseHttpExchange):
+class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
     """Implementation of `interfaces.HttpExchange` for an HTTP/1 request."""
 
     __slots__ = ("body_reservation", "keep_alive", "minor_version", "response", "response_reservation")
@@ -118,7 +118,7 @@ class _Http1Exchange(BaseHttpExchange):
         self.response: HttpResponse | None = None
         self.body_reservation: MemoryReservation | None = None
         self.response_reservation: MemoryReservation | None = None
-        self._connection: Http1Connection | None = connection
+        self._connection = connection
         self._disconnect_callback = None
 
     @property

@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 from h2.errors import ErrorCodes
 from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamReset, TrailersReceived
@@ -93,10 +93,10 @@ _EMPTY_BUFFER = memoryview(b"")
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class _Stream(BaseHttpExchange):
+class _Stream(BaseHttpExchange["Http2Connection"]):
     """Implementation of `interfaces.HttpExchange` for an HTTP/2 stream."""
 
-    _connection: "Http2Connection | None"
+    _connection: Any | None  # an Http2Connection; mypyc does not let a field narrow an inherited attribute
     id: int
     opened_at: float
     # Values at the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.

@@ -136,13 +136,16 @@ class RequestHead(NamedTuple):
     """Whether the request is a WebSocket handshake (RFC 6455 section 4.1)."""
 
 
-class HeaderCollector(list[tuple[bytes, bytes]]):
+class HeaderCollector:
     """An httptools callback object that collects headers as (name, value) pairs."""
 
-    __slots__ = ()
+    __slots__ = ("headers",)
+
+    def __init__(self) -> None:
+        self.headers: Headers = []
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.append((name, value))
+        self.headers.append((name, value))
 
 
 def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
@@ -173,7 +176,7 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
         pass
     except httptools.HttpParserError as error:
         raise MalformedRequestError(400, f"a header is malformed: {error}") from None
-    headers: Headers = collector
+    headers = collector.headers
     if b" \r\n" in raw_head or b"\t\r\n" in raw_head:  # httptools does not strip trailing whitespace from values
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
     if authority is not None:

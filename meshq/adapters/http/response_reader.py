@@ -166,8 +166,8 @@ class ResponseReader:
             self._complete(b"", False)
 
     def _read_head(self, head: bytes) -> None:
-        headers = HeaderCollector()
-        parser = httptools.HttpResponseParser(headers)
+        collector = HeaderCollector()
+        parser = httptools.HttpResponseParser(collector)
         parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
         try:
             parser.feed_data(head)
@@ -181,7 +181,7 @@ class ResponseReader:
             else:
                 self._read_head(deduplicated_head)
             return
-        status = parser.get_status_code()
+        status, headers = parser.get_status_code(), collector.headers
         if len(headers) > MAX_HEADERS or (
             len(head) > MAX_HEADER_NAME_BYTES and any(len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers)
         ):
