@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo demo-kubernetes check lint format clean
-.PHONY: test test-all test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
+.PHONY: test test-all test-compiled test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
@@ -73,6 +73,11 @@ test-all: $(ready) need-all-test-tools need-browser build/tools/oasdiff  ## Run 
 	@$(MAKE) --silent need-postgresql || echo "make: continuing without the outbox tests"
 	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
 	@MESHQ_TEST_LONG=1 $(side-by-side) tests/typing -m "(long or docker or kubernetes) and not browser" $(ARGS)
+	@$(MAKE) --silent test-compiled
+
+test-compiled: pytest := build/compiled/bin/python -m pytest
+test-compiled: build/compiled/.installed need-test-tools  ## Run the main test suite on the image's Python and compiled modules
+	@$(side-by-side) $(ARGS)
 
 # The tests read these variables from the environment. CONTRIBUTING.md describes them.
 test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECONFIG: LOAD_IMAGES, STOP_NODE, START_NODE, KEEP=1
@@ -197,7 +202,7 @@ lock: $(ready)  ## Update the dependency lock files
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
-	@printf 'hatchling\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
+	@printf 'hatchling\nmypy\nsetuptools\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
 
 pinned := sidecar/base.lock broker-config/compose.yaml examples/kubernetes/pod.yaml
@@ -288,6 +293,32 @@ endef
 # Install meshq itself. The build backend is in the lock file, so this downloads nothing.
 $(ready): .venv/.locked pyproject.toml
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
+	@touch $@
+
+# The sidecar image's software without a container: its Python version, and the compiled wheel. The Python must be an
+# optimized build, like the image's, so it comes from uv or conda-forge and never from the PATH.
+image-python := $(shell sed 's/^python:\([0-9.]*\).*/\1/' sidecar/base.lock)
+build/compiled/.locked: requirements.lock sidecar/base.lock | $(ready)
+	@echo "make: installing Python $(image-python) into $(@D)"
+	@$(bin)/uv venv --quiet --clear --managed-python --python $(image-python) $(@D) || { \
+		echo "make: trying conda-forge instead (needs micromamba)"; rm -rf build/python; \
+		micromamba create --quiet --yes --prefix $(CURDIR)/build/python --override-channels --channel conda-forge python=$(image-python) && \
+		$(bin)/uv venv --quiet --clear --python build/python/bin/python $(@D); }
+	@$(bin)/uv pip install --quiet --python $(@D) --require-hashes -r requirements.lock
+	@touch $@
+
+# prefer_installed.py makes every process of this environment import the wheel, even with the repository on its path.
+compiled-packages := build/compiled/lib/python$(image-python)/site-packages
+build/compiled/.installed: build/compiled/.locked pyproject.toml sidecar/hatch_build.py scripts/prefer_installed.py \
+		$(shell find meshq sidecar/meshq_sidecar -type f ! -name '*.pyc')
+	@command -v cc >/dev/null || { $(call debian-package,gcc libc6-dev,mypyc needs a C compiler); }
+	@echo "make: compiling the per-message modules with mypyc (a few minutes)"
+	@rm -rf $(@D)/wheel
+	@HATCH_BUILD_HOOKS_ENABLE=1 $(@D)/bin/hatchling build --target wheel --directory $(@D)/wheel
+	@$(bin)/uv pip install --quiet --python $(@D) --no-deps --reinstall $(@D)/wheel/*.whl
+	@cp scripts/prefer_installed.py $(compiled-packages) && echo 'import prefer_installed' > $(compiled-packages)/prefer_installed.pth
+	@PYTHONPATH=.:sidecar $(@D)/bin/python -c 'import meshq_sidecar.inbound.pipeline as m, meshq.core.http as n; \
+		assert m.__file__.endswith(".so") and n.__file__.endswith(".so"), "Python imports the source, not the compiled modules"'
 	@touch $@
 
 need-node:

@@ -149,6 +149,7 @@ nav:
   - Internals:
       - Contributing: internals/contributing.md
       - Code tour: internals/code-tour.md
+      - Compiled build: internals/compiled-build.md
       - Broker topology: internals/broker-topology.md
       - Call recovery: internals/call-recovery.md
       - Streaming: internals/streaming.md
