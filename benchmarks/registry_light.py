@@ -235,7 +235,7 @@ class RegistryFactory:
         """Give an adapter the shared snapshot, as if it had read it at a random earlier time. Return the revision."""
         source, target = self._template._snapshot_reader, registry._snapshot_reader
         target._last_state, target._services, target._snapshot = source._last_state, source._services, source._snapshot
-        full_read_interval = self._snapshot.instance_count**2 / snapshot.MAX_INSTANCE_READS_PER_SECOND
+        full_read_interval = snapshot.get_full_read_interval(self._snapshot)
         target._last_full_read_at = asyncio.get_running_loop().time() - random.uniform(0, full_read_interval)
         return self._snapshot.revision
 

@@ -23,7 +23,7 @@ from typing import NamedTuple, TypeVar
 import msgpack
 
 from meshq.adapters.redis import records
-from meshq.adapters.redis.change_log import LogCursor, MeshState
+from meshq.adapters.redis.change_log import LogCursor, MeshState, parse_revision
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.leases import LeaseSweeper
 from meshq.adapters.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
@@ -217,14 +217,17 @@ def _parse_lease_recovery_time(text: bytes, now_ms: int) -> int:
 MAX_INSTANCE_READS_PER_SECOND = 40_000
 """Target load on Redis from full snapshot reads, in instance records per second across all watchers.
 
-Each record costs Redis about 7 us. A watcher does a full read every 0.25 s in a mesh of 100 instances, every 25 s with
-1,000 instances, and about once a minute with 1,500.
+Each record costs Redis about 7 us. With 100 services, a watcher may do a full read every 3 s in a mesh of 100 instances,
+and every 50 s with 1,000 instances.
 """
+RECORDS_PER_SERVICE = 10
+"""The number of instance records that cost Redis as much as the function call that reads a service."""
 MAX_FULL_READ_INTERVAL_SECONDS = 600.0
 """Maximum interval between a watcher's full snapshot reads, which refresh load values and heartbeat times.
 
-With 5,000 instances, full reads take 30 % of Redis's time, and more in a larger mesh. The limit is doubled for a read
-that follows a change, because all watchers are notified together and would do their full reads simultaneously.
+With 5,000 instances of 100 services, full reads take a third of Redis's time, and more in a larger mesh. The limit is
+doubled for a read that follows a change, because all watchers are notified together and would do their full reads
+simultaneously.
 """
 POLLING_THRESHOLD_INSTANCES = 3000
 """Above this number of instances, watchers poll the registry revision instead of blocking on the change log."""
@@ -265,6 +268,8 @@ class SnapshotReader:
         self._snapshot = EMPTY_SNAPSHOT
         self._last_state: MeshState | None = None
         """The mesh-wide state at the last snapshot."""
+        self._last_state_fresh_until = 0.0
+        """Until this time, `wait_for_change` starts from `_last_state`, which saves a call per watcher and change."""
         self._last_full_read_at = 0.0
         self._is_watching = False
         """Whether `wait_for_change` has been called since the last snapshot."""
@@ -277,8 +282,10 @@ class SnapshotReader:
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout
-        self._is_watching = True
-        state = await self._sweeper.read_changes()
+        state, is_state_fresh = self._last_state, timeout > 0 and clock() < self._last_state_fresh_until
+        self._is_watching, self._last_state_fresh_until = True, 0.0
+        if state is None or not is_state_fresh or state.revision != revision:
+            state = await self._sweeper.read_changes()
         while state.revision == revision and (self._last_state is None or self._last_state.epoch == state.epoch):
             remaining_seconds = deadline - clock()
             if remaining_seconds <= 0:
@@ -292,7 +299,7 @@ class SnapshotReader:
         return state.revision
 
     async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
-        """Wait for the next change, for at most `remaining_seconds`, and return the mesh-wide state."""
+        """Wait for the next change, for at most `remaining_seconds`, and return a state with its change ID."""
         if self._snapshot.instance_count > POLLING_THRESHOLD_INSTANCES:
             await self._blocking_runner.connection.close_idle()
             await asyncio.sleep(min(remaining_seconds, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
@@ -300,19 +307,18 @@ class SnapshotReader:
         if state.next_sweep_in_ms is not None and self._snapshot.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
             remaining_seconds = min(remaining_seconds, state.next_sweep_in_ms / 1000)
         with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
-            await self._blocking_runner.read_stream(self._keys.change_log_key, state.change_id, 1, remaining_seconds)
+            key = self._keys.change_log_key
+            entries = await self._blocking_runner.read_stream(key, state.change_id, 2, remaining_seconds)
+            # Usually there is exactly one new change. Its ID then saves every watcher a call.
+            if len(entries) == 1 and parse_revision(change_id := entries[0][0].decode()) == state.revision + 1:
+                return state._replace(change_id=change_id)
         return await self._sweeper.read_changes()
 
     async def read_snapshot(self) -> Snapshot:
         clock = asyncio.get_running_loop().time
         started_at = clock()
         full_read_interval = (
-            2 * MAX_FULL_READ_INTERVAL_SECONDS
-            if self._has_seen_change
-            else min(
-                self._snapshot.instance_count**2 / MAX_INSTANCE_READS_PER_SECOND,
-                MAX_FULL_READ_INTERVAL_SECONDS,
-            )
+            2 * MAX_FULL_READ_INTERVAL_SECONDS if self._has_seen_change else get_full_read_interval(self._snapshot)
         )
         can_read_incrementally = self._is_watching and started_at - self._last_full_read_at < full_read_interval
         previous_services, previous_snapshot = self._services, self._snapshot  # a concurrent read may replace them
@@ -337,6 +343,7 @@ class SnapshotReader:
             previous_services, {name: entry if entry.has_data else None for name, entry in services.items()}
         )
         self._read_duration = clock() - started_at
+        self._last_state_fresh_until = started_at + MIN_NOTIFY_INTERVAL_SECONDS
         return self._snapshot
 
     async def read_pauses(self, service: str) -> Sequence[ServicePause]:
@@ -366,6 +373,13 @@ class SnapshotReader:
     def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
         function = "service/snapshot" if instance_ids is None else "service/read_instances"
         return FunctionCall(function, self._keys.service_and_policy_keys(name), instance_ids or ())
+
+
+def get_full_read_interval(snapshot: Snapshot) -> float:
+    """Return the seconds between a watcher's full reads while nothing changes. Every instance is a watcher."""
+    records_per_read = snapshot.instance_count + RECORDS_PER_SERVICE * len(snapshot.services)
+    seconds = snapshot.instance_count * records_per_read / MAX_INSTANCE_READS_PER_SECOND
+    return min(seconds, MAX_FULL_READ_INTERVAL_SECONDS)
 
 
 def _group_by_service(
