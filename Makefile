@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help demo demo-kubernetes check lint format clean
 .PHONY: test test-all test-compiled test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
-.PHONY: bench bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
+.PHONY: bench bench-streams bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
 
@@ -136,8 +136,12 @@ migration: $(ready) need-servers $(addprefix build/migration/,celery node_module
 
 ##@ Benchmark
 
-bench: $(ready) need-nginx  ## Run the benchmarks; PEERS=folder adds other systems to compare with
-	@$(bin)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
+# These two measure the build that the image contains: its Python version, with the compiled modules.
+bench: build/compiled/.installed build/moleculer/node_modules need-servers need-nginx  ## Compare meshq with pika, Moleculer and nginx; ARGS=--help lists the options, PEERS=folder adds systems
+	@build/compiled/bin/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
+
+bench-streams: build/compiled/.installed need-servers  ## Measure server-sent events, 1 GiB transfers and a slow reader
+	@build/compiled/bin/python -m benchmarks.streams $(ARGS)
 
 bench-registry: $(ready)  ## Measure the registry with 5,000 simulated sidecars on one Redis
 	@$(bin)/python -m benchmarks.registry $(ARGS)
@@ -325,7 +329,7 @@ need-node:
 	@command -v node >/dev/null || { $(call debian-package,nodejs,the example shop needs Node.js); }
 
 need-nginx:
-	@command -v nginx >/dev/null || { $(call debian-package,nginx-light,the gateway comparison needs nginx); }
+	@command -v nginx >/dev/null || { $(call debian-package,nginx-light,the comparisons with a conventional proxy need nginx); }
 
 need-browser: .venv/browser
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || command -v google-chrome >/dev/null || \
@@ -339,6 +343,11 @@ need-browser: .venv/browser
 build/tools/oasdiff: Makefile
 	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \
 		echo "make: could not build oasdiff (needs Go 1.26); continuing without its tests"
+
+build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
+	@command -v npm >/dev/null || { $(call debian-package,npm,the comparison with Moleculer needs Node.js and npm); }
+	@mkdir -p $(@D) && cp $(<D)/package*.json $(@D)
+	@npm ci --silent --ignore-scripts --prefix $(@D) && touch $@
 
 # The apps that `make migration` runs, and their dependencies.
 shop := tests/migration/shop

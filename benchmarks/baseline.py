@@ -7,14 +7,14 @@ acknowledges each delivery separately.
 import argparse
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pika
 import uvloop
 from pika.adapters.asyncio_connection import AsyncioConnection
 
-from benchmarks.measure import BODY, run_closed_loop
+from benchmarks.measure import BODY, build_body, run_closed_loop
 
 QUEUE = "bench.baseline"
 DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
@@ -55,7 +55,8 @@ async def serve(url: str) -> None:
     await asyncio.Event().wait()
 
 
-async def call(url: str, concurrency: int, seconds: float) -> None:
+async def open_caller(url: str, body: bytes) -> Callable[[], Awaitable[None]]:
+    """Open a connection, and return a function that makes one call on it."""
     channel = await open_channel(url)
     loop = asyncio.get_running_loop()
     pending: dict[str, asyncio.Future[None]] = {}
@@ -72,10 +73,15 @@ async def call(url: str, concurrency: int, seconds: float) -> None:
         properties = pika.BasicProperties(
             delivery_mode=2, content_type="application/json", correlation_id=correlation_id, reply_to=DIRECT_REPLY_TO
         )
-        channel.basic_publish("", QUEUE, BODY, properties)
+        channel.basic_publish("", QUEUE, body, properties)
         await reply
 
-    await run_closed_loop(call_once, concurrency, seconds)
+    return call_once
+
+
+async def call(url: str, concurrency: int, callers: int, body: bytes, seconds: float) -> None:
+    calls = [await open_caller(url, body) for _ in range(callers)]
+    await run_closed_loop([calls[number % callers] for number in range(concurrency)], seconds)
 
 
 def main() -> None:
@@ -83,12 +89,15 @@ def main() -> None:
     parser.add_argument("role", choices=["serve", "call"])
     parser.add_argument("url")
     parser.add_argument("--concurrency", type=int, default=1)
+    parser.add_argument("--callers", type=int, default=1, help="number of connections that share the concurrency")
+    parser.add_argument("--body-bytes", type=int, default=len(BODY))
     parser.add_argument("--seconds", type=float, default=5.0)
     arguments = parser.parse_args()
     if arguments.role == "serve":
         uvloop.run(serve(arguments.url))
     else:
-        uvloop.run(call(arguments.url, arguments.concurrency, arguments.seconds))
+        body = build_body(arguments.body_bytes)
+        uvloop.run(call(arguments.url, arguments.concurrency, arguments.callers, body, arguments.seconds))
 
 
 if __name__ == "__main__":

@@ -4,8 +4,8 @@
   confirm window, which is kept full: each confirm releases the next message. With `--batch`, it is the number of
   publishers, each of which publishes a batch and waits for all its confirms before the next.
 - `fill`: publishes `--count` messages to a queue as fast as possible.
-- `drain`: consumes with prefetch 500 and acknowledges each message, or `--ack-every` messages with one ack. With
-  `--results`, it publishes one message to that queue per delivery and acknowledges after the confirm.
+- `drain`: consumes with prefetch 500 and acknowledges each message. With `--results`, it publishes one message to that
+  queue per delivery and acknowledges after the confirm.
 """
 
 import argparse
@@ -89,7 +89,7 @@ async def publish(url: str, queue: str, concurrency: int, seconds: float, batch:
             publisher.publish(on_confirmed)
         await confirmed
 
-    await run_closed_loop(publish_batch if batch else publish_one, concurrency, seconds, batch or 1)
+    await run_closed_loop([publish_batch if batch else publish_one] * concurrency, seconds, batch or 1)
 
 
 async def fill(url: str, queue: str, count: int) -> None:
@@ -116,22 +116,17 @@ async def fill(url: str, queue: str, count: int) -> None:
         await all_confirmed.wait()
 
 
-async def drain(url: str, queue: str, count: int, ack_every: int, results: str) -> None:
+async def drain(url: str, queue: str, count: int, results: str) -> None:
     channel = await open_channel(url)
     channel.basic_qos(prefetch_count=PREFETCH)
     publisher = await ConfirmingPublisher(await open_channel(url), results).open() if results else None
     meter = DrainMeter(count)
-    received = 0
 
     def on_message(channel: Any, method: Any, properties: Any, body: bytes) -> None:
-        nonlocal received
-        if publisher is not None:
+        if publisher is None:
+            finish(method.delivery_tag)
+        else:
             publisher.publish(partial(finish, method.delivery_tag))
-            return
-        received += 1
-        if received % ack_every == 0 or received == count:
-            channel.basic_ack(method.delivery_tag, multiple=ack_every > 1)
-        meter.add()
 
     def finish(tag: int) -> None:
         channel.basic_ack(tag)
@@ -161,7 +156,6 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--batch", type=int, default=0)
     parser.add_argument("--count", type=int, default=20_000)
-    parser.add_argument("--ack-every", type=int, default=1)
     parser.add_argument("--results", default="")
     arguments = parser.parse_args()
     if arguments.role == "publish":
@@ -169,7 +163,7 @@ def main() -> None:
     elif arguments.role == "fill":
         uvloop.run(fill(arguments.url, arguments.queue, arguments.count))
     else:
-        uvloop.run(drain(arguments.url, arguments.queue, arguments.count, arguments.ack_every, arguments.results))
+        uvloop.run(drain(arguments.url, arguments.queue, arguments.count, arguments.results))
 
 
 if __name__ == "__main__":

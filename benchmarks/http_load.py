@@ -1,4 +1,4 @@
-"""A minimal HTTP load generator that sends POST requests over one keep-alive connection per caller.
+"""A minimal HTTP load generator that sends POST requests over one keep-alive connection per call in flight.
 
 It runs a closed loop for `--seconds`. With `--count`, it sends that many messages to fill a queue and prints nothing.
 """
@@ -6,7 +6,7 @@ It runs a closed loop for `--seconds`. With `--count`, it sends that many messag
 import argparse
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import cast
 
@@ -14,7 +14,7 @@ import httptools
 import uvloop
 from hpack import Encoder
 
-from benchmarks.measure import BODY, run_closed_loop
+from benchmarks.measure import BODY, build_body, run_closed_loop
 from meshq.adapters.http.connection import HTTP2_PREFACE
 
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
@@ -29,7 +29,7 @@ class Http1Caller(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._parser = httptools.HttpResponseParser(self)
-        self._body = b""
+        self._chunks: list[bytes] = []
         self._response: asyncio.Future[tuple[int, bytes]]
 
     def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
@@ -41,10 +41,10 @@ class Http1Caller(asyncio.Protocol):
         self._parser.feed_data(data)
 
     def on_body(self, body: bytes) -> None:
-        self._body += body
+        self._chunks.append(body)
 
     def on_message_complete(self) -> None:
-        body, self._body = self._body, b""
+        body, self._chunks = b"".join(self._chunks), []
         self._response.set_result((self._parser.get_status_code(), body))
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -55,10 +55,10 @@ class Http1Caller(asyncio.Protocol):
 class Http2Caller(Http1Caller):
     """An HTTP/2 caller. After the first request, headers are sent as HPACK table indexes, as a browser does."""
 
-    def __init__(self, path: str, port: int) -> None:
+    def __init__(self, path: str, port: int, size: int) -> None:
         encoder = Encoder()
         headers = [(":method", "POST"), (":scheme", "http"), (":authority", f"localhost:{port}"), (":path", path)]
-        headers += [("content-type", "application/json"), ("content-length", str(len(BODY)))]
+        headers += [("content-type", "application/json"), ("content-length", str(size))]
         self._first_header_block, self._indexed_header_block = encoder.encode(headers), encoder.encode(headers)
         self._stream = 1
         self._data = b""
@@ -87,9 +87,9 @@ class Http2Caller(Http1Caller):
             if kind == HEADERS:
                 self._status = 200 if HPACK_STATUS_200 in payload[:3] else 0
             elif kind == DATA:
-                self._body += payload
+                self._chunks.append(payload)
                 if flags & END_STREAM:
-                    body, self._body = self._body, b""
+                    body, self._chunks = b"".join(self._chunks), []
                     self._response.set_result((self._status, body))
             elif kind == SETTINGS and not flags:
                 self._transport.write(_encode_frame(SETTINGS, flags=1))
@@ -97,10 +97,6 @@ class Http2Caller(Http1Caller):
 
 def _encode_frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int = 0) -> bytes:
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
-
-
-def _is_echoed(status: int, body: bytes) -> bool:
-    return status == 200 and body == BODY
 
 
 def _is_accepted(status: int, body: bytes) -> bool:
@@ -121,50 +117,55 @@ def _encode_request(port: int, path: str, headers: list[str], content_type: str,
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-async def repeat_calls(call: Callable[[], Awaitable[None]], concurrency: int, times: int) -> None:
+async def repeat_calls(calls: Sequence[Callable[[], Awaitable[None]]], times: int) -> None:
     remaining = times
 
-    async def caller() -> None:
+    async def caller(call: Callable[[], Awaitable[None]]) -> None:
         nonlocal remaining
         while remaining > 0:
             remaining -= 1
             await call()
 
-    await asyncio.gather(*(caller() for _ in range(concurrency)))
+    await asyncio.gather(*map(caller, calls))
+
+
+async def _connect(port: int, body: bytes, arguments: argparse.Namespace) -> Callable[[], Awaitable[None]]:
+    """Open a connection, and return a function that sends one request on it and checks the response."""
+    protocol_factory = partial(Http2Caller, arguments.path, port, len(body)) if arguments.http2 else Http1Caller
+    _, caller = await asyncio.get_running_loop().create_connection(protocol_factory, "127.0.0.1", port)
+    if arguments.http2:
+        request = body
+    elif arguments.batch:
+        request = _encode_request(port, arguments.path, [], "application/cloudevents-batch+json", body)
+    else:
+        headers = ["Prefer: respond-async"] if arguments.durable else []
+        request = _encode_request(port, arguments.path, headers, "application/json", body)
+    is_durable = arguments.batch or arguments.durable
+
+    async def call_once() -> None:
+        status, response = await caller.call(request)
+        if not (_is_accepted(status, response) if is_durable else status == 200 and response == body):
+            raise RuntimeError(f"unexpected response: {status} {response[:300]!r}")
+
+    return call_once
 
 
 async def generate_load(arguments: argparse.Namespace) -> None:
-    loop = asyncio.get_running_loop()
-    port, concurrency, size = arguments.port, arguments.concurrency, arguments.batch
-    protocol_factory = partial(Http2Caller, arguments.path, port) if arguments.http2 else Http1Caller
-    idle_callers = [(await loop.create_connection(protocol_factory, "127.0.0.1", port))[1] for _ in range(concurrency)]
-    if arguments.http2:
-        request = BODY
-    elif size:
-        request = _encode_request(port, arguments.path, [], "application/cloudevents-batch+json", build_batch(size))
-    else:
-        headers = ["Prefer: respond-async"] if arguments.durable else []
-        request = _encode_request(port, arguments.path, headers, "application/json", BODY)
-    is_expected = _is_accepted if size or arguments.durable else _is_echoed
-
-    async def call_once() -> None:
-        caller = idle_callers.pop()
-        status, body = await caller.call(request)
-        idle_callers.append(caller)
-        if not is_expected(status, body):
-            raise RuntimeError(f"unexpected response: {status} {body[:300]!r}")
-
-    messages = size or 1
+    body = build_batch(arguments.batch) if arguments.batch else build_body(arguments.body_bytes)
+    ports = arguments.ports
+    calls = [await _connect(ports[number % len(ports)], body, arguments) for number in range(arguments.concurrency)]
+    messages = arguments.batch or 1
     if arguments.count:
-        await repeat_calls(call_once, concurrency, -(-arguments.count // messages))
+        await repeat_calls(calls, -(-arguments.count // messages))
     else:
-        await run_closed_loop(call_once, concurrency, arguments.seconds, messages)
+        await run_closed_loop(calls, arguments.seconds, messages)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("port", type=int)
     parser.add_argument("path")
+    parser.add_argument("ports", type=int, nargs="+", help="the connections are spread evenly over these ports")
+    parser.add_argument("--body-bytes", type=int, default=len(BODY))
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument(

@@ -1,8 +1,8 @@
 """Runs benchmark clients and measures the CPU time and memory of the processes involved.
 
 A client is a process that prints `measuring` when the measurement starts, and then its result as one line of JSON with
-the keys `calls` (number of messages), `seconds`, `cpu` (its own CPU seconds), `p50_ms` and `p99_ms`. The percentiles
-are null for a client that measures no latency.
+the keys `calls` (number of measured messages), `warm_up_calls`, `seconds`, `cpu` (its own CPU seconds), `p50_ms` and
+`p99_ms`. The percentiles are null for a client that measures no latency.
 """
 
 import asyncio
@@ -12,49 +12,45 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
-from typing import Any
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 
 from tests.support.servers.processes import wait_for
 
-BODY = json.dumps({"id": 12345, "kind": "order.created", "amount": 129.95, "note": "x" * 189}).encode()
-"""256 bytes of JSON."""
-WARM_UP_SECONDS = 1.0
+WARM_UP_SECONDS = 0.5
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+
+
+def build_body(size: int) -> bytes:
+    """Return a JSON document of `size` bytes. It has no whitespace, so an app that encodes it again returns it unchanged."""
+    start = b'{"id":12345,"kind":"order.created","amount":129.95,"note":"'
+    return start.ljust(size - 2, b"x") + b'"}'
+
+
+BODY = build_body(256)
 
 
 @dataclass
 class Sample:
-    """The result of one case at one concurrency in one round."""
+    """The result of one case in one round."""
 
-    case: str
-    concurrency: int
-    """Number of messages in flight."""
+    messages: int
+    """Number of messages, including those of the warm-up."""
     rate: float
     """Messages per second."""
     p50_ms: float | None
     p99_ms: float | None
     """Latency of one message or one batch. None if the case measures no latency."""
-    cpu_ms: dict[str, float]
-    """CPU milliseconds per message, by process name."""
-    rss_mb: dict[str, float]
+    cpu_us: dict[str, float]
+    """CPU microseconds per message, by role: `broker`, `sidecars` or `apps`. The client counts as an app."""
     steal_percent: float
     """CPU steal time: the share taken by other guests of the host. A round with a high value is unreliable."""
-    group: str = "calls"
-    """The sample is compared with the `baseline` case of the same group, concurrency and round."""
-    round: int = 0
-    extra: dict[str, Any] = field(default_factory=dict)
+    fast_path_share: float | None = None
+    """The share of the messages that took the fast path, from 0 to 1. None if the fast path is disabled."""
 
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
 
-    def __str__(self) -> str:
-        cpu = " ".join(f"{name} {ms:.3f}" for name, ms in self.cpu_ms.items())
-        latency = (
-            "" if self.p50_ms is None or self.p99_ms is None else f" p50 {self.p50_ms:.1f} p99 {self.p99_ms:.1f} ms"
-        )
-        return f"{self.group}/{self.case} at {self.concurrency}: {self.rate:.0f}/s{latency}, cpu ms {cpu}"
+def python_command(module: str, *arguments: str) -> tuple[str, ...]:
+    return (sys.executable, "-m", module, *arguments)
 
 
 class Host:
@@ -62,19 +58,12 @@ class Host:
 
     @staticmethod
     @contextmanager
-    def start_process(
-        *module: str, ready_line: str = "", env: Mapping[str, str] | None = None
-    ) -> Iterator["subprocess.Popen[str]"]:
-        """Start `python -m <module>`, and yield the process once it has printed `ready_line`."""
-        process = subprocess.Popen(
-            [sys.executable, "-m", *module], stdout=subprocess.PIPE, text=True, env={**os.environ, **(env or {})}
-        )
+    def start_process(command: Sequence[str], ready_line: str = "") -> Iterator["subprocess.Popen[str]"]:
+        """Start a command, and yield the process once it has printed `ready_line`. It is terminated on exit."""
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         try:
             if ready_line:
-                assert process.stdout is not None
-                line = process.stdout.readline().strip()
-                if line != ready_line:
-                    raise RuntimeError(f"{' '.join(module)} printed {line!r}, expected {ready_line!r}")
+                expect_line(process, ready_line)
             yield process
         finally:
             process.terminate()
@@ -90,7 +79,7 @@ class Host:
 
     @staticmethod
     def rss_mb(pid: int, key: str = "VmRSS") -> float:
-        """Return the current resident size, or the peak with the key `VmHWM`."""
+        """Return the current resident size, or another size in /proc/PID/status, such as the peak (`VmHWM`)."""
         with open(f"/proc/{pid}/status") as status:
             line = next(line for line in status if line.startswith(key))
         return int(line.split()[1]) / 1024
@@ -104,91 +93,53 @@ class Host:
 
     @staticmethod
     def broker_pids() -> list[int]:
-        """Return the PIDs of the broker nodes: the Erlang VMs that descend from this process."""
+        """Return the PIDs of the broker nodes: the Erlang VMs that this process has started.
+
+        Their own children are short-lived helpers, whose CPU time is negligible.
+        """
         pids = []
-        for entry in os.listdir("/proc"):
-            try:
-                if (
-                    entry.isdigit()
-                    and "beam.smp" in os.readlink(f"/proc/{entry}/exe")
-                    and Host._is_descendant(int(entry))
-                ):
+        for entry in filter(str.isdigit, os.listdir("/proc")):
+            with suppress(OSError), open(f"/proc/{entry}/stat") as stat:
+                name, _, fields = stat.read().rpartition(")")
+                if name.endswith("(beam.smp") and int(fields.split()[1]) == os.getpid():
                     pids.append(int(entry))
-            except OSError:
-                continue
         return pids
 
-    @staticmethod
-    def _is_descendant(pid: int) -> bool:
-        while pid > 1:
-            if pid == os.getpid():
-                return True
-            with open(f"/proc/{pid}/stat") as stat:
-                pid = int(stat.read().rsplit(")", 1)[1].split()[1])
-        return False
 
-
-def run_client(
-    case: str, command: Sequence[str], concurrency: int, seconds: float, pids: Mapping[str, int], group: str = "calls"
-) -> Sample:
-    """Run a closed-loop client, and measure the CPU time of `pids` and of the broker during its run."""
-    with start_client(*command, "--concurrency", str(concurrency), "--seconds", str(seconds)) as process:
-        return collect_sample(process, case, concurrency, pids, group)
-
-
-@contextmanager
-def start_client(*module: str) -> Iterator["subprocess.Popen[str]"]:
-    """Start `python -m <module>`. Wait for it to exit afterwards, or kill it if the `with` block raises."""
-    process = subprocess.Popen([sys.executable, "-m", *module], stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
-    try:
-        yield process
+def run_client(command: Sequence[str], pids: Mapping[str, Sequence[int]]) -> Sample:
+    """Run a client until it exits, and return its sample. `pids` is as in `collect_sample`."""
+    with Host.start_process(command) as process:
+        sample = collect_sample(process, pids)
         process.wait(30)
-    finally:
-        if process.poll() is None:
-            process.kill()
-            process.wait(10)
-        process.stdout.close()
+    return sample
 
 
-def collect_sample(
-    process: "subprocess.Popen[str]",
-    case: str,
-    concurrency: int,
-    pids: Mapping[str, int],
-    group: str,
-    role: str = "client",
-) -> Sample:
-    """Read a client's result, and measure the CPU time of `pids` and of the broker during its run.
+def collect_sample(process: "subprocess.Popen[str]", pids: Mapping[str, Sequence[int]]) -> Sample:
+    """Read a client's result, and measure the CPU time of `pids`, given by role, during its run.
 
-    `role` is the client's key in `Sample.cpu_ms`.
+    The role `broker` defaults to the broker nodes.
     """
     assert process.stdout is not None
+    roles = {"apps": (), "broker": Host.broker_pids(), **pids}
+
+    def read_cpu_seconds() -> dict[str, float]:
+        return {role: sum(map(Host.cpu_seconds, each)) for role, each in roles.items()}
+
     expect_line(process, "measuring")
-    before = {name: Host.cpu_seconds(pid) for name, pid in pids.items()}
-    broker_before = {pid: Host.cpu_seconds(pid) for pid in Host.broker_pids()}
-    host_before = Host.cpu_ticks()
-    line = process.stdout.readline()
-    if not line:
-        raise RuntimeError(f"{group}/{case}: the client exited without printing a result")
-    result = json.loads(line)
-    after = {name: Host.cpu_seconds(pid) for name, pid in pids.items()}
-    # A broker node starts short-lived helper processes. The CPU time of those that have exited is negligible.
-    broker_cpu = sum(Host.cpu_seconds(pid) - broker_before[pid] for pid in Host.broker_pids() if pid in broker_before)
+    before, host_before = read_cpu_seconds(), Host.cpu_ticks()
+    if not (line := process.stdout.readline()):
+        raise RuntimeError(f"{process.args!r} exited without printing a result")
+    cpu = {role: seconds - before[role] for role, seconds in read_cpu_seconds().items()}
     total, stolen = (b - a for a, b in zip(host_before, Host.cpu_ticks(), strict=True))
-    calls = result["calls"]
-    cpu = {name: (after[name] - before[name]) * 1000 / calls for name in pids}
-    cpu |= {role: result["cpu"] * 1000 / calls, "broker": broker_cpu * 1000 / calls}
+    result = json.loads(line)
+    cpu["apps"] += result["cpu"]
     return Sample(
-        case,
-        concurrency,
-        calls / result["seconds"],
+        result["calls"] + result["warm_up_calls"],
+        result["calls"] / result["seconds"],
         result["p50_ms"],
         result["p99_ms"],
-        {name: round(ms, 4) for name, ms in cpu.items()},
-        {name: round(Host.rss_mb(pid), 1) for name, pid in pids.items()},
-        round(100 * stolen / (total or 1), 1),
-        group,
+        {role: seconds * 1e6 / result["calls"] for role, seconds in cpu.items() if roles[role] or role == "apps"},
+        100 * stolen / (total or 1),
     )
 
 
@@ -197,7 +148,7 @@ def expect_line(process: "subprocess.Popen[str]", expected: str) -> None:
     assert process.stdout is not None
     line = process.stdout.readline().strip()
     if line != expected:
-        raise RuntimeError(f"the client printed {line!r}, expected {expected!r}")
+        raise RuntimeError(f"{process.args!r} printed {line!r}, expected {expected!r}")
 
 
 class DrainMeter:
@@ -215,40 +166,41 @@ class DrainMeter:
         self._received += messages
         if self._received >= self._count and not self.finished.is_set():
             elapsed, cpu = time.perf_counter() - self._started_at, time.process_time() - self._cpu
-            print(json.dumps(_build_result(self._received, elapsed, cpu, None, None)), flush=True)
+            _print_result(self._received, 0, elapsed, cpu, None, None)
             self.finished.set()
 
 
-def _build_result(calls: int, seconds: float, cpu: float, p50_ms: float | None, p99_ms: float | None) -> dict[str, Any]:
-    return {"calls": calls, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}
-
-
-async def run_closed_loop(
-    call: Callable[[], Awaitable[None]], concurrency: int, seconds: float, messages: int = 1
+def _print_result(
+    calls: int, warm_up_calls: int, seconds: float, cpu: float, p50_ms: float | None, p99_ms: float | None
 ) -> None:
-    """Run `concurrency` callers that each make one call at a time.
+    counts = {"calls": calls, "warm_up_calls": warm_up_calls}
+    print(json.dumps({**counts, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
+
+
+async def run_closed_loop(calls: Sequence[Callable[[], Awaitable[None]]], seconds: float, messages: int = 1) -> None:
+    """Repeat each of `calls` concurrently, starting it again as soon as it has finished.
 
     Prints `measuring` after the warm-up, and then the result. `messages` is the number of messages per call.
     """
     clock = time.perf_counter
 
-    async def caller(deadline: float, latencies: list[float]) -> None:
+    async def caller(call: Callable[[], Awaitable[None]], deadline: float, latencies: list[float]) -> None:
         while (started_at := clock()) < deadline:
             await call()
             latencies.append(clock() - started_at)
 
     async def run_until(deadline: float) -> list[float]:
         latencies: list[float] = []
-        await asyncio.gather(*(caller(deadline, latencies) for _ in range(concurrency)))
+        await asyncio.gather(*(caller(call, deadline, latencies) for call in calls))
         return latencies
 
-    await run_until(clock() + WARM_UP_SECONDS)
+    warm_up = await run_until(clock() + WARM_UP_SECONDS)
     print("measuring", flush=True)
     cpu, started_at = time.process_time(), clock()
     latencies = sorted(await run_until(started_at + seconds))
     elapsed, cpu_used = clock() - started_at, time.process_time() - cpu
     p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
-    print(json.dumps(_build_result(len(latencies) * messages, elapsed, cpu_used, p50_ms, p99_ms)), flush=True)
+    _print_result(len(latencies) * messages, len(warm_up) * messages, elapsed, cpu_used, p50_ms, p99_ms)
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:

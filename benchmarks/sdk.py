@@ -19,13 +19,13 @@ from benchmarks.measure import BODY, DrainMeter, run_closed_loop
 from meshq import Mesh, Service
 
 VALUE = json.loads(BODY)
-ADDRESS, OPERATION = "echo@1", "POST /echo"
+OPERATION = "POST /echo"
 EVENT = "bench.happened"
 DRAIN_TIMEOUT_SECONDS = 300.0
 
 
-def build_app(url: str, meter: DrainMeter | None) -> Service:
-    service = Service("echo", version="1.0.0", mesh=Mesh(url))
+def build_app(url: str, name: str, meter: DrainMeter | None) -> Service:
+    service = Service(name, version="1.0.0", mesh=Mesh(url))
 
     @service.post("/echo")
     async def echo(body: dict[str, Any]) -> dict[str, Any]:
@@ -40,10 +40,10 @@ def build_app(url: str, meter: DrainMeter | None) -> Service:
     return service
 
 
-async def serve(url: str, count: int) -> None:
+async def serve(url: str, name: str, count: int) -> None:
     meter = DrainMeter(count) if count else None
     print("ready", flush=True)
-    async with build_app(url, meter).serving():
+    async with build_app(url, name, meter).serving():
         if meter is not None:
             async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
                 await meter.finished.wait()
@@ -51,14 +51,15 @@ async def serve(url: str, count: int) -> None:
         await asyncio.Event().wait()
 
 
-async def call(url: str, concurrency: int, seconds: float) -> None:
+async def call(url: str, name: str, concurrency: int, seconds: float) -> None:
+    address = f"{name}@1"
     async with Mesh(url) as mesh:
 
         async def call_once() -> None:
-            if await mesh.call(ADDRESS, OPERATION, VALUE, returns=dict) != VALUE:
+            if await mesh.call(address, OPERATION, VALUE, returns=dict) != VALUE:
                 raise RuntimeError("the response differs from the request")
 
-        await run_closed_loop(call_once, concurrency, seconds)
+        await run_closed_loop([call_once] * concurrency, seconds)
 
 
 async def publish(url: str, concurrency: int, seconds: float, batch: int) -> None:
@@ -70,22 +71,23 @@ async def publish(url: str, concurrency: int, seconds: float, batch: int) -> Non
             if any(receipt.subscribers is False for receipt in receipts):
                 raise RuntimeError("the event has no subscribers")
 
-        await run_closed_loop(publish_batch, concurrency, seconds, batch)
+        await run_closed_loop([publish_batch] * concurrency, seconds, batch)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("role", choices=["serve", "call", "publish"])
     parser.add_argument("url")
+    parser.add_argument("service", nargs="?", help="the service to run or to call")
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--batch", type=int, default=100)
     parser.add_argument("--count", type=int, default=0)
     arguments = parser.parse_args()
     if arguments.role == "serve":
-        uvloop.run(serve(arguments.url, arguments.count))
+        uvloop.run(serve(arguments.url, arguments.service, arguments.count))
     elif arguments.role == "call":
-        uvloop.run(call(arguments.url, arguments.concurrency, arguments.seconds))
+        uvloop.run(call(arguments.url, arguments.service, arguments.concurrency, arguments.seconds))
     else:
         uvloop.run(publish(arguments.url, arguments.concurrency, arguments.seconds, arguments.batch))
 

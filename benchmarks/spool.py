@@ -33,6 +33,7 @@ from meshq.interfaces import Publication, SpoolOutcome
 RESULTS_DIR = Path(__file__).parent / "results"
 CONCURRENCIES = (1, 8, 32, 100, 256)
 WARM_UP_SECONDS = 0.2
+TARGET_RATIO = 0.5
 SPOOL_LIMIT_BYTES = 8 * 2**30
 PUBLICATION = Publication(
     CALLS_EXCHANGE, "orders.v1.work", BODY, "0123456789abcdef0123456789abcdef", "call", "shop.results"
@@ -198,7 +199,7 @@ def main() -> None:
     RESULTS_DIR.mkdir(exist_ok=True)
     file = RESULTS_DIR / f"spool-{time.strftime('%Y%m%d-%H%M%S')}.json"
     file.write_text(json.dumps([asdict(sample) for sample in samples], indent=1))
-    print(format_table(samples))
+    print(f"{format_table(samples)}\n\ntarget: {TARGET_RATIO} × raw")
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
 
 

@@ -1,29 +1,28 @@
-"""The streaming benchmark: server-sent events, bulk transfers and a slow reader, through one pair of sidecars."""
+"""`make bench-streams`: server-sent events, bulk transfers and a slow reader, through one pair of sidecars."""
 
+import argparse
 import asyncio
+import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
+import uvloop
 from aiohttp import ClientSession, ClientTimeout, TCPConnector
 
-from benchmarks import mesh, report, stream_peers
+from benchmarks import mesh, page, report, stream_peers
 from benchmarks.baseline import await_callback, open_channel
-from benchmarks.measure import BODY, WARM_UP_SECONDS, Host
+from benchmarks.measure import BODY, WARM_UP_SECONDS, Host, python_command
+from benchmarks.rounds import BenchEnvironment, start_environment
 from benchmarks.stream_peers import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
+from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
+from tests.support.servers.processes import free_port
 
-GROUP = "streams"
 SLOW_READER_BYTES_PER_SECOND = 10_000
-DESCRIPTION = (
-    "A client streams from and to an application through two sidecars. The baseline of a latency is a single small call "
-    "through the same, otherwise idle sidecars. The baseline of a throughput is plain pika, which moves the same bytes "
-    "through a classic queue in transient 256 KiB messages. Every transfer is verified with SHA-256. The slow reader's "
-    "baseline is the first half of its own run, so a ratio above 1 means that the queues grow."
-)
 
 
 class Row(NamedTuple):
@@ -41,17 +40,20 @@ class StreamBenchmark:
     """One round of measurements.
 
     Args:
-        pair: Two sidecars, with the app of stream_peers.py.
-        count_queued: Returns the number of ready and unacknowledged messages in the sidecars' queues.
-        seconds: The duration of a latency measurement.
+        bench: The servers, and the duration of a latency measurement.
+        broker_url: The URL of the sidecars' virtual host.
+        caller: The calling sidecar.
+        callee: The sidecar of the app in stream_peers.py.
     """
 
-    def __init__(self, pair: mesh.SidecarPair, count_queued: Callable[[], int], seconds: float) -> None:
-        self._url = f"http://127.0.0.1:{pair.port}/v1/call/{mesh.SERVICE}@1/"
-        self._sidecar_pids = [pair.pids["sidecar A"], pair.pids["sidecar B"]]
-        self._broker_url = pair.broker_url
-        self._count_queued = count_queued
-        self._seconds = seconds
+    def __init__(
+        self, bench: BenchEnvironment, broker_url: str, caller: mesh.SidecarProcess, callee: mesh.SidecarProcess
+    ) -> None:
+        self._url = f"{caller.url}/v1/call/{mesh.SERVICE}@1/"
+        self._sidecar_pids = [caller.pid, callee.pid]
+        self._broker_url = broker_url
+        self._management = bench.cluster.management
+        self._seconds = bench.seconds
         self._rows: list[Row] = []
 
     async def run(self, streams: int, mebibytes: int, slow_seconds: float) -> list[Row]:
@@ -61,6 +63,7 @@ class StreamBenchmark:
             self._url, connector=TCPConnector(limit=0), timeout=ClientTimeout(sock_read=120), raise_for_status=True
         )
         async with self._http:
+            await asyncio.sleep(FORCED_CONFIRM_PERIOD_SECONDS)  # a new connection uses publisher confirms for calls
             await self._time_calls(WARM_UP_SECONDS)
             call_ms = await self._time_calls(self._seconds)
             self._add("Event, one stream", "ms, p50", await self._time_events(1, 0.02), call_ms)
@@ -76,7 +79,7 @@ class StreamBenchmark:
 
     def _add(self, case: str, unit: str, value: float, baseline: float) -> None:
         self._rows.append(Row(case, unit, value, baseline, [Host.rss_mb(pid, "VmHWM") for pid in self._sidecar_pids]))
-        print(f"{GROUP}/{case}: {value:.1f} {unit}, baseline {baseline:.1f}", file=sys.stderr, flush=True)
+        print(f"{case}: {value:.1f} {unit}, baseline {baseline:.1f}", file=sys.stderr, flush=True)
         for pid in self._sidecar_pids:
             Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets VmHWM: see proc(5)
 
@@ -140,7 +143,7 @@ class StreamBenchmark:
                 channel.basic_ack(method.delivery_tag)
                 yield body
 
-        with Host.start_process(stream_peers.__name__, self._broker_url, str(size)):
+        with Host.start_process(python_command(stream_peers.__name__, self._broker_url, str(size))):
             rate = self._verify_transfer(await compute_checksum(receive()), size, started_at)
         await await_callback(channel.queue_delete, queue=BASELINE_QUEUE)
         channel.connection.close()
@@ -158,7 +161,8 @@ class StreamBenchmark:
             for _ in range(max(2, round(seconds))):
                 await response.content.readexactly(SLOW_READER_BYTES_PER_SECOND)
                 await asyncio.sleep(1)
-                depths.append(self._count_queued())
+                queues = self._management.queues(self._broker_url.rpartition("/")[2])
+                depths.append(sum(queue["messages"] for queue in queues))
         return max(depths[len(depths) // 2 :]), max(depths[: len(depths) // 2])
 
 
@@ -174,7 +178,40 @@ def format_table(rows: Sequence[Row]) -> str:
         memory = ", ".join(f"{max(peaks):.0f}" for peaks in zip(*(row.peak_rss_mb for row in rounds), strict=True))
         lines.append(
             f"| {case} | {rounds[0].unit} | {median(row.value for row in rounds):.1f} "
-            f"| {median(row.baseline for row in rounds):.1f} | {report.format_spread(ratios) if ratios else '-'} "
+            f"| {median(row.baseline for row in rounds):.1f} | {report.format_spread(ratios) or '-'} "
             f"| {memory} |"
         )
     return "\n".join(lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.streams", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of a latency measurement")
+    parser.add_argument("--streams", type=int, default=1000, help="number of concurrent event streams")
+    parser.add_argument("--transfer-mib", type=int, default=1024, help="size of the upload and the download")
+    parser.add_argument("--slow-seconds", type=float, default=20.0, help="duration of the slow download")
+    parser.add_argument("--publish", action="store_true", help="update the table on the benchmarks page")
+    arguments = parser.parse_args()
+    # Exit normally, to stop child processes and remove temporary directories.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    rows, port = [], free_port()
+    with start_environment(arguments.seconds) as bench:
+        for _ in range(arguments.rounds):
+            with (
+                mesh.new_mesh(bench.cluster, bench.registry) as settings,
+                Host.start_process(python_command(stream_peers.__name__, str(port)), "ready"),
+                mesh.start_ready_sidecar(settings | mesh.app_settings(port)) as callee,
+                mesh.start_ready_sidecar(settings | {"MESHQ_SERVICE": mesh.CALLER}) as caller,
+            ):
+                benchmark = StreamBenchmark(bench, settings["MESHQ_BROKER_URL"], caller, callee)
+                rows += uvloop.run(benchmark.run(arguments.streams, arguments.transfer_mib, arguments.slow_seconds))
+                build = page.describe_build(caller.is_compiled())
+    text = f"{format_table(rows)}\n\nMeasured on {time.strftime('%Y-%m-%d')}, on {page.describe_hardware()}. Sidecars: {build}."
+    print(text)
+    if arguments.publish:
+        page.replace_blocks(page.PAGE, {"streaming": f"\n{text}\n"})
+
+
+if __name__ == "__main__":
+    main()

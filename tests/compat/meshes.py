@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from benchmarks.measure import Host, run_client
+from benchmarks.measure import Host, python_command, run_client
 from benchmarks.vhosts import new_vhost
 from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol.declarations import shared_topology
@@ -45,5 +45,7 @@ def rabbitmq_sidecars(
             process.start()
             stack.callback(process.stop)
         _, pika_url = stack.enter_context(new_vhost(cluster))
-        stack.enter_context(Host.start_process("benchmarks.baseline", "serve", pika_url, ready_line="ready"))
-        yield lambda: run_client("baseline", ["benchmarks.baseline", "call", pika_url], 1, 1.0, {}).p50_ms or 0.0
+        stack.enter_context(Host.start_process(python_command("benchmarks.baseline", "serve", pika_url), "ready"))
+        yield (
+            lambda: run_client(python_command("benchmarks.baseline", "call", pika_url, "--seconds=1"), {}).p50_ms or 0.0
+        )

@@ -1,4 +1,4 @@
-"""nginx as a reverse proxy before one app, to compare the gateway with."""
+"""nginx as a reverse proxy in front of one app, to compare the gateway and the sidecars with."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,10 +15,11 @@ events {{ worker_connections 4096; }}
 http {{
   access_log off; client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
   keepalive_requests 1000000000;
+  # Keep bodies of 1 MB in memory, instead of writing them to temporary files.
+  client_body_buffer_size 1m; proxy_buffers 16 64k;
   upstream app {{ server 127.0.0.1:{app}; keepalive 64; keepalive_requests 1000000000; }}
   server {{
     listen 127.0.0.1:{port};
-    listen 127.0.0.1:{http2_port} http2;
     location / {{ proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
   }}
 }}
@@ -27,22 +28,20 @@ http {{
 
 class Nginx(NamedTuple):
     port: int
-    http2_port: int
-    """For HTTP/2 without TLS, which nginx before 1.25 cannot share with HTTP/1.1."""
     pid: int
 
 
 @contextmanager
 def running_nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
     """Run a single nginx process with keep-alive connections to the app. Its files are written to `folder`."""
-    port, http2_port = free_port(), free_port()
-    (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, http2_port=http2_port, app=app_port))
+    port = free_port()
+    (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, app=app_port))
     server = ServerProcess(
         [require_program("nginx"), "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder
     )
     server.start()
     try:
-        wait_for(lambda: is_listening(port) and is_listening(http2_port), START_TIMEOUT_SECONDS, "nginx")
-        yield Nginx(port, http2_port, server.pid)
+        wait_for(lambda: is_listening(port), START_TIMEOUT_SECONDS, "nginx")
+        yield Nginx(port, server.pid)
     finally:
         server.stop()

@@ -1,0 +1,290 @@
+"""The request-reply workloads. docs/reference/benchmarks.md describes them.
+
+All sidecars belong to one mesh and run for the whole benchmark, so the rounds measure their steady state. Each `_start`
+function is cached: the cases that need the same process share it.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import cache, partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from benchmarks import baseline, mesh
+from benchmarks.measure import BODY, Host, Sample, expect_line, python_command, run_client, wait_until
+from benchmarks.mesh import SidecarProcess
+from benchmarks.rounds import (
+    FAST_PATH,
+    MESH,
+    MOLECULER,
+    NGINX,
+    PIKA,
+    SDK,
+    BenchEnvironment,
+    Case,
+    Measurement,
+    Workload,
+)
+from benchmarks.vhosts import new_vhost, wait_for_replicas
+from meshq.core.names import topic_name
+from meshq.core.protocol.topology import call_queue
+from tests.support import ROOT
+from tests.support.servers.nginx import Nginx, running_nginx
+from tests.support.servers.processes import LOOPBACK, free_port, is_listening
+
+MOLECULER_PACKAGES = ROOT / "build" / "moleculer" / "node_modules"
+MOLECULER_COMMAND = ("env", f"NODE_PATH={MOLECULER_PACKAGES}", "node", str(ROOT / "benchmarks/moleculer/peer.js"))
+ECHO, FASTAPI = "echo", "fastapi"
+SHIPPED = "moleculer-shipped"
+
+
+class Load(NamedTuple):
+    concurrency: int
+    """Number of calls in flight, over all callers."""
+    callers: int = 1
+    """Number of calling sidecars, proxies or broker connections."""
+    body_bytes: int = len(BODY)
+    app: str = ECHO
+
+    def to_arguments(self, bench: BenchEnvironment) -> list[str]:
+        return [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
+
+
+class App(NamedTuple):
+    port: int
+    pid: int
+
+
+def _measure_http(
+    bench: BenchEnvironment,
+    load: Load,
+    ports: Sequence[int],
+    path: str,
+    pids: Mapping[str, Sequence[int]],
+    *options: str,
+) -> Sample:
+    command = python_command("benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench))
+    return run_client(command, pids)
+
+
+@cache
+def _start_app(bench: BenchEnvironment, name: str) -> App:
+    port = free_port()
+    # The app is idle between its measurements, and must not close a connection just as the next one starts.
+    uvicorn = ("uvicorn", "benchmarks.fastapi_app:app", "--log-level=warning", "--timeout-keep-alive=3600", "--port")
+    command = python_command(*(uvicorn if name == FASTAPI else ("benchmarks.echo",)), str(port))
+    process = bench.stack.enter_context(Host.start_process(command))
+    wait_until(partial(is_listening, port), f"the {name} app")
+    return App(port, process.pid)
+
+
+# --- meshq ------------------------------------------------------------------------------------------------------------
+
+
+@cache
+def _create_mesh(bench: BenchEnvironment) -> dict[str, str]:
+    return bench.stack.enter_context(mesh.new_mesh(bench.cluster, bench.registry))
+
+
+def _add_sidecar(bench: BenchEnvironment, settings: Mapping[str, str], *module: str) -> SidecarProcess:
+    return bench.stack.enter_context(mesh.start_ready_sidecar({**_create_mesh(bench), **settings}, *module))
+
+
+def _wait_for_call_queue(bench: BenchEnvironment, service: str) -> None:
+    wait_for_replicas(bench.cluster, _create_mesh(bench)["MESHQ_BROKER_URL"], [call_queue(topic_name(service, 1))])
+
+
+@cache
+def _start_caller(bench: BenchEnvironment, number: int) -> SidecarProcess:
+    return _add_sidecar(bench, {"MESHQ_SERVICE": mesh.CALLER})
+
+
+@cache
+def _start_callee(bench: BenchEnvironment, service: str, app: App, has_fast_path: bool) -> SidecarProcess:
+    sidecar = _add_sidecar(bench, mesh.app_settings(app.port, service))
+    if has_fast_path:
+        mesh.enable_fast_path(_create_mesh(bench), service)
+    _wait_for_call_queue(bench, service)
+    return sidecar
+
+
+def _prepare_mesh(load: Load, bench: BenchEnvironment, has_fast_path: bool = False) -> Measurement:
+    app, service = _start_app(bench, load.app), f"{load.app}-fast" if has_fast_path else load.app
+    callee = _start_callee(bench, service, app, has_fast_path)
+    callers = [_start_caller(bench, number) for number in range(load.callers)]
+    pids = {"sidecars": [sidecar.pid for sidecar in (*callers, callee)], "apps": [app.pid]}
+    measure = partial(
+        _measure_http, bench, load, [caller.port for caller in callers], f"/v1/call/{service}@1/echo", pids
+    )
+
+    def measure_fast_path() -> Sample:
+        before = sum(caller.count_fast_path_calls() for caller in callers)
+        sample = measure()
+        sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
+        return sample
+
+    return measure_fast_path if has_fast_path else measure
+
+
+@cache
+def _start_sdk_callee(bench: BenchEnvironment) -> tuple[SidecarProcess, int]:
+    """Return the sidecar and the PID of its SDK app."""
+    outlives_sidecar = bench.stack.enter_context(ExitStack())
+    sidecar = _add_sidecar(bench, {"MESHQ_SERVICE": SDK})
+    app = outlives_sidecar.enter_context(
+        Host.start_process(python_command("benchmarks.sdk", "serve", sidecar.url, SDK))
+    )
+    wait_until(sidecar.is_consuming, "the app's link")
+    _wait_for_call_queue(bench, SDK)
+    return sidecar, app.pid
+
+
+def _prepare_sdk(load: Load, bench: BenchEnvironment) -> Measurement:
+    (callee, app_pid), caller = _start_sdk_callee(bench), _start_caller(bench, 0)
+    options = (f"--concurrency={load.concurrency}", f"--seconds={bench.seconds}")
+    command = python_command("benchmarks.sdk", "call", caller.url, SDK, *options)
+    return partial(run_client, command, {"sidecars": [caller.pid, callee.pid], "apps": [app_pid]})
+
+
+@cache
+def _start_gateway(bench: BenchEnvironment) -> App:
+    port, file = free_port(), Path(bench.stack.enter_context(TemporaryDirectory())) / "gateway.yaml"
+    file.write_text(f"listeners: [{{port: {port}, http2: true}}]\nroutes: [{{rules: [{{backendRefs: [{ECHO}@1]}}]}}]\n")
+    return App(port, _add_sidecar(bench, {}, "meshq", "gateway", "--config", str(file), "--listen", LOOPBACK).pid)
+
+
+def _prepare_gateway(options: Sequence[str], load: Load, bench: BenchEnvironment) -> Measurement:
+    app = _start_app(bench, ECHO)
+    callee, gateway = _start_callee(bench, ECHO, app, False), _start_gateway(bench)
+    pids = {"sidecars": [gateway.pid, callee.pid], "apps": [app.pid]}
+    return partial(_measure_http, bench, load, [gateway.port], "/echo", pids, *options)
+
+
+def _prepare_tracing(percent: int, load: Load, bench: BenchEnvironment) -> Measurement:
+    app, service, port = _start_app(bench, ECHO), f"traced-{percent}", free_port()
+    collector = bench.stack.enter_context(
+        Host.start_process(python_command("benchmarks.sink", str(port), "1"), "ready")
+    )
+    tracing = {
+        "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{LOOPBACK}:{port}",
+        "OTEL_TRACES_SAMPLER": "parentbased_traceidratio",
+        "OTEL_TRACES_SAMPLER_ARG": str(percent / 100),
+        "no_proxy": LOOPBACK,
+    }
+    callee = _add_sidecar(bench, tracing | mesh.app_settings(app.port, service))
+    caller = _add_sidecar(bench, tracing | {"MESHQ_SERVICE": mesh.CALLER})
+    _wait_for_call_queue(bench, service)
+    pids = {"sidecars": [caller.pid, callee.pid], "apps": [app.pid]}
+    expect_spans = cache(partial(expect_line, collector, "measuring"))
+
+    def measure() -> Sample:
+        sample = _measure_http(bench, load, [caller.port], f"/v1/call/{service}@1/echo", pids)
+        expect_spans()
+        return sample
+
+    return measure
+
+
+def start_idle_sidecar(bench: BenchEnvironment) -> tuple[SidecarProcess, float]:
+    """Start a sidecar whose app receives no calls. Return it, and the seconds until it was ready."""
+    app = _start_app(bench, ECHO)
+    # The first sidecar of a new environment writes bytecode caches, which takes time and memory. The image has them.
+    _start_callee(bench, ECHO, app, False)
+    sidecar = bench.stack.enter_context(mesh.start_sidecar(_create_mesh(bench) | mesh.app_settings(app.port, "idle")))
+    return sidecar, sidecar.wait_ready()
+
+
+# --- other systems ----------------------------------------------------------------------------------------------------
+
+
+@cache
+def _start_amqp_server(bench: BenchEnvironment, program: tuple[str, ...]) -> tuple[str, int]:
+    """Start a program's echo server in a new virtual host. Return the broker URL and the server's PID."""
+    _, url = bench.stack.enter_context(new_vhost(bench.cluster))
+    return url, bench.stack.enter_context(Host.start_process([*program, "serve", url], "ready")).pid
+
+
+def _prepare_amqp_client(
+    program: tuple[str, ...], queues: Sequence[str], load: Load, bench: BenchEnvironment
+) -> Measurement:
+    url, pid = _start_amqp_server(bench, program)
+    wait_for_replicas(bench.cluster, url, queues)
+    command = [*program, "call", url, f"--callers={load.callers}", *load.to_arguments(bench)]
+    return partial(run_client, command, {"apps": [pid]})
+
+
+@cache
+def _start_nginx(bench: BenchEnvironment, upstream_port: int, number: int) -> Nginx:
+    folder = Path(bench.stack.enter_context(TemporaryDirectory()))
+    return bench.stack.enter_context(running_nginx(upstream_port, folder))
+
+
+def _prepare_nginx(load: Load, bench: BenchEnvironment) -> Measurement:
+    app = _start_app(bench, load.app)
+    callee = _start_nginx(bench, app.port, 0)
+    callers = [_start_nginx(bench, callee.port, number) for number in range(load.callers)]
+    pids = {"sidecars": [proxy.pid for proxy in (*callers, callee)], "apps": [app.pid], "broker": []}
+    return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
+
+
+def _prepare_direct(load: Load, bench: BenchEnvironment) -> Measurement:
+    app = _start_app(bench, load.app)
+    return partial(_measure_http, bench, load, [app.port], "/echo", {"apps": [app.pid], "broker": []})
+
+
+# --- the workloads ----------------------------------------------------------------------------------------------------
+
+_CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] = {
+    PIKA: ("Plain pika", partial(_prepare_amqp_client, python_command(baseline.__name__), [baseline.QUEUE])),
+    MESH: ("meshq", _prepare_mesh),
+    FAST_PATH: ("meshq with `fastPath`", partial(_prepare_mesh, has_fast_path=True)),
+    SDK: ("meshq, SDK at both ends", _prepare_sdk),
+    SHIPPED: ("Moleculer as shipped", partial(_prepare_amqp_client, MOLECULER_COMMAND, [])),
+    MOLECULER: ("Moleculer, tuned", partial(_prepare_amqp_client, (*MOLECULER_COMMAND, "--tuned"), [])),
+    NGINX: ("nginx sidecars", _prepare_nginx),
+    "direct": ("Direct HTTP", _prepare_direct),
+    "http1": ("Gateway, HTTP/1.1", partial(_prepare_gateway, [])),
+    "http2": ("Gateway, HTTP/2", partial(_prepare_gateway, ["--http2"])),
+    "sampled": ("meshq, 1% of calls traced", partial(_prepare_tracing, 1)),
+    "all": ("meshq, all calls traced", partial(_prepare_tracing, 100)),
+}
+
+
+def _build_cases(load: Load, *names: str) -> dict[str, Case]:
+    return {name: Case(_CASES[name][0], partial(_CASES[name][1], load)) for name in names}
+
+
+WORKLOADS = (
+    Workload(
+        "sequential",
+        "Request-reply, sequential",
+        _build_cases(Load(1), PIKA, MESH, FAST_PATH, SDK, SHIPPED, MOLECULER, NGINX),
+        {MESH: 1.0, FAST_PATH: 2.4},
+    ),
+    Workload(
+        "concurrent",
+        "Request-reply, 32 concurrent, one caller",
+        _build_cases(Load(32), PIKA, MESH, FAST_PATH, SDK, SHIPPED, MOLECULER, NGINX),
+        {MESH: 1.1, FAST_PATH: 2.0},
+    ),
+    Workload(
+        "callers",
+        "Request-reply, 32 concurrent, eight callers",
+        _build_cases(Load(32, callers=8), PIKA, MESH, FAST_PATH, MOLECULER, NGINX),
+        {MESH: 0.6, FAST_PATH: 1.1},
+    ),
+    Workload(
+        "large",
+        "Request-reply, 1 MB bodies",
+        _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, FAST_PATH, MOLECULER, NGINX),
+        {MESH: 0.85},
+    ),
+    Workload(
+        "fastapi",
+        "Request-reply, FastAPI app",
+        _build_cases(Load(32, app=FASTAPI), PIKA, MESH, FAST_PATH, NGINX, "direct"),
+    ),
+    Workload("gateway", "Gateway", _build_cases(Load(32), MESH, "http1", "http2"), {"http1": 0.9}),
+    Workload("tracing", "Tracing", _build_cases(Load(32), MESH, "sampled", "all"), {"sampled": 0.95}),
+)
