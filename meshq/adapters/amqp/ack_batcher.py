@@ -18,7 +18,7 @@ QUORUM_COMMANDS_SOFT_LIMIT = 32
 
 This is RabbitMQ's `quorum_commands_soft_limit`.
 """
-MAX_ACK_DELAY_SECONDS = 0.02
+MAX_ACK_DELAY_SECONDS = 0.05
 """Maximum time that an acknowledgement is delayed for batching."""
 
 

@@ -33,6 +33,8 @@ MIN_UNSETTLED_FOR_ACK_BATCHING = 64
 
 At least half of the prefetch count must be unsettled, too. Batching helps because a quorum queue writes each
 acknowledgement frame to disk on all of its members, which costs as much as delivering 50 messages.
+
+Request-reply calls have no minimum. Their replies are already sent, so a redelivery is recognized by the caller.
 """
 MAX_HELD_REDELIVERY_BYTES = 16 * 2**20
 """Maximum total size of the redelivered calls that a stopping consumer buffers until it has been cancelled."""
@@ -87,6 +89,7 @@ class ChannelConsumer:
     ) -> None:
         self.channel = channel
         self._queue = queue
+        self._holds_calls = is_call_queue(queue)
         self._on_delivery = on_delivery
         self._in_order = in_order
         self._loop = asyncio.get_running_loop()
@@ -145,7 +148,7 @@ class ChannelConsumer:
             return
         self._stopped = True
         self._ack_batcher.flush()
-        if is_call_queue(self._queue):
+        if self._holds_calls:
             self._pending_cancel = _PendingCancel(
                 self._loop.time() + MAX_CANCEL_DELAY_SECONDS, self._loop.create_future()
             )
@@ -214,8 +217,8 @@ class ChannelConsumer:
             return
         if not requeue:
             # In an ordered queue the next message of a key must not start long before this one is acknowledged.
-            can_batch = self._unsettled_count >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2) and not (
-                self._stopped or self._in_order
+            can_batch = not (self._stopped or self._in_order) and (
+                self._holds_calls or self._unsettled_count >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2)
             )
             self._ack_batcher.ack(tag, self._prefetch // 4 if can_batch else 1)
         elif not (self._stopped and self._in_order):  # a nacked message would be requeued out of order
