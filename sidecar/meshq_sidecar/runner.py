@@ -33,13 +33,13 @@ logger = logging.getLogger(__name__)
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 """The mallopt(3) parameter numbers, from malloc.h."""
-MMAP_THRESHOLD_BYTES = 512 * 1024
+MMAP_THRESHOLD_BYTES = 8 * 2**20
 """Allocation size at or above which glibc uses mmap, and so returns freed memory to the system immediately.
 
-Stream frames and socket reads stay below it, because a new mapping costs a page fault for every 4 KiB.
+Message bodies stay below it (MESHQ_MAX_BODY), because a new mapping costs a page fault for every 4 KiB.
 """
-TRIM_THRESHOLD_BYTES = 4 * 1024 * 1024
-"""Free memory that glibc may keep at the top of the heap. A stream reuses this much for its window."""
+TRIM_THRESHOLD_BYTES = 32 * 2**20
+"""Free memory that glibc may keep at the top of the heap for the next bodies, until the periodic trim."""
 HEAP_TRIM_INTERVAL_SECONDS = 30
 
 
@@ -143,11 +143,8 @@ def _freeze_and_tune_gc() -> None:
     gc.enable()
 
 
-def _pin_mmap_threshold() -> None:
-    """Prevent glibc from raising its mmap threshold when the first large block is freed.
-
-    Later large blocks would otherwise come from the heap, which cannot shrink past a small block allocated after them.
-    """
+def _set_malloc_thresholds() -> None:
+    """Let glibc reuse the memory of large bodies. Fixed thresholds also turn off its own unbounded adjustment."""
     with suppress(AttributeError):
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
@@ -169,7 +166,7 @@ async def _run(
 ) -> int:
     logs.configure_logging(settings.log_level, settings.log_format)
     log_warnings([*find_unknown_variables(os.environ), *find_ineffective_settings(settings)])
-    _pin_mmap_threshold()
+    _set_malloc_thresholds()
     _bypass_own_dns_port(settings.dns_port)
     clock = SystemClock()
     tls_files = (settings.tls_ca, settings.tls_cert, settings.tls_key)
